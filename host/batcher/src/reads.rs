@@ -10,11 +10,10 @@ mod fair_queue;
 mod read_index;
 mod sources;
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +24,7 @@ use tokio::time::Instant;
 use self::batches::WaitingBatch;
 use self::read_index::ReadIndexes;
 use self::sources::{Shares, Sources, source};
-use super::{BatchWaiter, Budget, NO_PANIC, REQUEST_OVERHEAD_BYTES, Waiter, weight};
+use super::{BatchWaiter, Budget, ModuleQueues, REQUEST_OVERHEAD_BYTES, Waiter, weight};
 use raftlet_metrics::Metrics;
 use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, ReadSet, Refusal, RequestId, Run};
 
@@ -48,7 +47,7 @@ pub trait ReadPort: Send + Sync + 'static {
     fn read_index(&self) -> impl Future<Output = Option<u64>> + Send;
     /// Waits until the modules that serve these paths have applied `index`. Without paths, waits for all modules.
     fn applied(&self, index: u64, paths: &[&str]) -> impl Future<Output = ()> + Send;
-    /// The number of the module that serves this path, if there are several. Each module has its own queues.
+    /// The queue key of the module that serves this path, if there are several. Each module has its own queues.
     fn module(&self, _path: &str) -> Option<u64> {
         None
     }
@@ -86,11 +85,7 @@ struct Waiting {
 /// The handle for submitting queries. Cheap to clone.
 #[derive(Clone)]
 pub struct Reads {
-    /// The queues that are used while the cluster has only one module.
-    only: Queues,
-    /// The queues of each module, by module number, if there are several.
-    several: Arc<RwLock<HashMap<u64, Queues>>>,
-    start: Arc<dyn Fn() -> Queues + Send + Sync>,
+    queues: Arc<ModuleQueues<Queues>>,
     module: Arc<Numbers>,
     budget: Arc<Budget>,
     hook_shares: Arc<Shares>,
@@ -122,7 +117,7 @@ impl Reads {
     ) -> Reads {
         let read_indexes = ReadIndexes::new(port.clone());
         let of_port = port.clone();
-        let start = Arc::new(move || {
+        let queues = ModuleQueues::new(move |_| {
             // A module runs one client batch at a time, so that it doesn't occupy all query threads.
             let turn = Arc::new(Semaphore::new(1));
             let mode = |is_confirmed: bool, is_followed| {
@@ -150,35 +145,37 @@ impl Reads {
         });
         let module = Arc::new(move |path: &str| of_port.module(path));
         let (budget, hook_shares) = (Budget::new(queue_bytes_max), Shares::new(queue_bytes_max / HOOK_SHARES));
-        Reads { only: start(), several: Arc::default(), start, module, budget, hook_shares }
+        Reads { queues: Arc::new(queues), module, budget, hook_shares }
     }
 
-    fn queues(&self, module: Option<u64>) -> Queues {
-        let Some(module) = module else { return self.only.clone() };
-        if let Some(queues) = self.several.read().expect(NO_PANIC).get(&module) {
-            return queues.clone();
-        }
-        self.several.write().expect(NO_PANIC).entry(module).or_insert_with(|| (self.start)()).clone()
+    /// The keys of all modules that have queues.
+    pub fn queue_keys(&self) -> Vec<u64> {
+        self.queues.keys()
+    }
+
+    /// Frees the queues of a module that was removed.
+    pub fn free_queues(&self, module: u64) {
+        self.queues.remove(module);
     }
 
     /// Runs a query: linearizably or, if `stale`, on this node's current state. `client` is the key for fair
     /// scheduling.
     pub async fn query(&self, client: SocketAddr, request: Request, stale: bool) -> Result<Answer, Refusal> {
         let module = (self.module)(&request.path);
-        self.ask(client, request, module, &self.queues(module).single[usize::from(stale)]).await
+        self.ask(client, request, module, &self.queues.get(module).single[usize::from(stale)]).await
     }
 
     /// Runs a `before` hook, as a linearizable query.
     pub async fn hook(&self, client: SocketAddr, request: Request) -> Result<Answer, Refusal> {
         let _share = self.hook_shares.take(source(client), weight(&request))?;
         let module = (self.module)(&request.path);
-        self.ask(client, request, module, &self.queues(module).hooks).await
+        self.ask(client, request, module, &self.queues.get(module).hooks).await
     }
 
     /// Runs a query for a subscription. The response includes the read set, which tells when it may have changed.
     pub async fn follow(&self, client: SocketAddr, request: Request, stale: bool) -> Result<Answer, Refusal> {
         let module = (self.module)(&request.path);
-        self.ask(client, request, module, &self.queues(module).followed[usize::from(stale)]).await
+        self.ask(client, request, module, &self.queues.get(module).followed[usize::from(stale)]).await
     }
 
     async fn ask(
@@ -206,7 +203,7 @@ impl Reads {
         let since = Instant::now();
         let waiter = BatchWaiter { answer, since, commands: queries, basis: 0, _reservation: reservation };
         let waiting = WaitingBatch { archive, waiter, since };
-        self.queues(module).batches[usize::from(stale)].send(waiting).map_err(|_| Refusal::ShuttingDown)?;
+        self.queues.get(module).batches[usize::from(stale)].send(waiting).map_err(|_| Refusal::ShuttingDown)?;
         answered.await.unwrap_or(Err(Refusal::ShuttingDown))
     }
 }

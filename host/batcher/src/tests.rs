@@ -1,6 +1,7 @@
 //! Tests the sealing rules under paused time, and batches that are rejected, lost or late. Consensus is a test double,
 //! because a real one can't produce such faults on demand.
 
+mod admission;
 mod bulk;
 mod retries;
 
@@ -9,11 +10,13 @@ use std::pin::Pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use raftlet_machine::{Method, Replies, Reply};
+use raftlet_machine::{Batch, Method, Replies, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::sealer::RETRY_PAUSE;
 use super::*;
+use raftlet_config::Batching;
 use raftlet_entry::codec::log_id;
 use raftlet_program::{BatchReplies, CommandReply, Failure, RequestId};
 

@@ -73,6 +73,7 @@ pub fn through_wasm(module: &Module, map: Map, batch: &[u8], first_command: u64)
         time_ms: 0,
         leading_since_ms: 0,
         first_command,
+        level: LEVEL,
         seed: 0,
         store_bytes_max: 0,
         own: None,
@@ -129,7 +130,7 @@ pub fn replica(engine: &Engine, map: Map) -> Replica {
         replica.apply(&entry).expect("the module compiles");
     }
     let state = &mut replica.state;
-    state.applied = state.applied.map(|id| log_id(1, id.index + 1));
+    state.cluster.applied = state.applied.map(|id| log_id(1, id.index + 1));
     Arc::make_mut(&mut state.mounts[0]).map = map;
     replica
 }

@@ -2,7 +2,7 @@
 //!
 //! A deployment has three phases: the module's bytes are written to the log in chunks, every voter compiles them in the
 //! background, and a single entry then switches all nodes to the new module. This file only proposes entries. Their
-//! effect is decided deterministically in `state/src/part.rs`.
+//! effect is decided deterministically in `state/src/module/deploy.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::select_all;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
 use super::settings::{changed, check_size};
-use raftlet_entry::{BatchId, Kind};
+use raftlet_entry::{BatchId, Kind, LEVEL};
 use raftlet_program::{ChangeError, Compiler, Credential, Description, Feature, Limits, Settings};
 use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::snapshot::read_module;
 use raftlet_state::{
-    Activation, Deployed, MODULE_IMPORTS, Mount, PIECE_BYTES, Published, Reach, ReachChange, Removal, RestoreOrder,
-    Retained, ScheduleChange, Step, TokenChange, View, check_path,
+    Activation, CHUNK_BYTES, Deployed, MODULE_IMPORTS, Mount, NumberBound, Reach, ReachChange, Removal, RestoreOrder,
+    Retained, ScheduleChange, State, TokenChange, Uploads, View, check_path,
 };
 
 /// How long a proposal waits for a leader.
@@ -35,6 +36,10 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a change to be applied, including the first step of its migration.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How many chunks of an upload are in the log and not yet applied. Other modules' writes queue behind them.
+const CHUNKS_AT_ONCE: usize = 4;
+/// Further deployments and restores on this node wait for these.
+const UPLOADS_PER_NODE_MAX: usize = 8;
 
 pub struct Deployer {
     pub(super) consensus: Arc<Consensus>,
@@ -43,6 +48,8 @@ pub struct Deployer {
     pub(super) recent_states: Arc<RecentStates>,
     /// Reads past entries for dry runs.
     pub(super) log: LogReader,
+    /// See [`Deployer::upload_slot`].
+    pub(super) upload_slots: Semaphore,
 }
 
 /// A request to deploy a module at a path.
@@ -65,7 +72,7 @@ pub struct NewModule {
 /// The active and the previous module at the path skip validation, so that stricter rules never block a rollback.
 pub(super) fn check(
     compiler: &dyn Compiler,
-    state: &Published,
+    state: &State,
     wanted: &Activation,
     module: &[u8],
 ) -> Result<(u32, Vec<(String, u64)>), String> {
@@ -123,7 +130,7 @@ impl Deployer {
             });
             check_size(before, sealed.len(), if state.has(Feature::LargeSnapshotHeaders) { 0 } else { others.sum() })?;
         }
-        let activation = Activation::of(module, state.cluster, *limits, self.compiler.identity(state.level));
+        let activation = Activation::of(module, state.cluster_id, *limits, self.compiler.identity(state.level));
         Ok(Activation { path: path.clone(), settings: sealed, ..activation })
     }
 
@@ -146,6 +153,7 @@ impl Deployer {
         if self.is_active(&activation, reach.as_ref()) {
             return Ok(None);
         }
+        let _slot = self.upload_slot().await;
         let needs = self.compile(activation.clone(), module.clone()).await?;
         let is_there = |mount: &Mount| mount.module.active.activation.digest == activation.digest;
         if !self.view.borrow().mount(&activation.path).is_some_and(is_there) {
@@ -230,6 +238,7 @@ impl Deployer {
         backup: &Bytes,
         basis: Option<u64>,
     ) -> Result<Arc<Deployed>, ChangeError> {
+        let _slot = self.upload_slot().await;
         for _ in 0..ATTEMPTS {
             let Some(id) = self.upload(backup).await? else { continue };
             return self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await;
@@ -245,14 +254,19 @@ impl Deployer {
     /// # Errors
     /// As for [`Deployer::deploy`].
     pub async fn remove(&self, path: &str) -> Result<Arc<Deployed>, String> {
-        let state = self.view.borrow().clone();
-        let mount =
-            state.mount(path).ok_or_else(|| format!("no module is deployed at {path}; see `raftlet module list`"))?;
-        let retained = Retained::new(mount.module.active.activation.limits, mount.reach.is_by_host_only());
-        let retained =
-            Some(retained).filter(|retained| state.has(Feature::RetainedLimits) && *retained != Retained::default());
-        drop(state);
-        self.change(self.new_id(), Kind::RemoveModule, Removal { path: path.into(), retained }.to_bytes()).await
+        loop {
+            let is_bounded = self.view.borrow().has(Feature::NumberBounds);
+            if is_bounded {
+                self.settled(path).await?;
+            }
+            let removal = removal(&self.view.borrow(), path, is_bounded)?;
+            let basis = removal.bound.map(|bound| bound.index);
+            match self.change_at(self.new_id(), Kind::RemoveModule, removal.to_bytes(), basis).await {
+                // A restore may have raised the module's command number.
+                Err(ChangeError::Outdated) => {}
+                result => return result.map_err(|why| why.to_string()),
+            }
+        }
     }
 
     /// # Errors
@@ -303,26 +317,41 @@ impl Deployer {
         }
     }
 
+    /// Waits until this node may start another upload. The cluster keeps a limited number, and evicts the oldest. So
+    /// each node uses only its share of them, from the upload until the entry that consumes it.
+    async fn upload_slot(&self) -> SemaphorePermit<'_> {
+        let level = self.view.borrow().level;
+        let nodes = self.view.borrow().membership.nodes().count();
+        let share = (Uploads::capacity(level) / nodes.max(1)).clamp(1, UPLOADS_PER_NODE_MAX);
+        let permits = (Uploads::capacity(LEVEL) / share) as u32;
+        self.upload_slots.acquire_many(permits).await.expect("it is never closed")
+    }
+
     /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns the id for the entry
     /// that will use the upload, or None if a chunk was lost.
-    async fn upload(&self, module: &Bytes) -> Result<Option<BatchId>, String> {
-        let (mut id, mut pieces) = (self.new_id(), Vec::new());
-        for start in (0..module.len()).step_by(PIECE_BYTES) {
-            let piece = module.slice(start..module.len().min(start + PIECE_BYTES));
-            pieces.push(self.propose(id, Kind::ModuleChunk, piece).await?);
-            id.sequence += 1;
+    async fn upload(&self, bytes: &Bytes) -> Result<Option<BatchId>, String> {
+        let mut id = self.new_id();
+        for round in bytes.chunks(CHUNKS_AT_ONCE * CHUNK_BYTES) {
+            let mut proposed = Vec::new();
+            for chunk in round.chunks(CHUNK_BYTES) {
+                proposed.push(self.propose(id, Kind::ModuleChunk, bytes.slice_ref(chunk)).await?);
+                id.sequence += 1;
+            }
+            let has_arrived = |state: &State| state.uploads.whole(id).is_some();
+            if !has_arrived(&*self.applied(select_all(proposed).map(drop), has_arrived).await?) {
+                return Ok(None);
+            }
         }
-        let is_whole = |state: &Published| state.uploads.whole(id).is_some();
-        let state = self.applied(select_all(pieces).map(drop), is_whole).await?;
-        Ok(is_whole(&state).then_some(id))
+        let uploaded = self.view.borrow().uploads.whole(id).map(|chunks| chunks.iter().map(Bytes::len).sum());
+        Ok((uploaded.unwrap_or(0) == bytes.len()).then_some(id))
     }
 
     /// Waits until `is_done` holds or `lost` resolves, and returns the state at that moment.
     async fn applied(
         &self,
         lost: impl Future<Output = ()>,
-        is_done: impl Fn(&Published) -> bool,
-    ) -> Result<Arc<Published>, String> {
+        is_done: impl Fn(&State) -> bool,
+    ) -> Result<Arc<State>, String> {
         let mut view = self.view.clone();
         let lost = async {
             lost.await;
@@ -394,7 +423,7 @@ impl Deployer {
                 }
             };
             let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
-            let ours = |state: &Published| state.deployed.iter().any(|deployed| deployed.id == id);
+            let ours = |state: &State| state.deployed.iter().any(|deployed| deployed.id == id);
             let state = self.applied(proposed, ours).await?;
             if let Some(deployed) = state.deployed.iter().find(|deployed| deployed.id == id) {
                 return match &deployed.result {
@@ -411,32 +440,15 @@ impl Deployer {
         let leads = leader.wait_for(|leader| leader.is_some_and(|leader| leader.here)).await.ok()?;
         leads.map(|leader| leader.term)
     }
+}
 
-    /// Background task: while this node is the leader, proposes the next step of each running migration.
-    pub(super) async fn migrate(self: Arc<Self>) {
-        let mut view = self.view.clone();
-        while self.leads().await.is_some() {
-            let step = view.borrow_and_update().mounts.iter().find_map(|mount| {
-                let migration = mount.migration.as_ref().filter(|migration| migration.failed.is_none())?;
-                Some(Step { path: mount.path().into(), steps: migration.steps })
-            });
-            let Some(step) = step else {
-                if view.changed().await.is_err() {
-                    return;
-                }
-                // Don't wake up for every applied entry.
-                sleep(POLL_INTERVAL).await;
-                continue;
-            };
-            drop(self.propose(self.new_id(), Kind::MigrateModule, step.to_bytes()).await);
-            // A lost step is proposed again. A duplicate step is ignored when it is applied.
-            let is_over = |state: &Published| {
-                let migration = state.mount(&step.path).and_then(|mount| mount.migration.as_ref());
-                migration.is_none_or(|migration| migration.steps != step.steps || migration.failed.is_some())
-            };
-            drop(timeout(PROPOSE_TIMEOUT, view.wait_for(|state| is_over(state))).await);
-        }
-    }
+/// The entry that removes the module at this path.
+fn removal(state: &State, path: &str, is_bounded: bool) -> Result<Removal, String> {
+    let mount =
+        state.mount(path).ok_or_else(|| format!("no module is deployed at {path}; see `raftlet module list`"))?;
+    let retained = Retained::new(mount.module.active.activation.limits, mount.reach.is_by_host_only());
+    let retained = (state.has(Feature::RetainedLimits) && retained != Retained::default()).then_some(retained);
+    Ok(Removal { path: path.into(), retained, bound: NumberBound::of(state, path).filter(|_| is_bounded) })
 }
 
 /// Returns whether this node has compiled the module that the entry `id` will activate, and starts compiling if
@@ -447,7 +459,9 @@ pub(super) fn prepare(compiler: &dyn Compiler, view: &View, id: BatchId, activat
         // `cluster upgrade` recompiles active modules, for which there is no upload.
         let mut active = state.mounts.iter().map(|mount| &mount.module.active);
         let active = active.find(|active| active.activation.digest == activation.digest);
-        active.map(|active| active.module.clone()).or_else(|| state.uploads.whole(id).map(Bytes::copy_from_slice))
+        active
+            .map(|active| active.module.clone())
+            .or_else(|| state.uploads.whole(id).map(|chunks| chunks.concat().into()))
     };
     compiler.prepare(&activation.digest, activation.limits.of_engine(&activation.engine), &module)
 }

@@ -14,7 +14,7 @@ use openraft::EntryPayload;
 use raftlet_entry::{Entry, Kind, Proposal};
 use raftlet_machine::{ArchivedReply, Batch, Method};
 use raftlet_program::{Compiler, Description, LocalFault, ReplyView, STACK_BYTES, Secret};
-use raftlet_state::{Activation, Backlog, ClusterSecret, Loader, Published, Replica, TakenOver, View};
+use raftlet_state::{Activation, Backlog, ClusterSecret, ConsistentState, Loader, Replica, State, TakenOver, View};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -32,7 +32,7 @@ const ALIKE_SHOWN_MAX: usize = 40;
 
 /// Recent states of this node, oldest first. A replay starts from one of them.
 #[derive(Default)]
-pub struct RecentStates(Mutex<VecDeque<Arc<Published>>>);
+pub struct RecentStates(Mutex<VecDeque<Arc<ConsistentState>>>);
 
 /// The result of a dry run.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -72,14 +72,14 @@ impl RecentStates {
         // Retain the first state right after bootstrap, so that a new cluster's first commands can be replayed.
         drop(view.wait_for(|state| state.is_founded()).await);
         loop {
-            if let Ok(state) = loader.whole().await {
+            if let Ok(state) = loader.consistent_state().await {
                 self.keep(state);
             }
             tokio::time::sleep(RETAIN_INTERVAL).await;
         }
     }
 
-    fn keep(&self, state: Arc<Published>) {
+    fn keep(&self, state: Arc<ConsistentState>) {
         let mut states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if states.back().is_none_or(|last| last.applied < state.applied) {
             states.push_back(state);
@@ -90,8 +90,8 @@ impl RecentStates {
     }
 
     /// Returns the oldest retained state that has the same modules as `now`.
-    pub(super) fn with_modules_of(&self, now: &Published) -> Option<Arc<Published>> {
-        let modules = |state: &Published| -> Vec<_> {
+    pub(super) fn with_modules_of(&self, now: &State) -> Option<Arc<ConsistentState>> {
+        let modules = |state: &State| -> Vec<_> {
             state.mounts.iter().map(|mount| (mount.since, mount.module.active.activation.clone())).collect()
         };
         let (states, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), modules(now));
@@ -104,8 +104,8 @@ pub(super) struct DryRun {
     pub compiler: Arc<dyn Compiler>,
     pub log: Box<dyn Backlog>,
     /// The state from which commands are replayed, if one is available.
-    pub before: Option<Arc<Published>>,
-    pub now: Arc<Published>,
+    pub before: Option<Arc<ConsistentState>>,
+    pub now: Arc<State>,
     pub activation: Activation,
     pub module: Bytes,
 }
@@ -132,9 +132,11 @@ impl DryRun {
         // Use throwaway randomness: the report must not reveal the real session tokens of replayed logins.
         secret.replace_randomness(Secret::draw());
         let secret = Arc::new(secret);
-        let replica = |state: &Published| {
-            let state = Published { secret: secret.clone(), ..state.clone() };
-            let mut replica = Replica::of(state, compiler.clone(), Arc::default());
+        let replica = |state: &State| {
+            let mut state = state.clone();
+            state.cluster.secret = secret.clone();
+            // Only responses are compared, and only the deployed module of `now` is used, so other modules may lag.
+            let mut replica = Replica::of(ConsistentState { state, digest: [0; 32] }, compiler.clone(), Arc::default());
             replica.tools.last_before = u64::MAX;
             replica
         };
@@ -224,7 +226,7 @@ fn is_same(old: ReplyView<'_>, new: ReplyView<'_>) -> bool {
 }
 
 /// Tests a rollback, and returns why it would fail. `then` is a copy of the state with the new module active.
-fn no_way_back(mut then: Replica, now: &Published, path: &str) -> Result<Option<String>, LocalFault> {
+fn no_way_back(mut then: Replica, now: &State, path: &str) -> Result<Option<String>, LocalFault> {
     let Some(mount) = now.mount(path) else { return Ok(None) };
     let (present, until) = (&mount.module.active, Some(Instant::now() + REPLAY_TIME_MAX));
     if let Err(why) = then.migrate_all(path, until)? {

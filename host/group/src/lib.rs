@@ -20,7 +20,7 @@ use openraft::storage::RaftLogStorage as _;
 use raftlet_batcher::{Batcher, PendingBatches, Propose, Ran, ReadPort, Reads};
 use raftlet_config::NodeConfig;
 use raftlet_disk::Space;
-use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, Kind, LogId};
+use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, Kind, LEVEL, LogId};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_machine::Request;
 use raftlet_metrics::Metrics;
@@ -30,9 +30,10 @@ use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, Proposals,
 use raftlet_state::health::Health;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{
-    Applied, ApplyFault, Backlog, Gate, Held, Outlook, Published, Queries, StateMachine, Subscribers, View,
+    Applied, ApplyFault, Backlog, Gate, Held, Lag, Outlook, Queries, State, StateMachine, Subscribers, Uploads, View,
 };
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 use bootstrap::{other_module, plan};
@@ -45,12 +46,16 @@ mod bootstrap;
 mod built_in;
 mod deploy;
 mod dry_run;
+mod migrations;
 mod settings;
 mod ticker;
 mod upgrade;
 
 /// Delay between attempts to get the commit index from the leader.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(50);
+
+/// How long a module's oldest task may have waited before its further batches are held back.
+const BACKLOG_MAX: Duration = Duration::from_millis(200);
 
 /// The log's directory, relative to the data directory.
 pub const LOG_DIR: &str = "raft-log";
@@ -76,7 +81,7 @@ pub struct Group {
     apply_fault: ApplyFault,
     /// The index that this node must apply before it serves requests. Set when [`catch_up`] returns.
     needed: Arc<OnceLock<u64>>,
-    tasks: [AbortHandle; 6],
+    tasks: [AbortHandle; 7],
 }
 
 impl Stored {
@@ -199,12 +204,15 @@ impl Group {
             view: view.clone(),
             recent_states,
             log: log_reader,
+            upload_slots: Semaphore::new(Uploads::capacity(LEVEL)),
         });
         let migrating = tokio::spawn(deployer.clone().migrate());
         let ticking = tokio::spawn(deployer.clone().tick());
         let polling = tokio::spawn(deployer.clone().poll_peers());
         let marking = tokio::spawn(mark(log.clone(), view.clone()));
-        let tasks = [catching_up, remembering, migrating, ticking, polling, marking].map(|task| task.abort_handle());
+        let freeing = tokio::spawn(free_queues(batcher.clone(), reads.clone(), view.clone(), deadline));
+        let tasks =
+            [catching_up, remembering, migrating, ticking, polling, marking, freeing].map(|task| task.abort_handle());
         Ok(Group {
             config,
             consensus,
@@ -288,8 +296,8 @@ impl Applied for ApplyListener {
         self.pending.applied(id, log_id, replies);
     }
 
-    fn term_began(&self, term: u64) {
-        self.in_flight.term_began(term);
+    fn term_began(&self, term: u64, unfinished: &[BatchId]) {
+        self.in_flight.term_began(term, unfinished);
     }
 
     fn withheld(&self, id: BatchId) {
@@ -311,6 +319,20 @@ async fn mark(log: SledLog, mut view: View) {
     }
 }
 
+/// Background task: frees the request queues of removed modules, once the deadlines of their last requests have passed.
+async fn free_queues(batcher: Batcher, reads: Reads, view: View, deadline: Duration) {
+    loop {
+        let mut removed = [batcher.queue_keys(), reads.queue_keys()].concat();
+        let current = view.borrow().queue_keys();
+        removed.retain(|key| !current.contains(key));
+        tokio::time::sleep(2 * deadline).await;
+        for key in removed {
+            batcher.free_queue(key);
+            reads.free_queues(key);
+        }
+    }
+}
+
 /// Connects the batcher to Raft and the state machine.
 struct Port {
     proposals: Proposals,
@@ -324,13 +346,13 @@ impl Propose for Port {
     type Lost = Proposed;
 
     async fn propose(&self, sequence: u64, batch: Bytes, basis: u64) -> Result<Proposed, Refusal> {
-        let is_outdated = |state: &Published, basis| state.is_outdated(basis, Kind::Batch, &batch);
+        let is_outdated = |state: &State, basis| state.is_outdated(basis, Kind::Batch, &batch);
         // Backpressure: the log must not grow faster than the module applies it. Also, until the module has applied its
         // last change, commands that were prepared again would only be outdated again.
-        let is_ready = |state: &Arc<Published>| {
+        let is_ready = |state: &Arc<State>| {
             let is_changing =
-                || is_outdated(state, basis) && is_outdated(state, state.moment_of_batch(&batch).log_id.index);
-            !state.waits_for_module(&batch) && !is_changing()
+                || is_outdated(state, basis) && is_outdated(state, state.context_of_batch(&batch).log_id.index);
+            !is_backlogged(state, &batch) && !is_changing()
         };
         let mut view = self.view.clone();
         let checked =
@@ -341,9 +363,17 @@ impl Propose for Port {
     }
 
     fn refusal(&self, batch: &[u8]) -> Option<Refusal> {
-        let is_busy = || self.view.borrow().waits_for_module(batch);
+        let is_busy = || is_backlogged(&self.view.borrow(), batch);
         self.proposals.no_room().map(Refusal::DiskFull).or_else(|| is_busy().then_some(Refusal::ModuleBusy))
     }
+}
+
+/// Whether a module of this batch has a long queue although each node admits only about two of its batches
+/// (`batcher/src/window.rs`). Either earlier batches have timed out, or this node is behind the others.
+fn is_backlogged(state: &State, batch: &[u8]) -> bool {
+    let admitted = || 2 * state.membership.nodes().count();
+    let is_long = |lag: Lag| lag.since.elapsed() > BACKLOG_MAX && lag.tasks >= admitted();
+    state.any_module_of(batch, |mount| mount.lag.is_some_and(is_long))
 }
 
 impl ReadPort for Port {
@@ -352,7 +382,7 @@ impl ReadPort for Port {
     }
 
     fn module(&self, path: &str) -> Option<u64> {
-        self.view.borrow().one_of_several(path)
+        self.view.borrow().queue_key(path)
     }
 
     async fn applied(&self, index: u64, paths: &[&str]) {
@@ -363,8 +393,10 @@ impl ReadPort for Port {
     }
 
     async fn run(&self, batch: Bytes, run: Run) -> Result<Ran, Refusal> {
-        let state = self.view.borrow().clone();
-        let LogId { leader_id, index } = state.moment_of_batch(&batch).log_id;
+        let mut view = self.view.clone();
+        let can_run = |state: &Arc<State>| !state.any_module_of(&batch, |mount| !mount.is_compiled());
+        let state = view.wait_for(can_run).await.map_err(|_| Refusal::ShuttingDown)?.clone();
+        let LogId { leader_id, index } = state.context_of_batch(&batch).log_id;
         let (replies, read_sets) = self.queries.run(state, batch, run).await.map_err(|why| {
             tracing::error!("this node failed to run queries: {why}");
             Refusal::LocalFault(why)
@@ -395,8 +427,9 @@ pub fn doubts(gate: &Gate) -> Result<(), Refusal> {
 ///
 /// A module that was lagging on the leader too is slow on every node, so the node doesn't wait for it.
 async fn catch_up(port: &Port, contact: &Contact, committed: u64) -> u64 {
-    let is_there =
-        |state: &Published, index: u64| state.applied_index() >= index && state.covers(&[], index.min(state.vouched));
+    let is_there = |state: &State, index: u64| {
+        state.applied_index() >= index && state.covers(&[], index.min(state.leader_settled))
+    };
     let newest = async {
         loop {
             match port.read_index().await {

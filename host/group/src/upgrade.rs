@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftlet_entry::{Kind, LEVEL, Upgrade};
 use raftlet_machine::CLUSTER;
 use raftlet_raft::Build;
-use raftlet_state::{Activation, Deployed, Published, draw_secret};
+use raftlet_state::{Activation, Deployed, State, draw_secret};
 use tokio::time::sleep;
 
 use super::deploy::Deployer;
@@ -134,7 +134,7 @@ impl Deployer {
     }
 }
 
-fn is_done(state: &Published, upgrade: &Upgrade) -> bool {
+fn is_done(state: &State, upgrade: &Upgrade) -> bool {
     let is_ours = |engine: &String| *engine == upgrade.engine;
     state.level >= upgrade.level && state.mounts.iter().all(|mount| is_ours(&mount.module.active.activation.engine))
 }

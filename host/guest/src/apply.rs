@@ -3,7 +3,7 @@
 //!
 //! When a command fails, the batch's writes are discarded and the batch runs again on a fresh instance without that
 //! command. After [`CULPRITS_MAX`] failures, or when a failure can't be attributed to one command, the remaining
-//! commands run one by one. `raftlet-state` then takes the store's writes and the responses.
+//! commands run one by one. From feature level 4 they also do when a command runs out of fuel. `raftlet-state` then takes the store's writes and the responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use raftlet_machine::{Batch, Method, Request};
 use raftlet_program::{
-    Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, KeyRange, Limits, LocalFault,
-    Migrated, Program, QueryBounds, ReadStore, RequestId, Secrets, Settings, ValidBatch,
+    Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, Feature, KeyRange, Limits,
+    LocalFault, Migrated, Program, QueryBounds, ReadStore, RequestId, Secrets, Settings, ValidBatch,
 };
 
 use super::attempt::{Attempt, Job, Verdict};
@@ -136,6 +136,7 @@ impl Module {
             seed: 0,
             store_bytes_max: 0,
             own: None,
+            level: 1,
         };
         let started = Instant::now();
         let job = self.job(&context, batch);
@@ -232,6 +233,13 @@ impl<'a> BatchRun<'a> {
                 store.discard();
             }
             match verdict {
+                // Alone, a command also has the frame's fuel, and it is the one that initializes the instance. Only
+                // that result counts, so that it doesn't depend on the command's position.
+                Verdict::Culprit(_, Failure::OutOfFuel)
+                    if run.len() > 1 && Feature::FuelRetry.is_enabled_at(self.job.context.level) =>
+                {
+                    return self.one_by_one(run).map(|()| None);
+                }
                 Verdict::Culprit(at, failure) if culprits < CULPRITS_MAX => {
                     culprits += 1;
                     self.budget = self.budget.saturating_sub(burnt);

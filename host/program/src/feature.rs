@@ -40,6 +40,12 @@ pub enum Feature {
     LargeSnapshotHeaders,
     /// Restoring a module replaces its key, which ends its login sessions.
     RestoreRekeys,
+    /// The entry that removes a module bounds its command number, so a new module doesn't wait for the removed one.
+    NumberBounds,
+    /// 64 uploads can be in progress at once, instead of 8.
+    ManyUploads,
+    /// A command that runs out of fuel in a batch is run again alone.
+    FuelRetry,
 }
 
 impl Feature {
@@ -50,7 +56,7 @@ impl Feature {
             HostNames | WholeBatches => 2,
             ResultDigests | ModuleKeys | StoreQuotas | ModuleRestore | HostHeaders | TenantTokens | CountedStack => 3,
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
-            | LargeSnapshotHeaders | RestoreRekeys => 4,
+            | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry => 4,
         }
     }
 

@@ -185,6 +185,8 @@ pub struct Context {
     /// Not part of the contract's context: the module reads these through `settings.get`. None if the cluster has no
     /// secret yet.
     pub own: Option<Secrets>,
+    /// The cluster's feature level. Not part of the contract's context.
+    pub level: u32,
 }
 
 /// Bounds on a run of queries, in addition to the module's limits.

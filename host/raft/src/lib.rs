@@ -21,6 +21,7 @@ mod snapshots;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, ServerState, SnapshotPolicy};
@@ -91,6 +92,7 @@ pub struct Leader {
 pub struct Consensus {
     pub proposals: Proposals,
     pub leader: watch::Receiver<Option<Leader>>,
+    audit: Arc<Audit>,
     leadership: Leadership,
     disks: Arc<Disks>,
     pub contact: Arc<Contact>,
@@ -281,7 +283,7 @@ impl Consensus {
             peers: peers.clone(),
             raft: raft.clone(),
             proposals: proposals.clone(),
-            audit,
+            audit: audit.clone(),
             space: disks.space.clone(),
             contact: contact.clone(),
             serving: serving.clone(),
@@ -317,6 +319,7 @@ impl Consensus {
         }
         tasks.spawn(leadership.clone().transfer_when_disk_is_low());
         Ok(Consensus {
+            audit,
             proposals,
             leader,
             leadership,
@@ -380,6 +383,11 @@ impl Consensus {
     pub fn client_url_of(&self, node: NodeId) -> Option<String> {
         let builds = &self.peers.builds;
         if node == *self.raft.node_id() { builds.client_url.get().cloned() } else { builds.client_url_of(node) }
+    }
+
+    /// An index that all modules of a quorum had applied at least `ago` before now, or 0.
+    pub fn applied_by_quorum(&self, ago: Duration) -> u64 {
+        self.audit.applied_by_quorum(ago)
     }
 
     /// The other members that are low on disk space. Only the leader knows; other nodes return `None`.

@@ -167,7 +167,7 @@ async fn run(
 ) -> anyhow::Result<Outcome> {
     let fault = |e: raftlet_program::LocalFault| anyhow!("{}", e.0);
     let mut replica = Replica::new(compiler.clone(), Arc::default());
-    replica.state.secret = ClusterSecret::for_tests().into();
+    replica.state.cluster.secret = ClusterSecret::for_tests().into();
     for (kind, bytes) in [(Kind::ModuleChunk, module.clone()), (Kind::ActivateModule, activation.clone())] {
         replica.apply(&entry(&replica, kind, bytes)).map_err(fault)?;
     }
@@ -190,7 +190,7 @@ async fn run(
                 reply_bytes_max: limits::REPLIES_BYTES_MAX,
                 is_followed: false,
             };
-            queries.run(Arc::new(replica.state()), batch, run).await.map_err(|why| anyhow!(why))?.0
+            queries.run(Arc::new(replica.state.clone()), batch, run).await.map_err(|why| anyhow!(why))?.0
         } else {
             let done = replica.apply(&entry(&replica, Kind::Batch, batch)).map_err(fault)?;
             done.context("the batch produced no responses")?.replies
@@ -217,7 +217,7 @@ fn restored(compiler: &Arc<Unsealed>, replica: Replica) -> anyhow::Result<Replic
     let snapshots = Snapshots::open(dir.path())?;
     let loaded = snapshots.load(&snapshots.build(&replica.state())?)?;
     let mut state = raftlet_state::restore(&**compiler, loaded, &[]).map_err(|fault| anyhow!("{}", fault.0))?;
-    state.secret = replica.state.secret;
+    state.state.cluster.secret = replica.state.cluster.secret;
     Ok(Replica::of(state, compiler.clone(), Arc::default()))
 }
 

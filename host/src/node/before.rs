@@ -20,7 +20,7 @@ use raftlet_program::{
     Answer, BatchAnswer, BatchReplies, CommandReply, Description, Failure, Feature, PREFIX, Refusal, RequestId, Route,
 };
 use raftlet_raft::clock::now_ms;
-use raftlet_state::Published;
+use raftlet_state::State;
 
 use super::service::Service;
 
@@ -39,7 +39,7 @@ enum Screening {
     Read,
 }
 
-fn screening(state: &Published, method: Method, path: &str) -> Option<Screening> {
+fn screening(state: &State, method: Method, path: &str) -> Option<Screening> {
     let (at, below) = state.route(path).filter(|_| state.has(Feature::HostHeaders))?;
     screening_by(state.mounts[at].module.program.description(), method, below)
 }
@@ -86,9 +86,9 @@ fn normalized(path: &str) -> String {
 
 /// A keyed hash of the original request without its idempotency key. A retry has the same hash, and it can't be used to
 /// guess a password.
-fn mark(state: &Published, request: &Request) -> Option<Header> {
+fn mark(state: &State, request: &Request) -> Option<Header> {
     let (at, _) = state.route(&request.path)?;
-    let key = state.moment_of(at).own(&state.mounts[at])?.key;
+    let key = state.context_of(at).secrets_of(&state.mounts[at])?.key;
     let mut original = request.clone();
     original.headers.retain(|header| header.name != IDEMPOTENCY_KEY);
     let hash = key.derive(&[b"original", &Batch { commands: vec![original] }.to_bytes()]);
@@ -206,7 +206,7 @@ impl Service {
 }
 
 /// The commands of a batch with their screenings, or `None` if no command needs screening.
-fn screened(state: &Published, archive: &[u8]) -> Option<Vec<(Request, Option<Screening>)>> {
+fn screened(state: &State, archive: &[u8]) -> Option<Vec<(Request, Option<Screening>)>> {
     let commands = &Batch::access(archive).ok()?.commands;
     let of = |command: &ArchivedRequest| screening(state, command.method.into(), &command.path);
     commands.iter().find_map(of)?;

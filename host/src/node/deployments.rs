@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftlet_group::{Group, NewModule};
 use raftlet_http::{ModuleChange, ModuleSpec};
 use raftlet_program::{ChangeError, Feature, Limits, SHARED, Scope};
-use raftlet_state::{Published, ROOT, ReachChange, Retained, TokenChange};
+use raftlet_state::{ROOT, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
 use super::shown::module_status;
@@ -96,7 +96,7 @@ impl Plan<'_> {
     }
 
     /// Each module has its own quota, so a tenant may create a module only at its own path.
-    fn check_path(&self, state: &Published) -> Result<(), String> {
+    fn check_path(&self, state: &State) -> Result<(), String> {
         match self.tenant.map(Scope::module) {
             Some(own) if own != self.path && state.mount(self.path).is_none() => Err(format!(
                 "no module is deployed at {}, and only the cluster's operators can create one other than {own}",
@@ -111,7 +111,7 @@ impl Plan<'_> {
         }
     }
 
-    fn new_module(&self, state: &Published, order: ModuleSpec, basis: Option<u64>) -> Result<NewModule, String> {
+    fn new_module(&self, state: &State, order: ModuleSpec, basis: Option<u64>) -> Result<NewModule, String> {
         self.check_path(state)?;
         let ModuleSpec { module, limits, settings: set, hosts, host_only, public, .. } = order;
         let path = self.path;
@@ -133,7 +133,7 @@ impl Plan<'_> {
     }
 
     /// The module that was at the path before the present one. A rollback by the cluster's operators restores its limits, too.
-    fn previous_module(&self, state: &Published, basis: Option<u64>) -> Result<NewModule, String> {
+    fn previous_module(&self, state: &State, basis: Option<u64>) -> Result<NewModule, String> {
         let path = self.path;
         let mount = state.mount(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
         let previous = mount
@@ -150,7 +150,7 @@ impl Plan<'_> {
     }
 
     /// The limits of the module at the path, or of the one that was removed there, or the defaults; with those in `set` replaced.
-    fn limits(&self, state: &Published, set: &[(String, u64)]) -> Result<Limits, String> {
+    fn limits(&self, state: &State, set: &[(String, u64)]) -> Result<Limits, String> {
         let present = state.mount(self.path).map(|mount| mount.module.active.activation.limits);
         // Without a share, one tenant could use up the disk quota, and nobody could write.
         let has_share = self.path != ROOT && state.has(Feature::StoreQuotas);
@@ -193,7 +193,7 @@ pub fn unknown_limit(name: &str) -> String {
 }
 
 /// The names of the tokens with a path that give access to a module at `path`, and whether each is for nothing else.
-fn tokens(state: &Published, path: &str) -> Vec<(String, bool)> {
+fn tokens(state: &State, path: &str) -> Vec<(String, bool)> {
     let others = state.mounts.iter().map(|mount| mount.path()).filter(|other| *other != path);
     let modules = others.chain([path]);
     let scoped = state.tokens.values().map(|token| &token.caller).filter(|caller| caller.path.is_part());

@@ -70,7 +70,7 @@ impl Operator {
         let covered = timeout(CATCH_UP, view.wait_for(|state| state.covers(&[path], index))).await;
         let state = covered.ok().and_then(Result::ok).map(|state| state.clone());
         let state = state.ok_or_else(|| format!("the module at {path} has not applied entry {index} in time"))?;
-        let at = state.find_moment(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
+        let at = state.find_context(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
         let (dir, named) = (self.service.process.config.dir.clone(), path.to_owned());
         let write = move || {
             let mut file = tempfile::tempfile_in(dir)?;

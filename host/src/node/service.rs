@@ -147,7 +147,7 @@ impl Service {
         commands: usize,
         basis: u64,
     ) -> Result<BatchAnswer, Refusal> {
-        let module = self.group.view.borrow().one_of_several_in(&archive);
+        let module = self.group.view.borrow().queue_key_of_batch(&archive);
         let mut answer = self.group.batcher.submit_batch(archive.clone(), commands, module, basis).await?;
         if let BatchReplies::Each(replies) = &mut answer.replies
             && replies.iter().any(|reply| matches!(reply, CommandReply::Failed(Failure::KeyReused)))
@@ -179,7 +179,7 @@ impl Api for Service {
         };
         let key = request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY);
         let key = key.map(|key| (request.path.clone(), key.value.clone()));
-        let module = self.group.view.borrow().one_of_several(&request.path);
+        let module = self.group.view.borrow().queue_key(&request.path);
         let mut answer = self.group.batcher.submit(request, module, basis).await?;
         if let Some((path, key)) = key {
             self.check_reuse(&mut answer.reply, &path, &key);
@@ -192,7 +192,7 @@ impl Api for Service {
     }
 
     fn basis_of_batch(&self, archive: &[u8]) -> u64 {
-        self.group.view.borrow().clone().moment_of_batch(archive).log_id.index
+        self.group.view.borrow().clone().context_of_batch(archive).log_id.index
     }
 
     async fn command_batch(

@@ -4,7 +4,7 @@ use raftlet_http::{HoldStatus, IdempotencyStatus, MigrationStatus, ModuleStatus}
 use raftlet_program::{Description, Scope};
 use raftlet_state::health::{Health, Why};
 use raftlet_state::idempotency::IdempotencyLimits;
-use raftlet_state::{Activation, Mount, Published};
+use raftlet_state::{Activation, Mount, State};
 
 pub(super) fn hold_status(health: &Health) -> Option<HoldStatus> {
     if let Some(doubt) = &health.doubt {
@@ -54,9 +54,10 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The modules that serve paths in this scope, or all modules without a scope.
-pub(super) fn shown<'s>(state: &'s Published, scope: Option<&Scope>) -> impl Iterator<Item = &'s Mount> {
+/// The modules that serve paths in this scope, or all modules without a scope. A new module is left out until it is
+/// compiled, because it has no description before that.
+pub(super) fn shown<'s>(state: &'s State, scope: Option<&Scope>) -> impl Iterator<Item = &'s Mount> {
     let answering = scope.map(|scope| scope.answered_by(state.mounts.iter().map(|mount| mount.path())));
     let is_shown = move |mount: &&Mount| answering.as_ref().is_none_or(|answering| answering.contains(&mount.path()));
-    state.mounts.iter().map(|mount| &**mount).filter(is_shown)
+    state.mounts.iter().map(|mount| &**mount).filter(|mount| mount.is_compiled()).filter(is_shown)
 }

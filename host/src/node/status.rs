@@ -33,7 +33,7 @@ impl Service {
         // Raft's metrics were read first, so the state can be ahead of them.
         let commit_index = raft.committed_index.max(state.applied_index());
         let lag = |mount: &Mount| {
-            let applied = state.find_moment(mount.path()).map_or(0, |moment| moment.log_id.index);
+            let applied = state.find_context(mount.path()).map_or(0, |applied| applied.log_id.index);
             (mount.path().to_owned(), commit_index.saturating_sub(applied))
         };
         Status {
@@ -49,7 +49,7 @@ impl Service {
             modules: shown(&state, scope).map(module_status).collect(),
             module_lag: shown(&state, scope).map(lag).collect(),
             // The digest is unknown while a module is lagging.
-            state_digest: if state.is_whole { hex(&state.digest) } else { String::new() },
+            state_digest: state.settled_digest.map_or_else(String::new, |digest| hex(&digest)),
             members: (raft.members.into_iter())
                 .map(|(id, member, votes)| raftlet_http::Member {
                     id,
@@ -125,6 +125,16 @@ impl Service {
         let behind = raft.committed_index.saturating_sub(state.applied_index());
         if behind > READY_LAG_MAX {
             return Err(format!("this node has {behind} committed entries left to apply"));
+        }
+        // A module that is slow on every node doesn't count, because then no quorum is ahead.
+        let tolerance = self.process.config.settings.limits.request_timeout / 2;
+        let expected = self.group.consensus.applied_by_quorum(tolerance);
+        if !state.covers(&[], expected) {
+            // Without the path, because anybody may read this.
+            return Err(format!(
+                "a module on this node is more than {} behind the other nodes; see module_lag in /_/status",
+                humantime::format_duration(tolerance)
+            ));
         }
         // A permanent learner is ready without a vote.
         let waits = |(id, member, votes): &(NodeId, Member, bool)| {

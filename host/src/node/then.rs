@@ -46,7 +46,7 @@ impl Service {
             if !is_own || state.changed_since(answer.index, &place.path) {
                 return;
             }
-            (state.one_of_several(&path), path, answer.index)
+            (state.queue_key(&path), path, answer.index)
         };
         if self.open_to_commands().is_err() {
             return;

@@ -7,6 +7,7 @@
 
 mod plan;
 mod record;
+pub(crate) mod retries;
 mod sealed;
 
 #[cfg(test)]

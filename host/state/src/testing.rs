@@ -2,20 +2,29 @@
 
 use std::sync::Arc;
 
+use raftlet_entry::codec::log_id;
 use raftlet_program::{
     Applied, BatchReplies, CommandStore, Compiler, Context, Description, Limits, LocalFault, Migrated, Program,
     QueryBounds, ReadStore, Secrets, Settings, ValidBatch,
 };
 
 use crate::map::Map;
-use crate::mounts::{Installed, Mount};
-use crate::{Activation, Published};
+use crate::module::{Installed, Mount};
+use crate::{Activation, ClusterState, State};
 
 /// A state with a module at each of these paths.
-pub fn with_modules(paths: &[&str]) -> Published {
+pub fn with_modules(paths: &[&str]) -> State {
     let mut mounts: Vec<Mount> = paths.iter().map(|path| mount(path, Map::new())).collect();
     mounts.sort_by(|a, b| a.path().cmp(b.path()));
-    Published { mounts: mounts.into_iter().map(Arc::new).collect(), ..without_modules() }
+    State { mounts: mounts.into_iter().map(Arc::new).collect(), ..State::default() }
+}
+
+/// Like [`with_modules`], at this feature level.
+pub fn at_level(level: u32, paths: &[&str]) -> State {
+    State {
+        cluster: ClusterState { level, applied: Some(log_id(1, 7)), ..ClusterState::default() },
+        ..with_modules(paths)
+    }
 }
 
 /// A compiler that accepts any bytes. Its programs can't be run.
@@ -27,30 +36,37 @@ impl Compiler for NoCompiler {
     }
 
     fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
-        Ok(program(module, limits, |_, _, _| unreachable!("these tests run nothing")))
+        Ok(program(module, limits, 0, ()))
     }
 }
 
-struct Double<F> {
+/// The behaviour of a test program.
+pub trait Script: Send + Sync + 'static {
+    fn apply(&self, _: &Context, _: ValidBatch<'_>, _: &mut dyn CommandStore) -> BatchReplies {
+        unreachable!("this test runs no commands")
+    }
+
+    fn migrate(&self, _cursor: &[u8], _: &mut dyn CommandStore) -> Migrated {
+        unreachable!("this test runs no migration")
+    }
+}
+
+impl Script for () {}
+
+struct Double<S> {
     digest: [u8; 32],
     limits: Limits,
     description: Description,
-    apply: F,
+    script: S,
 }
 
-/// A program that applies batches with this closure, and supports nothing else.
-pub fn program<F>(module: &[u8], limits: Limits, apply: F) -> Arc<dyn Program>
-where
-    F: Fn(&Context, ValidBatch<'_>, Box<dyn CommandStore>) -> Result<Applied, LocalFault> + Send + Sync + 'static,
-{
-    let digest = *blake3::hash(module).as_bytes();
-    Arc::new(Double { digest, limits, description: Description::default(), apply })
+/// A program that follows a script, and supports neither settings nor queries.
+pub fn program(module: &[u8], limits: Limits, schema: u32, script: impl Script) -> Arc<dyn Program> {
+    let (digest, description) = (*blake3::hash(module).as_bytes(), Description { schema, ..Description::default() });
+    Arc::new(Double { digest, limits, description, script })
 }
 
-impl<F> Program for Double<F>
-where
-    F: Fn(&Context, ValidBatch<'_>, Box<dyn CommandStore>) -> Result<Applied, LocalFault> + Send + Sync + 'static,
-{
+impl<S: Script> Program for Double<S> {
     fn digest(&self) -> &[u8; 32] {
         &self.digest
     }
@@ -64,7 +80,7 @@ where
     }
 
     fn with_settings(&self, _: Settings) -> Arc<dyn Program> {
-        unreachable!("these tests set nothing")
+        unreachable!("these tests have no settings")
     }
 
     fn apply(
@@ -72,19 +88,19 @@ where
         context: &Context,
         batch: ValidBatch<'_>,
         _: &[u32],
-        store: Box<dyn CommandStore>,
+        mut store: Box<dyn CommandStore>,
     ) -> Result<Applied, LocalFault> {
-        (self.apply)(context, batch, store)
+        Ok(Applied { replies: self.script.apply(context, batch, &mut *store), store })
     }
 
     fn migrate(
         &self,
         _: u32,
-        _: &[u8],
+        cursor: &[u8],
         _: Option<Secrets>,
-        _: Box<dyn CommandStore>,
+        mut store: Box<dyn CommandStore>,
     ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault> {
-        unreachable!("these tests run nothing")
+        Ok((self.script.migrate(cursor, &mut *store), store))
     }
 
     fn query(
@@ -95,7 +111,7 @@ where
         _: Box<dyn ReadStore>,
         _: QueryBounds,
     ) -> Result<BatchReplies, LocalFault> {
-        unreachable!("these tests run nothing")
+        unreachable!("these tests run no queries")
     }
 }
 
@@ -109,8 +125,4 @@ pub fn installed(path: &str, module: &[u8]) -> Installed {
 /// A module at this path, with this data.
 pub fn mount(path: &str, map: Map) -> Mount {
     Mount { map, ..Mount::new(installed(path, path.as_bytes()), 1, 1) }
-}
-
-pub fn without_modules() -> Published {
-    Published::empty()
 }

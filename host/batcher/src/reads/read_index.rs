@@ -7,7 +7,8 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::Semaphore;
 
-use super::{NO_PANIC, ROUNDS_MAX, ReadPort};
+use super::{ROUNDS_MAX, ReadPort};
+use crate::NO_PANIC;
 
 type SharedReadIndex = Shared<BoxFuture<'static, Option<u64>>>;
 

@@ -31,7 +31,7 @@ impl Applied for Told {
         self.0.lock().unwrap().push((id.sequence, letters));
     }
 
-    fn term_began(&self, _: u64) {}
+    fn term_began(&self, _: u64, _: &[BatchId]) {}
 
     fn withheld(&self, _: BatchId) {
         panic!("nothing is withheld");

@@ -10,7 +10,7 @@ use raftlet_machine::{Batch, Header, IDEMPOTENCY_KEY, Method, Request};
 use raftlet_program::{CommandReply, Compiler as _, Limits};
 use raftlet_state::idempotency::{IdempotencyLimits, IdempotencyTable};
 use raftlet_state::map::Map;
-use raftlet_state::{Activation, Published, Replica, digest};
+use raftlet_state::{Activation, Replica, State, digest};
 
 use super::assemble::{Guest, at, mark_and};
 use super::{ENGINE, request};
@@ -68,14 +68,14 @@ impl Pair {
             mount.idempotency = IdempotencyTable::restore(records).expect("what was kept can be read");
         }
         let [first, second] = &self.replicas;
-        assert_eq!(first.state.digest, second.state.digest);
-        assert_eq!(digest::content(&first.state), digest::content(&second.state));
+        assert_eq!(first.digest, second.digest);
+        assert_eq!(digest::content(&first.state()), digest::content(&second.state()));
         let bytes = |replica: &Replica| replica.state.mounts.iter().map(|m| m.idempotency.bytes()).collect::<Vec<_>>();
         assert_eq!(bytes(first), bytes(second));
         replies.iter().map(line).collect()
     }
 
-    fn state(&self) -> &Published {
+    fn state(&self) -> &State {
         &self.replicas[0].state
     }
 

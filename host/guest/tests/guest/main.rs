@@ -24,6 +24,7 @@ use raftlet_program::*;
 pub(crate) static ENGINE: LazyLock<Engine> = LazyLock::new(|| Engine::new().unwrap());
 
 const CONTEXT: Context = Context {
+    level: 3,
     log_index: 7,
     term: 2,
     time_ms: 1_000,

@@ -8,6 +8,7 @@
 //! `raftlet-state`. See also docs/internals/divergence.md.
 
 mod majority;
+mod progress;
 pub mod quarantine;
 pub mod round;
 
@@ -23,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::audit::majority::{Decision, decide};
+use crate::audit::progress::QuorumProgress;
 use crate::audit::round::{Comparison, Report, Round};
 use crate::entries::clock::now_ms;
 use crate::leadership::Leadership;
@@ -74,6 +76,7 @@ pub struct Audit {
     metrics: Arc<Metrics>,
     /// Whether this node's quarantine has been written to disk.
     marked: Mutex<bool>,
+    progress: Mutex<QuorumProgress>,
 }
 
 /// The result of one audit round.
@@ -100,7 +103,8 @@ impl Audit {
         let quarantined = gate.health().quarantine.is_some();
         raft.runtime_config().elect(!quarantined);
         let nudged = Notify::new();
-        Audit { me, dir, gate, calls, raft, leader, nudged, leadership, metrics, marked: Mutex::new(quarantined) }
+        let (marked, progress) = (Mutex::new(quarantined), Mutex::default());
+        Audit { me, dir, gate, calls, raft, leader, nudged, leadership, metrics, marked, progress }
     }
 
     /// Returns false if this node is in quarantine or in doubt, and so must not become the leader.
@@ -113,7 +117,15 @@ impl Audit {
         self.nudged.notify_one();
     }
 
+    /// See [`QuorumProgress::applied`].
+    pub fn applied_by_quorum(&self, ago: Duration) -> u64 {
+        self.progress.lock().expect("no code panics under this lock").applied(ago)
+    }
+
     pub fn report(&self, at: &[u64]) -> Report {
+        if let Some(index) = at.iter().max() {
+            self.progress.lock().expect("no code panics under this lock").record(*index);
+        }
         let health = self.gate.health();
         Report {
             applied: self.gate.applied(),

@@ -57,7 +57,8 @@ impl Round {
         let majority = applied.get(self.voters.len() / 2).copied();
         let all = applied.iter().rev().find(|index| **index + BEHIND_MAX >= newest).copied();
         let learners = self.reports.iter().filter(|(id, r)| !r.quarantined && !self.voters.contains(id));
-        let learners = learners.filter_map(|(_, r)| r.applied);
+        // No verdict is possible beyond the majority's index, and `progress.rs` relies on that one being the highest.
+        let learners = learners.filter_map(|(_, r)| r.applied).map(|index| index.min(majority.unwrap_or(index)));
         // A node in doubt doesn't advance, and all other nodes will reach its index.
         let doubtful = self.reports.values().filter(|r| r.doubt.is_some()).filter_map(|r| r.applied);
         let indices: BTreeSet<u64> = majority.into_iter().chain(all).chain(learners).chain(doubtful).collect();

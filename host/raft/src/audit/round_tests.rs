@@ -23,6 +23,7 @@ fn nodes_are_compared_where_a_majority_is_and_where_all_are() {
     assert_eq!(indices(&[(1, at(far)), (2, at(far)), (3, at(5))]), [far]);
     // A single voter is still compared with the learners.
     assert_eq!(indices(&[(1, at(90)), (4, at(60))]), [60, 90]);
+    assert_eq!(indices(&[(1, at(90)), (2, at(80)), (4, at(85))]), [80]);
     assert_eq!(indices(&[]), [0; 0]);
 }
 

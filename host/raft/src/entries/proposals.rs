@@ -124,7 +124,7 @@ impl Proposals {
         bytes: Bytes,
         basis: Option<u64>,
     ) -> Result<Proposed, Stopped> {
-        let begin = |term| self.inner.in_flight.begin(id.sequence, term);
+        let begin = |term| self.inner.in_flight.begin(id, term);
         let mut watch = self.inner.leader.clone();
         loop {
             let leader = *watch.borrow_and_update();

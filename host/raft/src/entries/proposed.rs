@@ -1,18 +1,20 @@
 //! Tracks this node's proposals, and detects when one of them can never be applied.
 //!
 //! The *term rule* makes retries safe. A batch is proposed for one specific term, and the leader of that term either
-//! logs it in that term or rejects it. Suppose that a node has applied an entry of a later term without having applied
-//! the batch. Terms never decrease along a log, so the batch could only precede that entry. Every future leader's log
+//! logs it in that term or rejects it. Suppose that a node has routed a committed entry of a later term without having
+//! seen the batch. Terms never decrease along a log, so the batch could only precede that entry. Every future leader's log
 //! contains that entry, with the same entries before it (Raft's log matching and leader completeness; Ongaro &
 //! Ousterhout 2014, §5.3–5.4). So the batch will never be applied.
 //!
-//! A batch may be proposed again only then, or after an explicit rejection.
+//! A batch may be proposed again only then, or after an explicit rejection. A batch that the node has seen but its
+//! module hasn't run yet is committed, and simply keeps waiting. So a failover doesn't wait for the slowest module.
 
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
+use raftlet_entry::BatchId;
 use tokio::sync::oneshot;
 
 /// This node's proposals whose outcome is still awaited.
@@ -21,10 +23,10 @@ pub struct InFlightProposals(Mutex<Open>);
 
 #[derive(Default)]
 struct Open {
-    /// The term of the newest entry that this node has applied.
+    /// The term of the newest entry that this node has routed.
     applied_term: u64,
-    /// By sequence number: the term that the proposal is for, and the sender that reports its loss.
-    proposals: HashMap<u64, (u64, oneshot::Sender<()>)>,
+    /// By sequence number: the proposal's id, the term that it is for, and the sender that reports its loss.
+    proposals: HashMap<u64, (BatchId, u64, oneshot::Sender<()>)>,
 }
 
 /// A proposal for one term. As a future, it resolves when the proposal can certainly never be applied.
@@ -36,31 +38,31 @@ pub struct Proposed {
 
 impl InFlightProposals {
     /// Registers a proposal. Must be called before the proposal is sent, or a rejection could be missed.
-    pub fn begin(self: &Arc<Self>, sequence: u64, term: u64) -> Proposed {
+    pub fn begin(self: &Arc<Self>, id: BatchId, term: u64) -> Proposed {
         let (lose, lost) = oneshot::channel();
         let mut open = self.lock();
         if term < open.applied_term {
             let _ = lose.send(());
         } else {
-            open.proposals.insert(sequence, (term, lose));
+            open.proposals.insert(id.sequence, (id, term, lose));
         }
-        Proposed { in_flight: self.clone(), sequence, lost }
+        Proposed { in_flight: self.clone(), sequence: id.sequence, lost }
     }
 
     /// Reports that the leader of `term` rejected the proposal without logging it.
     pub fn refused(&self, sequence: u64, term: u64) {
-        self.lose(|number, of| (number, of) == (sequence, term));
+        self.lose(|id, of| (id.sequence, of) == (sequence, term));
     }
 
-    /// Reports that this node has applied an entry of `term`. All earlier entries must have been reported as applied
-    /// first.
-    pub fn term_began(&self, term: u64) {
+    /// Reports that this node has routed a committed entry of `term`. Every earlier entry must have been reported to
+    /// its proposer, or be in `unfinished`.
+    pub fn term_began(&self, term: u64, unfinished: &[BatchId]) {
         self.lock().applied_term = term;
-        self.lose(|_, of| of < term);
+        self.lose(|id, of| of < term && !unfinished.contains(&id));
     }
 
-    fn lose(&self, is_lost: impl Fn(u64, u64) -> bool) {
-        for (_, (_, lose)) in self.lock().proposals.extract_if(|sequence, (term, _)| is_lost(*sequence, *term)) {
+    fn lose(&self, is_lost: impl Fn(BatchId, u64) -> bool) {
+        for (_, (.., lose)) in self.lock().proposals.extract_if(|_, (id, term, _)| is_lost(*id, *term)) {
             let _ = lose.send(());
         }
     }
@@ -83,7 +85,7 @@ impl Drop for Proposed {
         self.lost.close();
         let mut open = self.in_flight.lock();
         // A retry may already be registered under the same sequence number.
-        if open.proposals.get(&self.sequence).is_some_and(|(_, lose)| lose.is_closed()) {
+        if open.proposals.get(&self.sequence).is_some_and(|(.., lose)| lose.is_closed()) {
             open.proposals.remove(&self.sequence);
         }
     }
@@ -95,6 +97,18 @@ mod tests {
 
     use super::*;
 
+    fn id(sequence: u64) -> BatchId {
+        BatchId { node: 1, boot: 7, sequence }
+    }
+
+    #[test]
+    fn a_committed_proposal_that_waits_for_its_module_is_not_lost() {
+        let in_flight = Arc::new(InFlightProposals::default());
+        let [mut committed, mut other] = [0, 1].map(|sequence| in_flight.begin(id(sequence), 2));
+        in_flight.term_began(3, &[id(0), BatchId { boot: 6, ..id(1) }, BatchId { node: 2, ..id(1) }]);
+        assert!(!is_lost(&mut committed) && is_lost(&mut other));
+    }
+
     fn is_lost(proposed: &mut Proposed) -> bool {
         proposed.now_or_never().is_some()
     }
@@ -102,13 +116,13 @@ mod tests {
     #[test]
     fn a_refusal_counts_for_the_term_that_it_is_about() {
         let in_flight = Arc::new(InFlightProposals::default());
-        let [mut first, mut other] = [0, 1].map(|sequence| in_flight.begin(sequence, 2));
+        let [mut first, mut other] = [0, 1].map(|sequence| in_flight.begin(id(sequence), 2));
         in_flight.refused(0, 1);
         assert!(!is_lost(&mut first), "the leader of term 2 may have logged it");
         in_flight.refused(0, 2);
         assert!(is_lost(&mut first) && !is_lost(&mut other));
         // A retry with the same leader.
-        let mut again = in_flight.begin(0, 2);
+        let mut again = in_flight.begin(id(0), 2);
         drop(first);
         assert!(!is_lost(&mut again));
         in_flight.refused(0, 2);
@@ -118,18 +132,18 @@ mod tests {
     #[test]
     fn what_isnt_applied_before_a_later_term_begins_never_will_be() {
         let in_flight = Arc::new(InFlightProposals::default());
-        let mut proposed = in_flight.begin(0, 2);
-        in_flight.term_began(2);
+        let mut proposed = in_flight.begin(id(0), 2);
+        in_flight.term_began(2, &[]);
         assert!(!is_lost(&mut proposed), "its own term proves nothing");
-        in_flight.term_began(3);
+        in_flight.term_began(3, &[]);
         assert!(is_lost(&mut proposed));
-        assert!(is_lost(&mut in_flight.begin(1, 2)), "it was handed over for a term that had ended");
+        assert!(is_lost(&mut in_flight.begin(id(1), 2)), "it was handed over for a term that had ended");
     }
 
     #[test]
     fn what_nobody_waits_for_is_forgotten() {
         let in_flight = Arc::new(InFlightProposals::default());
-        drop(in_flight.begin(0, 1));
+        drop(in_flight.begin(id(0), 1));
         assert!(in_flight.lock().proposals.is_empty());
     }
 }

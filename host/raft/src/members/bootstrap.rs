@@ -22,7 +22,7 @@ use crate::network::ask::ask;
 use crate::network::message::{Call, PeerReply};
 use crate::{Leader, Proposals, Raft, secret};
 use raftlet_entry::{Kind, Member, NodeId, Upgrade};
-use raftlet_state::PIECE_BYTES;
+use raftlet_state::CHUNK_BYTES;
 
 const FILE: &str = "bootstrap.wasm";
 /// Delay between attempts.
@@ -176,8 +176,8 @@ impl Bootstrap {
             proposals.propose(id, kind, bytes).await
         };
         propose(Kind::Upgrade, self.level.clone()).await?;
-        for start in (0..self.module.len()).step_by(PIECE_BYTES) {
-            let end = (start + PIECE_BYTES).min(self.module.len());
+        for start in (0..self.module.len()).step_by(CHUNK_BYTES) {
+            let end = (start + CHUNK_BYTES).min(self.module.len());
             propose(Kind::ModuleChunk, self.module.slice(start..end)).await?;
         }
         propose(Kind::ActivateModule, (self.activation)(&self.module)).await?;

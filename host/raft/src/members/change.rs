@@ -184,7 +184,7 @@ impl Members {
         let key = self.key()?;
         let invitation = Invitation {
             id: crate::members::identity::random(),
-            cluster: self.view.borrow().cluster,
+            cluster: self.view.borrow().cluster_id,
             authority: authority_of(&key)?,
             members: now.nodes.into_iter().filter(|(id, _)| Some(*id) != replaces).map(|(_, m)| m.address).collect(),
             expires_ms: now_ms() + within.as_millis() as u64,

@@ -130,7 +130,7 @@ impl Compaction {
 
     async fn build(&mut self) -> Result<(), SnapshotError> {
         let (started, total) = (Instant::now(), self.log.total());
-        let Ok(state) = self.loader.whole().await else { return Ok(()) };
+        let Ok(state) = self.loader.consistent_state().await else { return Ok(()) };
         let spent = state.spent();
         let file = self.snapshots.build_apart(state).await?;
         let last = file.meta.last_log_id;

@@ -142,7 +142,7 @@ impl Serving {
         (self.may_serve)()?;
         let building = tokio::spawn(async move {
             let _guard = build_lock;
-            let state = loader.whole().await.map_err(|e| e.to_string())?;
+            let state = loader.consistent_state().await.map_err(|e| e.to_string())?;
             let built = snapshots.build_apart(state).await;
             // This fails only if openraft has stopped, in which case the node is exiting.
             let _ = raft.trigger().snapshot().await;
@@ -255,7 +255,7 @@ impl Serving {
         let (damaged, why) = (damaged.clone(), why.to_string());
         let replacing = tokio::spawn(async move {
             let _guard = build_lock;
-            let state = loader.whole().await.map_err(|e| e.to_string())?;
+            let state = loader.consistent_state().await.map_err(|e| e.to_string())?;
             snapshots.build_in_place_of(state, &damaged).await.map_err(|e| e.to_string())?;
             snapshots.set_aside(&damaged, &why).map_err(|e| e.to_string())
         });

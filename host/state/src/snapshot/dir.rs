@@ -22,7 +22,7 @@ use super::read::ReadError;
 use super::space::{HasSpace, SpaceCheck};
 use super::write::write_state;
 use super::{Header, SnapshotError, Summary, file_name, open, reader, walk};
-use crate::{Installed, Mount, Published};
+use crate::{ConsistentState, Installed, Mount};
 use raftlet_disk::failpoint;
 use raftlet_entry::SnapshotFile;
 
@@ -173,12 +173,12 @@ impl Snapshots {
     ///
     /// # Errors
     /// The state is empty, the write failed, or the disk lacks space. No partial file remains.
-    pub fn build(&self, state: &Published) -> Result<SnapshotFile, SnapshotError> {
+    pub fn build(&self, state: &ConsistentState) -> Result<SnapshotFile, SnapshotError> {
         self.build_unless(state, None)
     }
 
     /// Like [`Snapshots::build`], but never returns the file `damaged` as the existing snapshot.
-    fn build_unless(&self, state: &Published, damaged: Option<&Path>) -> Result<SnapshotFile, SnapshotError> {
+    fn build_unless(&self, state: &ConsistentState, damaged: Option<&Path>) -> Result<SnapshotFile, SnapshotError> {
         let _one_at_a_time = lock(&self.building);
         let Some(header) = Header::of(state) else {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "can't take a snapshot of an empty state");
@@ -207,7 +207,7 @@ impl Snapshots {
     /// Estimates an upper bound for the snapshot's size. A snapshot is due when the log has grown by the size of the
     /// last one, so it is rarely more than twice as large. That doesn't hold after the first snapshot, which may have
     /// been taken early.
-    fn expected_bytes(&self, state: &Published) -> u64 {
+    fn expected_bytes(&self, state: &ConsistentState) -> u64 {
         let modules = |mount: &Arc<Mount>| {
             let Installed { active, previous, .. } = &*mount.module;
             mount.idempotency.bytes() + std::iter::once(active).chain(previous).map(|a| a.activation.bytes).sum::<u64>()
@@ -220,14 +220,14 @@ impl Snapshots {
     }
 
     /// Runs [`Snapshots::build`] on a low-priority thread. The state is dropped there too, which can take a while.
-    pub async fn build_apart(self: &Arc<Self>, state: Arc<Published>) -> Result<SnapshotFile, SnapshotError> {
+    pub async fn build_apart(self: &Arc<Self>, state: Arc<ConsistentState>) -> Result<SnapshotFile, SnapshotError> {
         self.build_on_thread(state, None).await
     }
 
     /// Replaces a damaged snapshot: writes a new one even if it is of the same entry.
     pub async fn build_in_place_of(
         self: &Arc<Self>,
-        state: Arc<Published>,
+        state: Arc<ConsistentState>,
         damaged: &SnapshotFile,
     ) -> Result<SnapshotFile, SnapshotError> {
         self.build_on_thread(state, Some(damaged.path.clone())).await
@@ -235,7 +235,7 @@ impl Snapshots {
 
     async fn build_on_thread(
         self: &Arc<Self>,
-        state: Arc<Published>,
+        state: Arc<ConsistentState>,
         damaged: Option<PathBuf>,
     ) -> Result<SnapshotFile, SnapshotError> {
         let (tx, rx) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! Loads a snapshot's content into memory. `replica.rs` then compiles its modules and builds the state.
+//! Loads a snapshot's content into memory. `restore.rs` then compiles its modules and builds the state.
 
 use std::io;
 

@@ -22,6 +22,7 @@ mod file;
 mod load;
 mod module_backup;
 mod read;
+mod restore;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -37,11 +38,11 @@ use bytes::Bytes;
 use raftlet_program::{Compiler, Credential, LocalFault};
 use serde::{Deserialize, Serialize};
 
-use super::activation::Activation;
 use super::digest::{self, Facts};
-use super::mounts::{Migration, Mount};
-use super::replica::{Replica, restore};
-use super::{Leading, Pieces, Published, Reach, Retained, Token};
+use super::{ConsistentState, Leading, Reach, Retained, Token, Upload};
+use crate::Replica;
+use crate::module::activation::Activation;
+use crate::module::{Migration, Mount};
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{BatchId, FIRST_LEVEL, LogId, NodeId, SnapshotMeta, StoredMembership};
 use read::{FromStart, ReadError, Reader};
@@ -49,6 +50,7 @@ use read::{FromStart, ReadError, Reader};
 pub use dir::{Gap, Incoming, Snapshots};
 pub use load::Loaded;
 pub use module_backup::{read_module, write_module};
+pub use restore::restore;
 pub use space::HasSpace;
 
 /// The newest file format version. A cluster writes the version of its feature level, so that older binaries reject the
@@ -176,16 +178,16 @@ struct Footer {
 
 impl Header {
     /// Creates a header with a new random id. Returns None if no entry was ever applied to the state.
-    pub fn of(state: &Published) -> Option<Header> {
+    pub fn of(state: &ConsistentState) -> Option<Header> {
         Some(Header {
             id: random_id(),
             last: state.applied?,
-            membership: state.membership.clone(),
+            membership: StoredMembership::clone(&state.membership),
             highest_node: state.highest_node,
             time_ms: state.time_ms,
             leading: state.leading,
             first_command: state.first_command,
-            cluster: state.cluster,
+            cluster: state.cluster_id,
             chain: state.digest,
             mounts: state.mounts.iter().map(|mount| MountHead::of(mount)).collect(),
             uploads: state.uploads.0.iter().map(|pieces| PiecesHead::of(pieces)).collect(),
@@ -267,9 +269,9 @@ impl Header {
 }
 
 impl PiecesHead {
-    fn of(pieces: &Pieces) -> Self {
-        let Pieces { first, next_sequence, time_ms, ref bytes } = *pieces;
-        PiecesHead { first, next_sequence, time_ms, bytes: bytes.len() as u64 }
+    fn of(upload: &Upload) -> Self {
+        let Upload { first, next_sequence, time_ms, .. } = *upload;
+        PiecesHead { first, next_sequence, time_ms, bytes: upload.bytes() as u64 }
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use super::read::{Reader, Sink};
 use super::{Header, Loaded, MAGIC, load, write};
-use crate::level::check_level;
-use crate::mounts::Installed;
-use crate::{Mount, Published, idempotency};
+use crate::cluster::level::check_level;
+use crate::module::Installed;
+use crate::{ClusterState, ConsistentState, Mount, State, idempotency};
 use raftlet_program::{Feature, schedule};
 
 /// Maximum decompressed size of a backup's content.
@@ -19,20 +19,21 @@ const HEADER_BYTES_MAX: u32 = 1 << 20;
 const NUMBERS_MAX: u64 = 1 << 62;
 
 /// Writes a backup of the module at this path, and returns its size. Returns None if there is no such module.
-pub fn write_module(state: &Published, path: &str, out: impl Write) -> Option<io::Result<u64>> {
-    let (mount, moment) = (state.mount(path)?, state.find_moment(path)?);
+pub fn write_module(state: &State, path: &str, out: impl Write) -> Option<io::Result<u64>> {
+    let (mount, applied) = (state.mount(path)?, state.find_context(path)?);
     let Installed { active, program, .. } = &*mount.module;
     let module = Arc::new(Installed { active: active.clone(), program: program.clone(), previous: None });
-    let alone = Published {
-        applied: Some(moment.log_id),
-        time_ms: moment.time_ms,
-        leading: moment.leading,
+    let cluster = ClusterState {
+        applied: Some(applied.log_id),
+        time_ms: applied.time_ms,
+        leading: applied.leading,
         first_command: mount.first_command,
-        cluster: state.cluster,
+        cluster_id: state.cluster_id,
         level: state.level,
-        mounts: vec![Arc::new(Mount { module, ..mount.clone() })],
-        ..Published::empty()
+        ..ClusterState::default()
     };
+    let mounts = vec![Arc::new(Mount { module, ..mount.clone() })];
+    let alone = ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [0; 32] };
     let header = Header::of(&alone)?;
     Some(write::write_state(out, header, &alone).map(|(_, summary)| summary.file_bytes))
 }
@@ -106,11 +107,9 @@ impl Sink for Bounded {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_entry::codec::log_id;
-
     use super::*;
     use crate::map::{Entry, Map};
-    use crate::testing::{mount, without_modules};
+    use crate::testing::{at_level, mount};
 
     fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<Loaded, String> {
         let mut map = Map::new();
@@ -118,12 +117,7 @@ mod tests {
             map.insert(Entry::new(key, value));
         }
         let one = Mount { first_command, ..mount("/a", map) };
-        let state = Published {
-            applied: Some(log_id(1, 7)),
-            level: 3,
-            mounts: vec![one.into(), mount("/b", Map::new()).into()],
-            ..without_modules()
-        };
+        let state = State { mounts: vec![one.into(), mount("/b", Map::new()).into()], ..at_level(3, &[]) };
         let mut bytes = Vec::new();
         write_module(&state, "/a", &mut bytes).unwrap().unwrap();
         read_module(&bytes, 3)
@@ -134,7 +128,7 @@ mod tests {
         let read = |level, cluster_level, settings_bytes| {
             let mut one = mount("/a", Map::new());
             Arc::get_mut(&mut one.module).unwrap().active.activation.settings = vec![0; settings_bytes];
-            let state = Published { applied: Some(log_id(1, 7)), level, mounts: vec![one.into()], ..without_modules() };
+            let state = State { mounts: vec![one.into()], ..at_level(level, &[]) };
             let mut bytes = Vec::new();
             write_module(&state, "/a", &mut bytes).unwrap().unwrap();
             read_module(&bytes, cluster_level).is_ok()

@@ -7,7 +7,7 @@ use super::block::{BlockWriter, DATA_BYTES_MAX, Section, checksum};
 use super::read::Sink;
 use super::{END, Footer, Header, MAGIC, Summary};
 use crate::digest::Content;
-use crate::{Installed, Published};
+use crate::{ConsistentState, Installed};
 
 pub(super) struct Writer<W> {
     out: Counted<W>,
@@ -146,13 +146,13 @@ impl<W: Write> Sink for Writer<W> {
 }
 
 /// Writes a whole state.
-pub(super) fn write_state<W: Write>(out: W, header: Header, state: &Published) -> io::Result<(W, Summary)> {
+pub(super) fn write_state<W: Write>(out: W, header: Header, state: &ConsistentState) -> io::Result<(W, Summary)> {
     let mut writer = Writer::new(out, header)?;
     for mount in &state.mounts {
         let Installed { active, previous, .. } = &*mount.module;
         std::iter::once(active).chain(previous).try_for_each(|active| writer.module(&active.module))?;
     }
-    state.uploads.0.iter().try_for_each(|pieces| writer.pieces(&pieces.bytes))?;
+    state.uploads.0.iter().flat_map(|upload| &upload.chunks).try_for_each(|chunk| writer.pieces(chunk))?;
     for (at, mount) in state.mounts.iter().enumerate() {
         mount.map.iter().try_for_each(|entry| writer.entry(at, entry.key(), entry.value()))?;
     }

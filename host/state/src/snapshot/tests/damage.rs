@@ -6,7 +6,7 @@ use super::*;
 use crate::snapshot::VERSION;
 use crate::snapshot::block::{DATA_BYTES_MAX, HEAD_BYTES, checksum, u32_at};
 
-fn sample() -> Published {
+fn sample() -> ConsistentState {
     full(5, 1_000, map((0..9_u8).map(|i| (vec![i], vec![i; usize::from(i)]))), b"some module")
 }
 

@@ -20,7 +20,7 @@ fn indices(snapshots: &Snapshots) -> Vec<u64> {
     snapshots.kept().iter().map(|file| file.meta.last_log_id.unwrap().index).collect()
 }
 
-fn state(index: u64) -> Published {
+fn state(index: u64) -> ConsistentState {
     full(2, index, map([(vec![1], index.to_le_bytes().to_vec())]), b"module")
 }
 
@@ -59,7 +59,7 @@ fn the_two_newest_are_kept_and_found_again() {
 fn an_empty_state_has_no_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
-    let nothing = Published { applied: None, ..empty(0, 0) };
+    let nothing = ConsistentState::default();
     assert!(matches!(snapshots.build(&nothing), Err(SnapshotError::Io { .. })));
     assert!(names(dir.path()).is_empty());
 }

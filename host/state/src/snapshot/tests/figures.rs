@@ -14,7 +14,7 @@ use raftlet_program::CommandStore;
 const WRITES: u32 = 50;
 
 /// What a batch costs besides the module: overlay, writes, digest, and the clone that is published.
-fn apply(state: &mut Published, number: u32, keys: u32) -> (Duration, Arc<Published>) {
+fn apply(state: &mut ConsistentState, number: u32, keys: u32) -> (Duration, Arc<ConsistentState>) {
     let started = Instant::now();
     let mut overlay = Overlay::new(state.mounts[0].map.clone());
     for i in 0..WRITES {
@@ -23,13 +23,13 @@ fn apply(state: &mut Published, number: u32, keys: u32) -> (Duration, Arc<Publis
     }
     let (map, writes) = overlay.finish();
     state.digest = digest::link(&state.digest, number.into(), &writes, &BatchReplies::Each(Vec::new()));
-    Arc::make_mut(&mut state.mounts[0]).map = map;
+    Arc::make_mut(&mut state.state.mounts[0]).map = map;
     let published = Arc::new(state.clone());
     (started.elapsed(), published)
 }
 
 /// Returns the number of applies, and their median, 99th percentile and maximum latency.
-fn run(state: &mut Published, keys: u32, until: impl Fn(u32) -> bool) -> (usize, Duration, Duration, Duration) {
+fn run(state: &mut ConsistentState, keys: u32, until: impl Fn(u32) -> bool) -> (usize, Duration, Duration, Duration) {
     let mut times = Vec::new();
     let mut published = Arc::new(state.clone());
     while !until(times.len() as u32) {

@@ -15,8 +15,8 @@ const ID: u32 = 0x1d;
 
 /// A state in which every field is set. No four-byte sequence repeats, because another version of LZ4 might compress it
 /// differently.
-fn state() -> Published {
-    let state = full(5, 1_000, map([(vec![1], noise(20, 2))]), b"module");
+fn state() -> ConsistentState {
+    let ConsistentState { state, digest } = full(5, 1_000, map([(vec![1], noise(20, 2))]), b"module");
     let mounts: Vec<Mount> = state.mounts.into_iter().map(Arc::unwrap_or_clone).collect();
     let [mut first, idle, mut second] = mounts.try_into().ok().unwrap();
     let out_of_fuel = [&[1, 2][..], &noise(32, 1)].concat();
@@ -31,20 +31,21 @@ fn state() -> Published {
         }
     }
     let caller = Caller::new("ci", Access::Admin, "/").unwrap();
-    Published {
-        mounts: mounts.into_iter().map(Arc::new).collect(),
-        membership: StoredMembership::new(Some(log_id(4, 300)), membership()),
-        uploads: Uploads(state.uploads.0[1..].to_vec()),
+    let cluster = ClusterState {
+        membership: StoredMembership::new(Some(log_id(4, 300)), membership()).into(),
+        uploads: Uploads(state.cluster.uploads.0[1..].to_vec()),
         tokens: Arc::new([([1; 32], Token { caller, created_ms: 500, used_ms: Some(600) })].into()),
         revoked: Arc::new([(7, 900)].into()),
         is_paused: true,
-        ..state
-    }
+        ..state.cluster
+    };
+    let mounts = mounts.into_iter().map(Arc::new).collect();
+    ConsistentState { state: State { cluster, mounts, ..State::default() }, digest }
 }
 
 #[test]
 fn a_snapshot_has_the_released_bytes() {
-    let write = |state: &Published| {
+    let write = |state: &ConsistentState| {
         let header = Header { id: ID, ..Header::of(state).unwrap() };
         write_state(Vec::new(), header, state).unwrap().0
     };

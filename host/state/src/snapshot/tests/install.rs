@@ -29,7 +29,7 @@ impl Applied for Told {
         self.note(format!("applied {}", id.sequence));
     }
 
-    fn term_began(&self, term: u64) {
+    fn term_began(&self, term: u64, _: &[Id]) {
         self.note(format!("term {term}"));
     }
 
@@ -100,7 +100,7 @@ impl Setup {
     }
 }
 
-fn state(term: u64, index: u64) -> Published {
+fn state(term: u64, index: u64) -> ConsistentState {
     full(term, index, map([(vec![1], vec![2; 100_000])]), b"module")
 }
 
@@ -112,16 +112,16 @@ async fn tickets_are_closed_before_the_state_is_swapped_and_the_term_is_told_aft
     assert_eq!(setup.machine.applied_state().await.unwrap().0, None);
     setup.install(file).await.unwrap();
     assert_eq!(setup.events(), [("replaced".into(), 0), ("term 3".into(), 40)]);
-    let installed = setup.view.borrow().clone();
+    let installed = setup.machine.loader().consistent_state().await.unwrap();
     assert_eq!(digest::content(&installed), digest::content(&wanted));
     assert_eq!((installed.time_ms, installed.leading), (wanted.time_ms, wanted.leading));
     assert_eq!(installed.first_command, wanted.first_command);
     assert_eq!(
-        (installed.digest, installed.cluster, &installed.uploads),
-        (wanted.digest, wanted.cluster, &wanted.uploads)
+        (installed.digest, installed.cluster_id, &installed.uploads),
+        (wanted.digest, wanted.cluster_id, &wanted.uploads)
     );
     assert_eq!(installed.mounts[0].idempotency.keys(), 3, "a repeated command must not happen again");
-    assert_eq!(setup.machine.applied_state().await.unwrap(), (wanted.applied, wanted.membership));
+    assert_eq!(setup.machine.applied_state().await.unwrap(), (wanted.applied, (*wanted.membership).clone()));
 }
 
 #[tokio::test]

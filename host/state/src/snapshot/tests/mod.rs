@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::idempotency::IdempotencyTable;
 use crate::map::{Entry, Map};
 use crate::testing::{installed, mount};
-use crate::{Installed, Migration, Mount, Pieces, Published, Uploads};
+use crate::{ClusterState, ConsistentState, Installed, Migration, Mount, State, Upload, Uploads};
 use raftlet_entry::BatchId;
 use raftlet_entry::codec::log_id;
 
@@ -20,16 +20,18 @@ use super::read::{ReadError, Reader};
 use super::write::write_state;
 use super::{Header, Loaded, Summary, load};
 
-pub(super) fn empty(term: u64, index: u64) -> Published {
-    Published { applied: Some(log_id(term, index)), highest_node: 7, ..Published::empty() }
+pub(super) fn empty(term: u64, index: u64) -> ConsistentState {
+    let cluster = ClusterState { applied: Some(log_id(term, index)), highest_node: 7, ..ClusterState::default() };
+    ConsistentState { state: State { cluster, ..State::default() }, digest: [0; 32] }
 }
 
 /// A state in which nothing is empty.
-pub(super) fn full(term: u64, index: u64, map: Map, module: &[u8]) -> Published {
+pub(super) fn full(term: u64, index: u64, map: Map, module: &[u8]) -> ConsistentState {
     let members = [(1, Default::default()), (2, Default::default())];
     let membership = openraft::Membership::new(vec![[1, 2].into()], std::collections::BTreeMap::from(members)).unwrap();
     let piece = BatchId { node: 2, boot: 77, sequence: 5 };
-    let upload = |bytes| Arc::new(Pieces { first: piece, next_sequence: 8, time_ms: 6, bytes });
+    let upload =
+        |bytes: Vec<u8>| Arc::new(Upload { first: piece, next_sequence: 8, time_ms: 6, chunks: vec![bytes.into()] });
     let old = installed("/", b"older").active;
     let first = Mount {
         map,
@@ -42,17 +44,17 @@ pub(super) fn full(term: u64, index: u64, map: Map, module: &[u8]) -> Published 
         migration: Some(migration),
         ..mount("/second", self::map([(vec![0], vec![1]), (vec![1], vec![2])]))
     };
-    Published {
-        membership: raftlet_entry::StoredMembership::new(Some(log_id(1, 3)), membership),
+    let cluster = ClusterState {
+        membership: raftlet_entry::StoredMembership::new(Some(log_id(1, 3)), membership).into(),
         time_ms: 1_700_000_000_123,
         leading: crate::Leading { term: 1, since_ms: 1_700_000_000_001 },
         first_command: 99,
-        digest: [7; 32],
-        cluster: 0xc1,
-        mounts: [first, mount("/idle", Map::new()), second].map(Arc::new).into(),
+        cluster_id: 0xc1,
         uploads: Uploads(vec![upload(module.repeat(2)), upload(b"another".to_vec())]),
-        ..empty(term, index)
-    }
+        ..empty(term, index).state.cluster
+    };
+    let mounts = [first, mount("/idle", Map::new()), second].map(Arc::new).into();
+    ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [7; 32] }
 }
 
 pub(super) fn map(entries: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Map {
@@ -70,7 +72,7 @@ pub(super) fn noise(bytes: usize, seed: u64) -> Vec<u8> {
     out
 }
 
-pub(super) fn file_of(state: &Published) -> Vec<u8> {
+pub(super) fn file_of(state: &ConsistentState) -> Vec<u8> {
     write_state(Vec::new(), Header::of(state).unwrap(), state).unwrap().0
 }
 

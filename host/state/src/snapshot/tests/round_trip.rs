@@ -9,7 +9,13 @@ use crate::{Reach, Token};
 use raftlet_entry::LEVEL;
 use raftlet_program::{Access, Caller};
 
-fn assert_same(state: &Published, loaded: &Loaded) {
+fn at_level(level: u32) -> ConsistentState {
+    let mut state = full(1, 1, map([]), b"module");
+    state.state.cluster.level = level;
+    state
+}
+
+fn assert_same(state: &ConsistentState, loaded: &Loaded) {
     let header = Header { id: loaded.header.id, ..Header::of(state).unwrap() };
     assert_eq!(loaded.header, header);
     assert_eq!(loaded.stores.len(), state.mounts.len());
@@ -22,11 +28,11 @@ fn assert_same(state: &Published, loaded: &Loaded) {
     };
     let modules: Vec<u8> = state.mounts.iter().flat_map(of).flat_map(|active| active.module).collect();
     assert_eq!(loaded.modules, modules);
-    let pieces: Vec<u8> = state.uploads.0.iter().flat_map(|pieces| pieces.bytes.clone()).collect();
+    let pieces: Vec<u8> = state.uploads.0.iter().flat_map(|pieces| pieces.chunks.concat()).collect();
     assert_eq!(loaded.pieces, pieces);
 }
 
-fn check(state: &Published) {
+fn check(state: &ConsistentState) {
     let bytes = file_of(state);
     assert_same(state, &read(&bytes).unwrap());
     let summary = summary(&bytes).unwrap();
@@ -45,18 +51,18 @@ fn an_empty_state_survives() {
 #[test]
 fn only_a_raised_level_needs_a_newer_program() {
     for level in 1..=LEVEL {
-        let mut state = Published { level, ..full(1, 1, map([]), b"module") };
+        let mut state = at_level(level);
         if level > 1 {
             let reach = Reach::of(&["a.example"], true);
-            Arc::make_mut(&mut state.mounts[1]).reach = Arc::new(reach);
+            Arc::make_mut(&mut state.state.mounts[1]).reach = Arc::new(reach);
         }
         if level > 2 {
             let caller = Caller::new("ann", Access::Read, "/").unwrap().in_groups(["staff".into()].into()).unwrap();
-            state.tokens = Arc::new([([1; 32], Token { caller, created_ms: 1, used_ms: None })].into());
+            state.state.cluster.tokens = Arc::new([([1; 32], Token { caller, created_ms: 1, used_ms: None })].into());
         }
         if level > 3 {
             let limits = raftlet_program::Limits { store_bytes_max: 7, fuel_frame: 8, ..Default::default() };
-            state.retained = Arc::new([("/gone".into(), crate::Retained::new(limits, true))].into());
+            state.state.cluster.retained = Arc::new([("/gone".into(), crate::Retained::new(limits, true))].into());
         }
         check(&state);
         assert_eq!(read(&file_of(&state)).unwrap().header.retained, *state.retained);
@@ -70,12 +76,14 @@ fn a_header_of_several_mebibytes_survives() {
         let caller = Caller::new("ann", Access::Read, &format!("/{}", "x".repeat(300))).unwrap();
         (*blake3::hash(&number.to_le_bytes()).as_bytes(), Token { caller, created_ms: 1, used_ms: None })
     };
-    check(&Published { tokens: Arc::new((0..10_000).map(token).collect()), ..full(1, 1, map([]), b"module") });
+    let mut state = at_level(1);
+    state.state.cluster.tokens = Arc::new((0..10_000).map(token).collect());
+    check(&state);
 }
 
 #[test]
 fn a_header_may_say_nothing_of_host_names() {
-    let header = Header::of(&Published { level: 2, ..full(1, 1, map([]), b"module") }).unwrap();
+    let header = Header::of(&at_level(2)).unwrap();
     let bytes = [postcard::to_allocvec(&header).unwrap(), vec![2]].concat();
     assert_eq!(Header::decode(2, &bytes), Ok((header, &[][..])));
 }
@@ -108,7 +116,7 @@ fn a_rewritten_snapshot_has_the_new_header_and_the_old_content() {
         header.cluster = 9;
         header.membership = Default::default();
     });
-    (state.cluster, state.membership) = (9, Default::default());
+    (state.state.cluster.cluster_id, state.state.cluster.membership) = (9, Default::default());
     assert_eq!(summary.unwrap(), verify(&to).unwrap());
     let bytes = std::fs::read(&to).unwrap();
     assert_same(&state, &read(&bytes).unwrap());

@@ -1,0 +1,74 @@
+//! Admission control for one of several modules. Whatever is logged must be applied by every node, and snapshots and
+//! divergence checks wait for it. So a node limits how many of a module's batches are proposed and not yet applied. The
+//! rest waits here, where it can still be rejected.
+//!
+//! The cost of a batch is unknown before it has run. So the window holds two batches, plus as many as the module has
+//! just completed: a slow or previously idle module gets two, and a fast one soon gets enough to hide the commit latency.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::NO_PANIC;
+
+const BATCHES_MIN: usize = 2;
+const BATCHES_MAX: usize = 64;
+/// A completed batch widens the window for this long, which is therefore the length of a fast module's queue.
+const RECENT: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(super) struct Window {
+    state: Mutex<State>,
+    freed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    in_flight: usize,
+    /// When the most recent batches were applied.
+    completed: VecDeque<Instant>,
+    latency: Option<Duration>,
+}
+
+impl Window {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect(NO_PANIC)
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        let (mut state, now) = (self.lock(), Instant::now());
+        while state.completed.pop_front_if(|completed| now - *completed > RECENT).is_some() {}
+        state.in_flight < BATCHES_MIN + state.completed.len()
+    }
+
+    pub(super) fn enter(&self) {
+        self.lock().in_flight += 1;
+    }
+
+    /// `latency` is the time from the batch's last proposal until it was applied; None if it failed.
+    pub(super) fn leave(&self, latency: Option<Duration>) {
+        let mut state = self.lock();
+        state.in_flight -= 1;
+        state.latency = latency;
+        if latency.is_some() {
+            if state.completed.len() == BATCHES_MAX - BATCHES_MIN {
+                state.completed.pop_front();
+            }
+            state.completed.push_back(Instant::now());
+        }
+        self.freed.notify_one();
+    }
+
+    /// The latency of the last batch. None if that failed, because then the module may not be the cause of a delay.
+    pub(super) fn latency(&self) -> Option<Duration> {
+        self.lock().latency
+    }
+
+    /// Resolves after a batch has left. It may also resolve early.
+    pub(super) async fn freed(&self) {
+        self.freed.notified().await;
+    }
+}

@@ -1,0 +1,55 @@
+//! The leader advances schema migrations, one entry per step. Every module has its own step in flight, so a slow or
+//! endless migration delays no other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlet_entry::Kind;
+use raftlet_state::{State, Step};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Deployer;
+
+/// A step that hasn't been applied after this long is proposed again. A duplicate is ignored when it is applied.
+const RETRY: Duration = Duration::from_secs(10);
+/// Minimum delay between two checks while no migration is running.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The path and the number of completed steps of each running migration.
+fn running(state: &State) -> impl Iterator<Item = (&str, u64)> {
+    state.mounts.iter().filter_map(|mount| {
+        let migration = mount.migration.as_ref().filter(|migration| migration.failed.is_none())?;
+        Some((mount.path(), migration.steps))
+    })
+}
+
+impl Deployer {
+    /// Background task: runs until the node shuts down.
+    pub(super) async fn migrate(self: Arc<Self>) {
+        let mut view = self.view.clone();
+        // By path: the step that was proposed last, with the term and the time.
+        let mut proposed: BTreeMap<String, (u64, u64, Instant)> = BTreeMap::new();
+        while let Some(term) = self.leads().await {
+            let state = view.borrow_and_update().clone();
+            proposed.retain(|path, (steps, of_term, since)| {
+                *of_term == term && since.elapsed() < RETRY && running(&state).any(|step| step == (path, *steps))
+            });
+            for (path, steps) in running(&state) {
+                if !proposed.contains_key(path) {
+                    proposed.insert(path.into(), (steps, term, Instant::now()));
+                    let step = Step { path: path.into(), steps };
+                    drop(self.propose(self.new_id(), Kind::MigrateModule, step.to_bytes()).await);
+                }
+            }
+            drop(state);
+            if let Ok(Err(_)) = timeout(RETRY, view.changed()).await {
+                return;
+            }
+            if proposed.is_empty() {
+                // Don't wake up for every applied entry.
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}

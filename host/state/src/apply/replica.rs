@@ -1,0 +1,177 @@
+//! Sequential execution: routes an entry and runs its tasks at once, on the caller's thread. Dry runs, `raftlet module
+//! test` and offline migrations use it, and it is the reference against which the scheduler is tested.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raftlet_entry::Entry;
+use raftlet_metrics::Metrics;
+use raftlet_program::{Compiler, LocalFault};
+
+use super::Response;
+use super::router::{Routed, route};
+use crate::divergence::gate::Pass;
+use crate::map::Map;
+use crate::module::deploy::Deployment;
+use crate::module::task::{Effects, Outcome, Task};
+use crate::{Activation, Change, ConsistentState, Deployed, MODULE_IMPORTS, Mount, ROOT, State, Tools};
+
+pub struct Replica {
+    pub tools: Tools,
+    pub state: State,
+    pub digest: [u8; 32],
+}
+
+/// The effect of the first migration step of a deployment.
+pub struct TakenOver {
+    /// The keys whose values have changed.
+    pub keys: Vec<Vec<u8>>,
+    pub took: Duration,
+}
+
+impl Replica {
+    pub fn new(compiler: Arc<dyn Compiler>, metrics: Arc<Metrics>) -> Self {
+        Replica::of(ConsistentState::default(), compiler, metrics)
+    }
+
+    /// Continues from an existing state.
+    pub fn of(state: ConsistentState, compiler: Arc<dyn Compiler>, metrics: Arc<Metrics>) -> Self {
+        Replica { tools: Tools { compiler, metrics, last_before: 0 }, state: state.state, digest: state.digest }
+    }
+
+    pub fn state(&self) -> ConsistentState {
+        ConsistentState { state: self.state.clone(), digest: self.digest }
+    }
+
+    /// Applies the next entry. Returns the responses if it is a batch.
+    ///
+    /// # Errors
+    /// This machine failed. The entry is never the cause.
+    pub fn apply(&mut self, entry: &Entry) -> Result<Option<Response>, LocalFault> {
+        self.apply_or_skip(entry, Pass::Apply)
+    }
+
+    pub(super) fn apply_or_skip(&mut self, entry: &Entry, pass: Pass) -> Result<Option<Response>, LocalFault> {
+        let State { cluster, mounts, .. } = &mut self.state;
+        let Routed { now, id, links, mut outcome, created, tasks } =
+            route(cluster, mounts, &*self.tools.compiler, entry, pass)?;
+        if let Some((at, mount)) = created {
+            mounts.insert(at, Arc::new(mount));
+        }
+        let mut effects = Effects { links, written: None };
+        for (at, task) in tasks {
+            let mount = Arc::make_mut(&mut mounts[at]);
+            Outcome::merge(&mut outcome, mount.execute(&now, &task, &self.tools, &mut effects)?);
+            if let Task::Remove { reports_number } = task {
+                let number = mounts.remove(at).first_command;
+                if reports_number {
+                    cluster.first_command = cluster.first_command.max(number);
+                }
+            }
+        }
+        self.extend_digest(&effects);
+        let log_id = entry.log_id;
+        match id.zip(outcome) {
+            Some((id, Outcome::Responses(replies))) => return Ok(Some(Response { id, log_id, replies })),
+            Some((id, Outcome::Change(result))) => {
+                self.state.conclude(Deployed { id, index: log_id.index, result }, self.tools.last_before);
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    fn extend_digest(&mut self, effects: &Effects) {
+        let index = self.state.applied_index();
+        self.digest = effects.links.iter().fold(self.digest, |digest, link| link.after(&digest, index));
+    }
+
+    /// Deploys a module without an entry, and runs the first step of its migration.
+    fn deploy(&mut self, activation: Activation, module: Bytes) -> Result<Result<Change, String>, LocalFault> {
+        let (position, deployment) =
+            (self.state.find(&activation.path), Deployment { activation, reach: None, module });
+        let mut mount = match position {
+            Ok(at) => Mount::clone(&self.state.mounts[at]),
+            Err(_) => Mount::uncompiled(&deployment, &self.state),
+        };
+        let (task, mut effects) = (Task::Deploy(Box::new(deployment)), Effects::new(false));
+        let Some(Outcome::Change(result)) = mount.execute(&self.state.context(), &task, &self.tools, &mut effects)?
+        else {
+            unreachable!("a deployment has a result")
+        };
+        let result = self.state.check_level(mount.module.program.level_min(), MODULE_IMPORTS).and(result);
+        if result.is_ok() {
+            self.extend_digest(&effects);
+            match position {
+                Ok(at) => self.state.mounts[at] = Arc::new(mount),
+                Err(at) => self.state.mounts.insert(at, Arc::new(mount)),
+            }
+        }
+        Ok(result)
+    }
+
+    /// Deploys a module without an entry, to see what that would do. The inner error is a rejection.
+    pub fn try_out(&mut self, activation: Activation, module: Bytes) -> Result<Result<TakenOver, String>, LocalFault> {
+        let path = activation.path.clone();
+        let before = self.state.mount(&path).map(|mount| mount.map.clone()).unwrap_or_default();
+        let started = Instant::now();
+        let change = match self.deploy(activation, module)? {
+            Ok(change) => change,
+            Err(why) => return Ok(Err(why)),
+        };
+        let took = started.elapsed();
+        let after = &self.state.mount(&path).expect("it was just deployed").map;
+        let keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, after) };
+        Ok(Ok(TakenOver { keys, took }))
+    }
+
+    /// Replaces the module at `/` without an entry, and migrates all its data. This is for a cluster that is being
+    /// restored from a backup. The inner error is a rejection.
+    pub fn upgrade(mut self, module: Bytes) -> Result<Result<ConsistentState, String>, LocalFault> {
+        let present = self.state.mount(ROOT).map(|mount| &mount.module.active.activation);
+        let (limits, settings) = present.map(|present| (present.limits, present.settings.clone())).unwrap_or_default();
+        let engine = self.tools.compiler.identity(self.state.level);
+        let activation = Activation { settings, ..Activation::of(&module, self.state.cluster_id, limits, engine) };
+        if let Err(why) = self.deploy(activation, module)? {
+            return Ok(Err(why));
+        }
+        Ok(self.migrate_all(ROOT, None)?.map(|()| self.state()))
+    }
+
+    /// Runs the remaining migration steps of the module at this path without entries, at most until the deadline. The
+    /// inner error is that of a step.
+    pub fn migrate_all(&mut self, path: &str, until: Option<Instant>) -> Result<Result<(), String>, LocalFault> {
+        let (at, now) = (self.state.find(path).expect("there is a module"), self.state.context());
+        while self.state.mounts[at].migration.is_some() && until.is_none_or(|until| Instant::now() < until) {
+            let (mount, mut effects) = (Arc::make_mut(&mut self.state.mounts[at]), Effects::new(false));
+            match mount.span().in_scope(|| mount.migrate(&now))? {
+                Ok(writes) => effects.wrote(&now, path, writes),
+                Err(why) => return Ok(Err(format!("its migration failed: {why}"))),
+            }
+            self.extend_digest(&effects);
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// The keys whose values differ between two maps, including those that only one of them has.
+fn changed(before: &Map, after: &Map) -> Vec<Vec<u8>> {
+    let mut keys = Vec::new();
+    let (mut old, mut new) = (before.iter().peekable(), after.iter().peekable());
+    loop {
+        let order = match (old.peek(), new.peek()) {
+            (None, None) => return keys,
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+            (Some(old), Some(new)) => old.key().cmp(new.key()),
+        };
+        let gone = if order.is_le() { old.next() } else { None };
+        let come = if order.is_ge() { new.next() } else { None };
+        match (gone, come) {
+            (Some(gone), Some(come)) if gone.value() == come.value() => {}
+            (gone, come) => keys.extend(gone.or(come).map(|entry| entry.key().to_vec())),
+        }
+    }
+}

@@ -1,0 +1,426 @@
+//! Decides which module runs next, and what is reported in which order. It has no threads, locks, clocks or I/O: events
+//! come in as method calls, and [`Scheduler::actions`] returns what has to be done about them.
+//!
+//! Each module has its own queue, and at most one job. A job never waits for another module's, with one exception: a
+//! new module waits for modules that were removed without a [`NumberBound`](crate::NumberBound).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use raftlet_entry::{BatchId, Entry, LogId};
+use raftlet_program::LocalFault;
+
+use super::Response;
+use super::job::{Completed, Job, QueuedTask};
+use super::reorder::{Finished, ReorderBuffer};
+use super::router::{Routed, route};
+use crate::divergence::gate::Pass;
+use crate::module::task::{Effects, Outcome, Task};
+use crate::query::subscribers::Written;
+use crate::{ConsistentState, Deployed, Lag, Mount, State, Tools};
+
+/// The maximum number of tasks in a job.
+const JOB_TASKS_MAX: usize = 64;
+
+/// What the caller must do, in this order.
+pub(super) enum Action {
+    /// Fail all pending batches, because a snapshot replaces the state.
+    Replaced,
+    /// This entry and all earlier ones are finished, and this is the digest chain.
+    Settled(LogId, [u8; 32]),
+    /// Make this state readable, and wake the subscribers of these writes; of all keys if there is no list.
+    Publish(Arc<State>, Option<Vec<Written>>),
+    Respond(Response),
+    /// See [`crate::Applied::term_began`].
+    TermBegan(u64, Vec<BatchId>),
+    BarrierReached(OnBarrier, Box<ConsistentState>),
+    /// Free these modules' data, which may take long.
+    Discard(Vec<Arc<Mount>>),
+}
+
+/// Receives the state at a barrier. It must return quickly.
+pub(super) type OnBarrier = Box<dyn FnOnce(ConsistentState) + Send>;
+
+/// Memory budgets, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Budgets {
+    /// For the batches in one module's queue, and in all queues. Further batches are read from the log again when it is
+    /// their turn.
+    pub module_batches: usize,
+    pub all_batches: usize,
+    /// For entries that aren't settled. Further entries stay in the log: see [`Scheduler::is_full`].
+    pub unsettled: usize,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Budgets { module_batches: 16 << 20, all_batches: 64 << 20, unsettled: 256 << 20 }
+    }
+}
+
+pub(super) struct Scheduler {
+    tools: Tools,
+    budgets: Budgets,
+    /// The cluster's state after the last routed entry. Its modules are updated from `queues` when it is published.
+    state: State,
+    /// One for each of `state.mounts`, in the same order, followed by those of removed modules that still have tasks.
+    queues: Vec<Queue>,
+    /// The source of queue ids and turns.
+    counter: u64,
+    buffer: ReorderBuffer,
+    barriers: VecDeque<Barrier>,
+    /// Removed modules whose last command number isn't known yet.
+    removals: Vec<PendingRemoval>,
+    /// How much such removals have raised `state.first_command`.
+    raised: u64,
+    announced_term: u64,
+    output: Output,
+}
+
+struct Queue {
+    id: u64,
+    /// The module's state after its last job.
+    mount: Arc<Mount>,
+    tasks: VecDeque<QueuedTask>,
+    /// The size of the batches in `tasks` and in the running job.
+    bytes: usize,
+    /// Set while a job runs: the lag when it began, counting only its own tasks.
+    running: Option<Lag>,
+    /// The ready queue with the lowest turn runs first.
+    turn: u64,
+    was_slow: bool,
+    /// [`Scheduler::counted`] when the module was created.
+    counted: u64,
+    is_published: bool,
+}
+
+/// A copy of the state that is complete once its last entry has settled. No job runs across that entry.
+struct Barrier {
+    state: State,
+    /// The queue of each of `state.mounts`.
+    queues: Vec<u64>,
+    /// [`Scheduler::counted`] at its entry.
+    counted: u64,
+    on_reached: OnBarrier,
+}
+
+struct PendingRemoval {
+    queue: u64,
+    index: u64,
+    /// [`Scheduler::counted`] at its entry.
+    counted: u64,
+}
+
+/// What has happened since the last call of [`Scheduler::actions`].
+#[derive(Default)]
+struct Output {
+    is_replaced: bool,
+    is_changed: bool,
+    written: Vec<Written>,
+    /// More may have changed than `written` lists.
+    wakes_all: bool,
+    responses: Vec<Response>,
+    discarded: Vec<Arc<Mount>>,
+}
+
+impl Queue {
+    fn lag(&self) -> Option<Lag> {
+        let waiting = || self.tasks.front().map(|next| Lag { applied: next.before, since: next.routed_at, tasks: 0 });
+        self.running.or_else(waiting).map(|lag| Lag { tasks: lag.tasks + self.tasks.len(), ..lag })
+    }
+
+    fn is_idle(&self) -> bool {
+        self.running.is_none() && self.tasks.is_empty()
+    }
+}
+
+impl Scheduler {
+    /// Starts with an empty state.
+    pub fn new(tools: Tools, budgets: Budgets) -> Scheduler {
+        Scheduler {
+            tools,
+            budgets,
+            state: State::default(),
+            queues: Vec::new(),
+            counter: 0,
+            buffer: ReorderBuffer::new(None, [0; 32]),
+            barriers: VecDeque::new(),
+            removals: Vec::new(),
+            raised: 0,
+            announced_term: 0,
+            output: Output::default(),
+        }
+    }
+
+    /// Event: the next entry is committed.
+    ///
+    /// # Errors
+    /// This node can't apply the entry, and must stop.
+    pub fn commit(&mut self, entry: &Entry, pass: Pass, routed_at: Instant) -> Result<(), LocalFault> {
+        let before = self.state.context();
+        let Routed { now, id, links, outcome, created, mut tasks } =
+            route(&mut self.state.cluster, &self.state.mounts, &*self.tools.compiler, entry, pass)?;
+        self.output.is_changed = true;
+        self.output.wakes_all |= created.is_some() || matches!(outcome, Some(Outcome::Change(_)));
+        if let Some((at, mount)) = created {
+            let queue = self.new_queue(Arc::new(mount));
+            self.state.mounts.insert(at, queue.mount.clone());
+            self.queues.insert(at, queue);
+        }
+        // Most ticks concern no module, and shouldn't wake a thread.
+        let is_needless = |queue: &Queue| queue.is_idle() && !queue.mount.is_due(now.time_ms);
+        tasks.retain(|(at, task)| !matches!(task, Task::Tick) || !is_needless(&self.queues[*at]));
+        self.buffer.push(now.log_id, id, 1 + tasks.len());
+        let finished = self.buffer.complete(now.log_id.index, None, links, outcome);
+        self.report(finished);
+        for (position, task) in tasks {
+            self.enqueue(QueuedTask { task, now, before, routed_at, position, id });
+        }
+        Ok(())
+    }
+
+    fn new_queue(&mut self, mount: Arc<Mount>) -> Queue {
+        let (id, tasks, counted) = (self.next_count(), VecDeque::new(), self.counted());
+        Queue { id, mount, tasks, bytes: 0, running: None, turn: 0, was_slow: false, counted, is_published: false }
+    }
+
+    fn enqueue(&mut self, mut queued: QueuedTask) {
+        let (at, index, turn) = (queued.position, queued.now.log_id.index, self.next_count());
+        let own_bytes = self.queues[at].bytes;
+        let is_over_budget = own_bytes > 0
+            && (own_bytes >= self.budgets.module_batches || self.queued_bytes() >= self.budgets.all_batches);
+        let removal = match &mut queued.task {
+            Task::Run(batch, _) if is_over_budget => {
+                *batch = None;
+                None
+            }
+            Task::Remove { reports_number } => Some(*reports_number),
+            _ => None,
+        };
+        let queue = &mut self.queues[at];
+        if queue.tasks.is_empty() {
+            queue.turn = turn;
+        }
+        queue.bytes += queued.task.bytes();
+        queue.tasks.push_back(queued);
+        queue.is_published = false;
+        if let Some(reports_number) = removal {
+            // The module still runs its earlier tasks, but nobody sees it any more.
+            self.state.mounts.remove(at);
+            let queue = self.queues.remove(at);
+            let removal = PendingRemoval { queue: queue.id, index, counted: self.counted() };
+            self.removals.extend(reports_number.then_some(removal));
+            self.queues.push(queue);
+            self.output.wakes_all = true;
+        }
+    }
+
+    /// The position of the queue that runs next. Modules whose last job was slow count only if `may_be_slow`.
+    fn next_ready(&self, may_be_slow: bool) -> Option<usize> {
+        let is_ready = |queue: &Queue| {
+            let has_its_number = self.removals.iter().all(|removal| removal.index > queue.mount.since);
+            queue.running.is_none() && !queue.tasks.is_empty() && has_its_number && (may_be_slow || !queue.was_slow)
+        };
+        (0..self.queues.len()).filter(|at| is_ready(&self.queues[*at])).min_by_key(|at| self.queues[*at].turn)
+    }
+
+    pub fn has_job(&self, may_be_slow: bool) -> bool {
+        self.next_ready(may_be_slow).is_some()
+    }
+
+    /// Event: a thread is free. The job must be returned to [`Scheduler::job_done`].
+    pub fn start_job(&mut self, may_be_slow: bool, lists_writes: bool) -> Option<Job> {
+        let at = self.next_ready(may_be_slow)?;
+        let queue = &mut self.queues[at];
+        let first = queue.tasks[0].now.log_id.index;
+        let mut barriers = self.barriers.iter().map(|barrier| barrier.state.applied_index());
+        let last = barriers.find(|index| *index >= first).unwrap_or(u64::MAX);
+        let count = queue.tasks.iter().take(JOB_TASKS_MAX).take_while(|task| task.now.log_id.index <= last).count();
+        queue.running = queue.lag().map(|lag| Lag { tasks: count, ..lag });
+        let tasks: VecDeque<QueuedTask> = queue.tasks.drain(..count).collect();
+        let bytes = tasks.iter().map(|queued| queued.task.bytes()).sum();
+        let (mount, effects) = (Mount::clone(&queue.mount), Effects::new(lists_writes));
+        Some(Job { queue: queue.id, mount, tasks, bytes, completed: Vec::with_capacity(count), effects })
+    }
+
+    /// Event: a job has run some of its tasks.
+    pub fn job_done(&mut self, Job { queue: id, mount, tasks, bytes, completed, effects }: Job, was_slow: bool) {
+        let (mount, turn) = (Arc::new(mount), self.next_count());
+        let Some(at) = self.queues.iter().position(|queue| queue.id == id) else {
+            // A snapshot has replaced the state since the job began.
+            return self.output.discarded.push(mount);
+        };
+        let queue = &mut self.queues[at];
+        (queue.running, queue.turn, queue.was_slow, queue.is_published) = (None, turn, was_slow, false);
+        let old = std::mem::replace(&mut queue.mount, mount.clone());
+        self.output.discarded.extend((old.restored != mount.restored).then_some(old));
+        queue.bytes -= bytes;
+        for queued in tasks.into_iter().rev() {
+            queue.bytes += queued.task.bytes();
+            queue.tasks.push_front(queued);
+        }
+        let Some(last) = completed.last().map(|completed| completed.index) else { return };
+        for barrier in self.barriers.iter_mut().filter(|barrier| barrier.state.applied_index() >= last) {
+            if let Some(at) = barrier.queues.iter().position(|queue| *queue == id) {
+                barrier.state.mounts[at] = mount.clone();
+            }
+        }
+        if at >= self.state.mounts.len() && queue.tasks.is_empty() {
+            self.queues.remove(at);
+            self.number_after(id, mount.first_command);
+            self.output.discarded.push(mount);
+        }
+        for Completed { index, position, links, outcome } in completed {
+            let finished = self.buffer.complete(index, Some(position), links, outcome);
+            self.report(finished);
+        }
+        self.output.is_changed = true;
+        self.output.wakes_all |= effects.written.is_none();
+        self.output.written.extend(effects.written.into_iter().flatten());
+    }
+
+    /// A removed module has finished, and `number` would have been its next command's. Command numbers only grow, so
+    /// everything after its removal must count on from there.
+    fn number_after(&mut self, queue: u64, number: u64) {
+        let Some(at) = self.removals.iter().position(|removal| removal.queue == queue) else { return };
+        let PendingRemoval { index, counted, .. } = self.removals.remove(at);
+        let excess = number.saturating_sub(counted);
+        let raise = |number: &mut u64, counted: u64| *number = (counted + excess).max(*number);
+        for queue in self.queues.iter_mut().filter(|queue| queue.mount.since > index) {
+            raise(&mut Arc::make_mut(&mut queue.mount).first_command, queue.counted);
+        }
+        for barrier in self.barriers.iter_mut().filter(|barrier| barrier.state.applied_index() >= index) {
+            raise(&mut barrier.state.cluster.first_command, barrier.counted);
+        }
+        let counted = self.counted();
+        raise(&mut self.state.cluster.first_command, counted);
+        self.raised = self.raised.max(excess);
+    }
+
+    /// The cluster's command number without the increases by [`Scheduler::number_after`], whose timing varies.
+    fn counted(&self) -> u64 {
+        self.state.first_command - self.raised
+    }
+
+    fn report(&mut self, finished: Option<Finished>) {
+        match finished {
+            Some((id, log_id, Outcome::Responses(replies))) => {
+                self.output.responses.push(Response { id, log_id, replies });
+            }
+            Some((id, log_id, Outcome::Change(result))) => {
+                self.state.conclude(Deployed { id, index: log_id.index, result }, self.tools.last_before);
+                self.output.wakes_all = true;
+            }
+            Some((.., Outcome::SomeResponses(..))) => unreachable!("they are merged into the batch's responses"),
+            None => {}
+        }
+    }
+
+    /// Event: somebody needs the state of all modules at the last routed entry. `on_reached` is dropped if a snapshot
+    /// replaces the state first.
+    pub fn request_barrier(&mut self, on_reached: OnBarrier) {
+        let current = &self.queues[..self.state.mounts.len()];
+        let (queues, mounts) = current.iter().map(|queue| (queue.id, queue.mount.clone())).unzip();
+        let state = State { mounts, ..self.state.clone() };
+        self.barriers.push_back(Barrier { state, queues, counted: self.counted(), on_reached });
+    }
+
+    /// Event: a snapshot was loaded. It replaces the state and all queues, unless its entries were routed already.
+    pub fn install(&mut self, ConsistentState { state, digest }: ConsistentState) {
+        if state.applied_index() < self.state.next_index() {
+            return;
+        }
+        self.buffer = ReorderBuffer::new(state.applied, digest);
+        self.state = State { deployed: self.state.deployed.clone(), ..state };
+        self.barriers.clear();
+        self.removals.clear();
+        self.raised = 0;
+        let queues = self.state.mounts.clone().into_iter().map(|mount| self.new_queue(mount)).collect();
+        self.output.discarded.extend(std::mem::replace(&mut self.queues, queues).into_iter().map(|queue| queue.mount));
+        (self.output.is_replaced, self.output.is_changed, self.output.wakes_all) = (true, true, true);
+    }
+
+    /// Returns what must be done about the events since the last call. The order is part of the guarantees:
+    ///
+    /// - A digest mismatch is known before any result that it affects is visible.
+    /// - A write is readable before it is acknowledged, even by a stale read.
+    /// - When a term is announced, every earlier batch has got its responses, is listed as unfinished, or was failed
+    ///   because of a snapshot. The term rule depends on this (`raft/src/entries/proposed.rs`).
+    pub fn actions(&mut self) -> Vec<Action> {
+        let Output { is_replaced, is_changed, written, wakes_all, responses, discarded } =
+            std::mem::take(&mut self.output);
+        let (mut actions, mut reached) = (Vec::new(), Vec::new());
+        if is_replaced {
+            actions.push(Action::Replaced);
+            actions.extend(self.buffer.settled.map(|log_id| Action::Settled(log_id, self.buffer.digest)));
+        }
+        loop {
+            let (settled, digest) = (self.buffer.settled, self.buffer.digest);
+            while let Some(Barrier { state, on_reached, .. }) =
+                self.barriers.pop_front_if(|barrier| barrier.state.applied == settled)
+            {
+                reached.push(Action::BarrierReached(on_reached, Box::new(ConsistentState { state, digest })));
+            }
+            let Some(log_id) = self.buffer.settle() else { break };
+            actions.push(Action::Settled(log_id, self.buffer.digest));
+        }
+        if is_changed {
+            actions.push(Action::Publish(self.readable_state(), (!wakes_all).then_some(written)));
+        }
+        actions.extend(responses.into_iter().map(Action::Respond));
+        let term = self.state.applied.map_or(0, |applied| applied.leader_id.term);
+        if term > self.announced_term {
+            self.announced_term = term;
+            actions.push(Action::TermBegan(term, self.buffer.unfinished()));
+        }
+        actions.append(&mut reached);
+        if !discarded.is_empty() {
+            actions.push(Action::Discard(discarded));
+        }
+        actions
+    }
+
+    fn readable_state(&mut self) -> Arc<State> {
+        for (mount, queue) in self.state.mounts.iter_mut().zip(&mut self.queues) {
+            if !std::mem::replace(&mut queue.is_published, true) {
+                *mount = match queue.lag() {
+                    None => queue.mount.clone(),
+                    lag => Arc::new(Mount { lag, ..Mount::clone(&queue.mount) }),
+                };
+            }
+        }
+        self.state.settled_digest = (self.buffer.settled == self.state.applied).then_some(self.buffer.digest);
+        Arc::new(self.state.clone())
+    }
+
+    /// The index of the entry that [`Scheduler::commit`] expects.
+    pub fn next_index(&self) -> u64 {
+        self.state.next_index()
+    }
+
+    /// Whether no further entry may be committed until the slowest module has advanced. The batcher's admission control
+    /// keeps queues short, so this happens only on a node that is hundreds of thousands of entries behind the others.
+    pub fn is_full(&self) -> bool {
+        self.buffer.bytes() >= self.budgets.unsettled
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.queues.iter().all(Queue::is_idle)
+    }
+
+    /// Whether a job could have to wait if another one occupied the only thread.
+    pub fn has_several_modules(&self) -> bool {
+        self.queues.len() > 1
+    }
+
+    /// The size of the batches in all queues.
+    pub fn queued_bytes(&self) -> usize {
+        self.queues.iter().map(|queue| queue.bytes).sum()
+    }
+
+    fn next_count(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+}

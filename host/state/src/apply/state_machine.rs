@@ -1,0 +1,236 @@
+//! openraft's interface to the state machine (step 6 of 8). Committed entries arrive here as a stream and go to the
+//! thread `apply`, so that no module can delay an election.
+
+use std::io;
+use std::sync::{Arc, Weak, mpsc};
+
+use futures_util::{FutureExt, Stream, StreamExt};
+use openraft::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
+use raftlet_disk::failpoint;
+use raftlet_entry::{LogId, SnapshotFile, StoredMembership, TypeConfig};
+use raftlet_metrics::Metrics;
+use raftlet_program::{Compiler, STACK_BYTES};
+use tokio::sync::{oneshot, watch};
+
+use super::feed::{ENTRIES_MAX, Work};
+use super::pool::{Pool, Ports};
+use crate::snapshot::{Snapshots, restore};
+use crate::{Applied, Backlog, ConsistentState, Gate, Mount, Subscribers, Tools, View};
+
+/// The stack size of threads that run or compile modules: the guest's limit, plus the host's own use.
+pub(crate) const THREAD_STACK_BYTES: usize = STACK_BYTES + (4 << 20);
+
+/// The gate that may hold entries back, and the log from which they are then read.
+pub struct Held {
+    pub gate: Arc<Gate>,
+    pub backlog: Box<dyn Backlog>,
+    /// The last entry that was in the log when the node started.
+    pub last_before: u64,
+}
+
+/// The node's read access to the state machine.
+pub struct Outlook {
+    pub view: View,
+    pub subscribers: Arc<Subscribers>,
+    pub fault: ApplyFault,
+}
+
+pub struct StateMachine {
+    loader: Loader,
+    /// The only strong reference. When it is dropped, the apply threads exit.
+    _work: Arc<mpsc::Sender<Work>>,
+}
+
+/// Installs snapshots, and obtains consistent states for new ones.
+#[derive(Clone)]
+pub struct Loader {
+    compiler: Arc<dyn Compiler>,
+    view: View,
+    snapshots: Arc<Snapshots>,
+    work: Weak<mpsc::Sender<Work>>,
+}
+
+/// Reports that apply has stopped, because this machine failed or a thread panicked.
+#[derive(Clone)]
+pub struct ApplyFault(watch::Receiver<Option<String>>);
+
+impl ApplyFault {
+    /// Resolves with the reason. Never resolves after a clean shutdown.
+    pub async fn met(mut self) -> String {
+        let met = self.0.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        match met {
+            Some(why) => why,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl StateMachine {
+    /// Starts the apply thread, with an empty state: openraft installs the newest snapshot first.
+    pub fn start(
+        compiler: Arc<dyn Compiler>,
+        snapshots: Arc<Snapshots>,
+        sink: Arc<dyn Applied>,
+        metrics: Arc<Metrics>,
+        held: Held,
+    ) -> io::Result<(StateMachine, Outlook)> {
+        let (publish, view) = watch::channel(Arc::default());
+        let (work, incoming) = mpsc::channel();
+        let (fail, fault) = watch::channel(None);
+        let Held { gate, backlog, last_before } = held;
+        let (subscribers, backlog) = (Arc::<Subscribers>::default(), backlog.into());
+        let ports = Ports { view: publish, sink, subscribers: subscribers.clone(), gate, backlog, fault: fail };
+        Pool::start(ports, Tools { compiler: compiler.clone(), metrics, last_before }, incoming)?;
+        let work = Arc::new(work);
+        let loader = Loader { compiler, view: view.clone(), snapshots, work: Arc::downgrade(&work) };
+        let machine = StateMachine { loader, _work: work };
+        Ok((machine, Outlook { view, subscribers, fault: ApplyFault(fault) }))
+    }
+
+    pub fn loader(&self) -> Loader {
+        self.loader.clone()
+    }
+
+    /// The newest snapshot that openraft may know of: one that was fetched and not installed yet is beyond its log. At
+    /// the start, when nothing is applied, it is about to be installed.
+    fn newest(&self) -> Option<SnapshotOf<TypeConfig, SnapshotFile>> {
+        let applied = self.loader.view.borrow().applied;
+        let known = |file: &SnapshotFile| applied.is_none() || file.meta.last_log_id <= applied;
+        let snapshot = self.loader.snapshots.kept().into_iter().find(known)?;
+        Some(SnapshotOf::<TypeConfig, SnapshotFile> { meta: snapshot.meta.clone(), snapshot })
+    }
+}
+
+impl Loader {
+    /// The file is loaded on a thread of its own, while older entries are still applied; then the state is swapped
+    /// between two of them, unless it is newer already. openraft must have given all entries that are in the snapshot, or
+    /// be about to continue after them.
+    pub async fn install(&self, snapshot: SnapshotFile) -> io::Result<()> {
+        let (compiler, snapshots) = (self.compiler.clone(), self.snapshots.clone());
+        let active = self.view.borrow().mounts.clone();
+        let (tx, rx) = oneshot::channel();
+        let load = move || {
+            let _ = tx.send(load(&*compiler, &snapshots, &snapshot, &active));
+        };
+        // As much stack as the apply thread: a module describes itself when it is compiled.
+        std::thread::Builder::new().name("install".into()).stack_size(THREAD_STACK_BYTES).spawn(load)?;
+        let state = rx.await.map_err(|_| io::Error::other("the thread that read the snapshot panicked"))??;
+        self.replace(state).await
+    }
+
+    pub(super) async fn replace(&self, state: ConsistentState) -> io::Result<()> {
+        let (replaced, done) = oneshot::channel();
+        self.submit(Work::Install(Box::new(state), replaced))?;
+        done.await.map_err(|_| stopped())
+    }
+
+    /// Waits until all modules have applied the entries that are routed now, and returns the state at that point.
+    ///
+    /// # Errors
+    /// The state was replaced meanwhile, or the node is stopping.
+    pub async fn consistent_state(&self) -> io::Result<Arc<ConsistentState>> {
+        let (reached, state) = oneshot::channel();
+        self.submit(Work::Barrier(Box::new(move |state| drop(reached.send(Arc::new(state))))))?;
+        state.await.map_err(|_| io::Error::other("the state was replaced by a snapshot"))
+    }
+
+    fn submit(&self, work: Work) -> io::Result<()> {
+        self.work.upgrade().ok_or_else(stopped)?.send(work).map_err(|_| stopped())
+    }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the apply thread has stopped")
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotFile;
+    type SnapshotBuilder = Newest;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let state = self.loader.view.borrow();
+        Ok((state.applied, StoredMembership::clone(&state.membership)))
+    }
+
+    /// Submits the entries that are ready, and waits until they are routed. Those that arrive meanwhile are next.
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        while let Some(first) = entries.next().await {
+            let (entry, responder) = first?;
+            let mut ready = vec![entry];
+            let mut responders = vec![responder];
+            while ready.len() < ENTRIES_MAX
+                && let Some(Some(more)) = entries.next().now_or_never()
+            {
+                let (entry, responder) = more?;
+                ready.push(entry);
+                responders.push(responder);
+            }
+            let (done, is_routed) = oneshot::channel();
+            self.loader.submit(Work::Apply(ready, Some(done)))?;
+            is_routed.await.map_err(|_| stopped())?;
+            responders.into_iter().flatten().for_each(|responder| responder.send(()));
+        }
+        Ok(())
+    }
+
+    /// Snapshots are made elsewhere (`raft/src/snapshots/compaction.rs`), because an error here would stop the node, and a full disk is
+    /// no reason to. openraft is given the newest one, and asks only after there is one.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Newest> {
+        let newest = self.newest();
+        (newest.is_some() || force).then_some(Newest(newest))
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Newest {
+        Newest(self.newest())
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        _meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: SnapshotFile,
+    ) -> Result<(), io::Error> {
+        self.loader.install(snapshot).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, SnapshotFile>>, io::Error> {
+        Ok(self.newest())
+    }
+}
+
+fn load(
+    compiler: &dyn Compiler,
+    snapshots: &Snapshots,
+    file: &SnapshotFile,
+    active: &[Arc<Mount>],
+) -> io::Result<ConsistentState> {
+    failpoint!("snapshot.install", io);
+    let started = std::time::Instant::now();
+    let loaded = snapshots.load(file).map_err(io::Error::other)?;
+    let state = restore(compiler, loaded, active).map_err(|fault| io::Error::other(fault.to_string()))?;
+    tracing::info!(
+        index = state.applied_index(),
+        keys = state.keys(),
+        ms = started.elapsed().as_millis() as u64,
+        "the state was read from {}",
+        file.path.display()
+    );
+    Ok(state)
+}
+
+/// Gives openraft the newest snapshot there is.
+pub struct Newest(Option<SnapshotOf<TypeConfig, SnapshotFile>>);
+
+impl RaftSnapshotBuilder<TypeConfig> for Newest {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotFile>, io::Error> {
+        // openraft asks for one at the start when the log was purged and there is none: of an empty state, then. The
+        // node's start refuses that before; this is the second line.
+        self.0.take().ok_or_else(|| io::Error::other("the log was purged, but there is no usable snapshot"))
+    }
+}

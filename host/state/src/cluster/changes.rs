@@ -1,0 +1,132 @@
+//! Which log entries change how requests are admitted, and where they were applied last.
+//!
+//! A node authorizes a write, chooses its headers and runs its `before` hook on the state that it has at that moment. The log index of that
+//! state is the write's *basis*. If a deployment, removal, restore, new secret or token revocation comes between the basis and the write's
+//! own place in the log, the write is outdated and must not be logged. The node checks the entries that it has applied
+//! ([`State::changed_since`]), and the leader checks the rest (`raft/src/entries/fence.rs`).
+
+use std::sync::Arc;
+
+use raftlet_entry::Kind;
+use raftlet_machine::Batch;
+
+use crate::{Activation, ROOT, Removal, RestoreOrder, State, TokenChange};
+
+/// The last change at each path. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
+#[derive(Debug, Clone, Default)]
+pub struct Changes(Arc<Vec<LastChange>>);
+
+#[derive(Debug, Clone)]
+struct LastChange {
+    path: String,
+    index: u64,
+    /// The replicated clock at the last change that wasn't a token's revocation.
+    time_ms: u64,
+}
+
+/// The path at and below which this entry changes how requests are admitted.
+pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
+    match kind {
+        Kind::ActivateModule => Activation::read(bytes).ok().map(|activation| activation.path),
+        Kind::RemoveModule => Some(Removal::read(bytes).path),
+        Kind::RestoreModule => RestoreOrder::read(bytes).map(|order| order.path),
+        Kind::Upgrade => Some(ROOT.into()),
+        Kind::ChangeTokens => matches!(TokenChange::read(bytes)?, TokenChange::Revoke(_)).then(|| ROOT.into()),
+        Kind::Batch
+        | Kind::ModuleChunk
+        | Kind::Checkpoint
+        | Kind::MigrateModule
+        | Kind::Tick
+        | Kind::ChangeSchedule => None,
+    }
+}
+
+/// Whether a change at any of these paths affects a proposal.
+pub fn is_affected(changed: &[&str], kind: Kind, bytes: &[u8]) -> bool {
+    let affects = |path: &str| changed.iter().any(|changed| is_within(changed, path));
+    match kind {
+        _ if changed.is_empty() => false,
+        Kind::Batch => {
+            Batch::access(bytes).is_ok_and(|batch| batch.commands.iter().any(|command| affects(&command.path)))
+        }
+        _ => changed_path(kind, bytes).is_some_and(|path| affects(&path)),
+    }
+}
+
+fn is_within(module: &str, path: &str) -> bool {
+    module == ROOT || path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+impl Changes {
+    pub(crate) fn of_snapshot(index: u64, time_ms: u64) -> Changes {
+        Changes(Arc::new(vec![LastChange { path: ROOT.into(), index, time_ms }]))
+    }
+
+    /// Notes an entry that is being applied, whether or not its change succeeds.
+    pub(crate) fn note(&mut self, kind: Kind, bytes: &[u8], index: u64, now_ms: u64) {
+        let Some(path) = changed_path(kind, bytes) else { return };
+        let all = Arc::make_mut(&mut self.0);
+        let before = all.iter().position(|change| change.path == path).map(|at| all.swap_remove(at));
+        let time_ms = if kind == Kind::ChangeTokens { before.map_or(0, |before| before.time_ms) } else { now_ms };
+        all.push(LastChange { path, index, time_ms });
+    }
+
+    /// The replicated clock when the module, or the keys, for a request with this path last changed.
+    pub(crate) fn last_ms(&self, path: &str) -> u64 {
+        self.above(path).map(|change| change.time_ms).max().unwrap_or(0)
+    }
+
+    fn above(&self, path: &str) -> impl Iterator<Item = &LastChange> {
+        self.0.iter().filter(move |change| is_within(&change.path, path))
+    }
+}
+
+impl State {
+    /// The basis for a request with this path: the last entry that its module has applied.
+    pub fn basis(&self, path: &str) -> u64 {
+        self.route(path).map_or_else(|| self.applied_index(), |(at, _)| self.context_of(at).log_id.index)
+    }
+
+    /// Whether a request with this path that was prepared at `basis` is outdated.
+    pub fn changed_since(&self, basis: u64, path: &str) -> bool {
+        self.changes.above(path).any(|change| change.index > basis)
+    }
+
+    /// Like [`State::changed_since`], for a whole proposal.
+    pub fn is_outdated(&self, basis: u64, kind: Kind, bytes: &[u8]) -> bool {
+        let changed = self.changes.0.iter().filter(|change| change.index > basis);
+        is_affected(&changed.map(|change| &*change.path).collect::<Vec<_>>(), kind, bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlet_machine::{Method, Request};
+
+    use super::*;
+    use crate::testing::with_modules;
+
+    #[test]
+    fn a_change_outdates_earlier_requests_at_and_below_its_path() {
+        let mut state = with_modules(&["/", "/a", "/ab"]);
+        state.cluster.changes.note(Kind::RemoveModule, b"/a", 7, 70);
+        state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Used(Vec::new()).to_bytes(), 9, 90);
+        state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Revoke("t".into()).to_bytes(), 5, 50);
+        for (path, last, last_ms) in [("/a", 7, 70), ("/a/x", 7, 70), ("/ab", 5, 0), ("/", 5, 0)] {
+            let request = |path: &str| Request {
+                method: Method::Put,
+                path: path.into(),
+                query: String::new(),
+                headers: Vec::new(),
+                body: Vec::new(),
+            };
+            let batch = Batch { commands: vec![request("/other"), request(path)] }.to_bytes();
+            for basis in 0..10 {
+                assert_eq!(state.changed_since(basis, path), basis < last, "{path} {basis}");
+                assert_eq!(state.is_outdated(basis, Kind::Batch, &batch), basis < last, "{path} {basis}");
+                assert_eq!(state.is_outdated(basis, Kind::RemoveModule, path.as_bytes()), basis < last);
+            }
+            assert_eq!(state.changes.last_ms(path), last_ms, "{path}");
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Digests for detecting divergence. The digest chain is a running hash of all writes and responses: two replicas with
+//! the same digest at the same index have the same state and gave the same responses. The content digest hashes a whole
+//! state. Every variable-length part is length-prefixed, so different histories never produce the same input.
+
+use std::sync::Arc;
+
+use crate::overlay::Writes;
+use crate::{Activation, ConsistentState};
+use raftlet_program::{BatchReplies, Failure, Feature, ReplyView};
+
+/// One link of the digest chain.
+#[derive(Clone)]
+pub enum Link {
+    /// The digest of a module's writes and responses, or of an operator's change. It is all zeros for the removal of a
+    /// module.
+    Digest([u8; 32]),
+    /// A module's writes and responses themselves, below feature level 3.
+    Whole(Arc<Writes>, BatchReplies),
+}
+
+impl Link {
+    /// The link for a module's writes and responses. A migration step has no responses.
+    pub fn of(level: u32, writes: &Arc<Writes>, replies: &BatchReplies) -> Link {
+        if !Feature::ResultDigests.is_enabled_at(level) {
+            return Link::Whole(writes.clone(), replies.clone());
+        }
+        Link::Digest(done(Chain::new(), writes, replies))
+    }
+
+    /// Extends the chain `previous` with this link.
+    pub fn after(&self, previous: &[u8; 32], index: u64) -> [u8; 32] {
+        match self {
+            Link::Digest(digest) => {
+                let mut chain = Chain::new();
+                chain.raw(previous);
+                chain.number(index);
+                chain.bytes(digest);
+                chain.finish()
+            }
+            Link::Whole(writes, replies) => link(previous, index, writes, replies),
+        }
+    }
+
+    /// The heap memory that this link holds.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Link::Digest(_) => 0,
+            Link::Whole(writes, replies) => writes.as_bytes().len() + replies.bytes(),
+        }
+    }
+}
+
+/// Extends the chain with one batch, below feature level 3: BLAKE3 of the previous digest, the index, the writes and
+/// the responses.
+pub fn link(previous: &[u8; 32], index: u64, writes: &Writes, replies: &BatchReplies) -> [u8; 32] {
+    let mut chain = Chain::new();
+    chain.raw(previous);
+    chain.number(index);
+    done(chain, writes, replies)
+}
+
+/// Adds a module's writes and responses to the hash, and finishes it.
+fn done(mut chain: Chain, writes: &Writes, replies: &BatchReplies) -> [u8; 32] {
+    chain.number(writes.count());
+    chain.raw(writes.as_bytes());
+    chain.number(replies.len() as u64);
+    for reply in replies.iter() {
+        chain.reply(reply);
+    }
+    chain.finish()
+}
+
+/// The metadata that a content digest covers in addition to store entries and idempotency records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Facts {
+    /// The index of the last applied entry.
+    pub index: u64,
+    pub time_ms: u64,
+    pub first_command: u64,
+    pub cluster: u64,
+    /// The digest chain.
+    pub chain: [u8; 32],
+    /// The digest that [`modules`] makes.
+    pub modules: [u8; 32],
+}
+
+/// Computes the digest of a whole state incrementally: first the store entries in key order, and then, after
+/// [`Content::begin_idempotency_records`], the idempotency records. It detects what the chain can't, such as a flipped
+/// bit in a value that is never read.
+pub struct Content(Chain);
+
+impl Content {
+    pub fn new(facts: &Facts) -> Self {
+        let mut chain = Chain::new();
+        for number in [facts.index, facts.time_ms, facts.first_command, facts.cluster] {
+            chain.number(number);
+        }
+        chain.bytes(&facts.chain);
+        chain.bytes(&facts.modules);
+        Content(chain)
+    }
+
+    /// Adds an entry. `mount` is the index of its module.
+    pub fn entry(&mut self, mount: usize, key: &[u8], value: &[u8]) {
+        self.0.number(1 + mount as u64);
+        self.0.bytes(key);
+        self.0.bytes(value);
+    }
+
+    /// Separates the store entries from the idempotency records.
+    pub fn begin_idempotency_records(&mut self) {
+        self.0.number(0);
+    }
+
+    pub fn finish(self) -> [u8; 32] {
+        self.0.finish()
+    }
+}
+
+/// The content digest of a state. Reads all of it: about a second for a gigabyte.
+pub fn content(state: &ConsistentState) -> [u8; 32] {
+    let mut content = Content::new(&Facts::of(state));
+    for (at, mount) in state.mounts.iter().enumerate() {
+        mount.map.iter().for_each(|entry| content.entry(at, entry.key(), entry.value()));
+    }
+    content.begin_idempotency_records();
+    for (at, mount) in state.mounts.iter().enumerate() {
+        mount.idempotency.records().iter().for_each(|entry| content.entry(at, entry.key(), entry.value()));
+    }
+    content.finish()
+}
+
+/// One digest for all active modules; zeros if there is none.
+pub fn modules<'a>(active: impl Iterator<Item = &'a Activation>) -> [u8; 32] {
+    active.fold([0; 32], |before, activation| {
+        let mut chain = Chain::new();
+        chain.raw(&before);
+        chain.bytes(activation.path.as_bytes());
+        chain.raw(&activation.digest);
+        chain.finish()
+    })
+}
+
+impl Facts {
+    pub fn of(state: &ConsistentState) -> Self {
+        Facts {
+            index: state.applied_index(),
+            time_ms: state.time_ms,
+            first_command: state.first_command,
+            cluster: state.cluster_id,
+            chain: state.digest,
+            modules: modules(state.mounts.iter().map(|mount| &mount.module.active.activation)),
+        }
+    }
+}
+
+/// A buffered hasher. BLAKE3 is several times faster on a few KiB at once than field by field.
+struct Chain {
+    hasher: blake3::Hasher,
+    gathered: Vec<u8>,
+}
+
+/// BLAKE3 hashes up to 16 complete 1 KiB chunks in parallel.
+const PIECES_BYTES: usize = 16 << 10;
+
+impl Chain {
+    fn new() -> Self {
+        Chain { hasher: blake3::Hasher::new(), gathered: Vec::with_capacity(PIECES_BYTES) }
+    }
+
+    fn raw(&mut self, mut bytes: &[u8]) {
+        let missing = PIECES_BYTES - self.gathered.len();
+        if bytes.len() >= missing {
+            // Chunks are aligned to the start of the input, so each update must be a multiple of the buffer size.
+            let (filling, behind) = bytes.split_at(missing);
+            self.gathered.extend_from_slice(filling);
+            self.hasher.update(&self.gathered);
+            self.gathered.clear();
+            let (whole, rest) = behind.split_at(behind.len() / PIECES_BYTES * PIECES_BYTES);
+            self.hasher.update(whole);
+            bytes = rest;
+        }
+        self.gathered.extend_from_slice(bytes);
+    }
+
+    fn finish(mut self) -> [u8; 32] {
+        self.hasher.update(&self.gathered);
+        *self.hasher.finalize().as_bytes()
+    }
+
+    fn number(&mut self, n: u64) {
+        self.raw(&n.to_le_bytes());
+    }
+
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.number(bytes.len() as u64);
+        self.raw(bytes);
+    }
+
+    fn reply(&mut self, reply: ReplyView<'_>) {
+        match reply {
+            ReplyView::Module(reply) => {
+                self.number(u64::from(reply.status.to_native()));
+                self.bytes(reply.content_type.as_bytes());
+                self.number(reply.headers.len() as u64);
+                for header in reply.headers.iter() {
+                    self.bytes(header.name.as_bytes());
+                    self.bytes(&header.value);
+                }
+                self.bytes(&reply.body);
+            }
+            ReplyView::Replayed(first) => self.reply(first.view()),
+            // Only the kind of failure is hashed. Its text is still replicated, because idempotency records store it.
+            ReplyView::Failed(failure) => self.number(match failure {
+                Failure::Trap(_) => 1001,
+                Failure::OutOfFuel => 1002,
+                Failure::OutOfMemory => 1003,
+                Failure::BatchBudget => 1004,
+                Failure::InvalidReply(_) => 1005,
+                Failure::NoModule => 1006,
+                Failure::KeyReused => 1007,
+                Failure::KeysFull => 1008,
+                Failure::Skipped => 1009,
+                Failure::ReplayBudget => 1010,
+                Failure::StoreFull => 1011,
+                Failure::KeyUnverifiable => 1012,
+                Failure::QueryTimeout | Failure::NoRoute => unreachable!("no logged command fails like this"),
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlet_machine::{Header, Replies, Reply};
+
+    use super::*;
+    use crate::map::Map;
+    use crate::overlay::Overlay;
+    use raftlet_program::CommandReply;
+
+    /// Buffering must not change the hash, which is defined as that of the fields in order.
+    #[test]
+    fn gathering_changes_no_hash() {
+        let sizes = [0, 1, 300, 5_000, PIECES_BYTES - 8, PIECES_BYTES, PIECES_BYTES + 1, 70_000, 3];
+        let (mut chain, mut plain) = (Chain::new(), blake3::Hasher::new());
+        for (turn, size) in sizes.into_iter().cycle().take(40).enumerate() {
+            let bytes = vec![turn as u8; size];
+            chain.bytes(&bytes);
+            plain.update(&(size as u64).to_le_bytes());
+            plain.update(&bytes);
+        }
+        assert_eq!(chain.finish(), *plain.finalize().as_bytes());
+    }
+
+    #[test]
+    fn a_link_covers_the_link_before_it_the_index_and_the_replies() {
+        let (_, writes) = Overlay::new(Map::default()).finish();
+        let failed = |failure| BatchReplies::Each(vec![CommandReply::Failed(failure)]);
+        let link = |previous: u8, index, replies: &BatchReplies| super::link(&[previous; 32], index, &writes, replies);
+        let one = link(1, 7, &failed(Failure::OutOfFuel));
+        assert_eq!(one, link(1, 7, &failed(Failure::OutOfFuel)));
+        assert_ne!(one, link(2, 7, &failed(Failure::OutOfFuel)));
+        assert_ne!(one, link(1, 8, &failed(Failure::OutOfFuel)));
+        assert_ne!(one, link(1, 7, &failed(Failure::OutOfMemory)));
+        assert_ne!(one, link(1, 7, &BatchReplies::Each(Vec::new())));
+    }
+
+    #[test]
+    fn no_two_failures_are_the_same_to_the_chain() {
+        use Failure::*;
+        let all = [
+            Trap(String::new()),
+            OutOfFuel,
+            OutOfMemory,
+            BatchBudget,
+            InvalidReply(String::new()),
+            NoModule,
+            KeyReused,
+            KeysFull,
+            Skipped,
+            ReplayBudget,
+        ];
+        let (_, writes) = Overlay::new(Map::default()).finish();
+        let count = all.len();
+        let link = |failure| link(&[0; 32], 1, &writes, &BatchReplies::Each(vec![CommandReply::Failed(failure)]));
+        assert_eq!(all.map(link).into_iter().collect::<std::collections::BTreeSet<_>>().len(), count);
+    }
+
+    #[test]
+    fn a_link_is_the_same_whether_the_replies_are_an_archive_or_taken_apart() {
+        let (_, writes) = Overlay::new(Map::default()).finish();
+        let header = Header { name: "etag".into(), value: b"1".to_vec() };
+        let reply = |body: &[u8]| Reply {
+            status: 201,
+            content_type: "text/plain".into(),
+            headers: vec![header.clone()],
+            body: body.to_vec(),
+        };
+        let archive = Replies { replies: vec![reply(b"a"), reply(b"")] }.to_bytes();
+        let whole = BatchReplies::whole(archive.into()).unwrap();
+        let each = BatchReplies::Each(whole.clone().into_each());
+        assert_eq!(link(&[1; 32], 7, &writes, &whole), link(&[1; 32], 7, &writes, &each));
+    }
+}

@@ -1,0 +1,377 @@
+//! The apply gate decides whether the next committed entry is applied, skipped or held. `apply/pool.rs` asks it before
+//! each entry, `raft/src/audit/mod.rs` closes and opens it, and `src/node/service.rs` reports why it is closed. While it
+//! is closed, the node still logs entries and votes. `apply/feed.rs` catches up afterwards.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use tokio::sync::watch;
+
+use crate::crash_marker::{CrashMarker, DEATHS_MAX, Deaths};
+use crate::divergence::checkpoints::Checkpoints;
+use crate::divergence::ring::{Ring, Short, short};
+use crate::health::{Checksum, Doubt, Health, Poison, Quarantine, What, Why, hex};
+use crate::{ConsistentState, skips};
+use raftlet_config::SkipEntry;
+use raftlet_entry::codec;
+use raftlet_entry::{Entry, Kind, LogId};
+
+/// [`DEATHS_MAX`] for an entry that activates a module. Compiling takes so long that a process which is killed during
+/// startup is most likely at such an entry.
+const ACTIVATION_DEATHS_MAX: u32 = 5;
+/// The crash marker of the thread `apply`.
+pub(crate) const APPLY_THREAD: usize = 0;
+/// How many stamps are kept until this node reaches their index. Further ones are ignored.
+const UNREAD_MAX: usize = 1024;
+
+/// What becomes of an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pass {
+    Apply,
+    /// Apply it, and digest the whole content afterwards.
+    Checkpoint,
+    /// The entry's commands are answered with an error and have no effect.
+    Skip,
+    /// Neither this entry nor any later one may be applied now.
+    Hold,
+}
+
+/// Shared by the apply threads, the audit and the node.
+pub struct Gate {
+    dir: PathBuf,
+    health: watch::Sender<Health>,
+    ring: Mutex<Ring>,
+    checkpoints: Arc<Checkpoints>,
+    markers: CrashMarker,
+    deaths: Vec<Deaths>,
+    skips: Mutex<BTreeMap<u64, Skip>>,
+    /// Stamps about entries that this node hasn't applied yet.
+    unread: Mutex<VecDeque<Stamp>>,
+    /// The term whose leader this node follows; 0: none. Stamps of other terms prove nothing about it.
+    leader_term: AtomicU64,
+    /// A term whose leader's stamps are known to be wrong.
+    distrusted_term: AtomicU64,
+    /// The last term whose wrong stamps were logged, so that there is one warning per term.
+    complained_term: AtomicU64,
+    is_ending: AtomicBool,
+}
+
+/// The leader's digest chain at an index, from an entry header.
+#[derive(Clone, Copy)]
+struct Stamp {
+    term: u64,
+    index: u64,
+    theirs: Short,
+}
+
+struct Skip {
+    checksum: Checksum,
+    /// The skip is in `skip.json`.
+    durable: bool,
+}
+
+impl Gate {
+    /// `given`: the `--skip-entry` of this start. `quarantine`: what an earlier run found.
+    ///
+    /// # Errors
+    /// The data directory can't be read or written, or `skip.json` is damaged.
+    pub fn open(dir: &Path, given: &[SkipEntry], quarantine: Option<Quarantine>) -> io::Result<Arc<Gate>> {
+        let mut skips: BTreeMap<u64, Skip> =
+            skips::read(dir)?.into_iter().map(|(index, checksum)| (index, Skip { checksum, durable: true })).collect();
+        for SkipEntry { index, checksum } in given {
+            let checksum = Checksum(*checksum);
+            match skips.get(index) {
+                Some(known) if known.checksum != checksum => tracing::error!(
+                    "--skip-entry {index}:{checksum} is ignored: this node has already skipped {index}:{}",
+                    known.checksum
+                ),
+                Some(_) => {}
+                None => drop(skips.insert(*index, Skip { checksum, durable: false })),
+            }
+        }
+        let (markers, deaths) = CrashMarker::open(dir)?;
+        for Deaths { index, count, .. } in &deaths {
+            tracing::warn!(index, count, "the process died while applying this entry (count: consecutive crashes)");
+        }
+        if let Some(quarantine) = &quarantine {
+            tracing::error!("this node is in quarantine: {quarantine}");
+        }
+        Ok(Arc::new(Gate {
+            dir: dir.into(),
+            health: watch::Sender::new(Health { quarantine, ..Health::default() }),
+            ring: Mutex::default(),
+            checkpoints: Arc::default(),
+            markers,
+            deaths,
+            skips: Mutex::new(skips),
+            unread: Mutex::default(),
+            leader_term: AtomicU64::new(0),
+            distrusted_term: AtomicU64::new(0),
+            complained_term: AtomicU64::new(0),
+            is_ending: AtomicBool::new(false),
+        }))
+    }
+
+    pub fn health(&self) -> Health {
+        self.health.borrow().clone()
+    }
+
+    /// Signals every change.
+    pub fn watch(&self) -> watch::Receiver<Health> {
+        self.health.subscribe()
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.health.borrow().is_open() && !self.is_ending.load(Relaxed)
+    }
+
+    /// Checks that this node may serve its state, in responses, reads or snapshots.
+    pub fn may_serve(&self) -> Result<(), String> {
+        let health = self.health.borrow();
+        match (&health.quarantine, &health.doubt) {
+            (Some(quarantine), _) => Err(format!("this node is in quarantine: {quarantine}")),
+            (None, Some(doubt)) => Err(format!("this node's state is in doubt: {doubt}")),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Whether this entry must be applied while no other is, because it was running in several crashes. After one more
+    /// crash it is then certain that the entry was the cause.
+    pub(crate) fn must_run_alone(&self, entry: &Entry) -> bool {
+        self.deaths.iter().any(|deaths| deaths.index == entry.log_id().index && deaths.count + 1 >= DEATHS_MAX)
+    }
+
+    /// Called before each entry, in log order; again if the entry was held. Unless it is held, a crash counts against
+    /// the entry until [`Gate::end`] is called for [`APPLY_THREAD`].
+    pub(crate) fn admit(&self, entry: &Entry) -> Pass {
+        if !self.is_open() {
+            return Pass::Hold;
+        }
+        let EntryPayload::Normal(proposal) = &entry.payload else { return Pass::Apply };
+        let log_id = entry.log_id();
+        let term = log_id.leader_id.term;
+        let (index, theirs) = (proposal.header.digest_index, proposal.header.digest);
+        if self.is_suspect(Stamp { term, index, theirs }) {
+            return Pass::Hold;
+        }
+        if let Some(pass) = self.skip_or_hold(entry, term, proposal.header.kind) {
+            return pass;
+        }
+        self.markers.begin(APPLY_THREAD, term, log_id.index);
+        if proposal.header.kind == Kind::Checkpoint { Pass::Checkpoint } else { Pass::Apply }
+    }
+
+    /// The process is about to exit cleanly, perhaps in the middle of a long entry, which must not count as a crash. No
+    /// further entry is admitted. One that was just admitted may count as a single crash, which is harmless.
+    pub fn ending(&self) {
+        self.is_ending.store(true, Relaxed);
+        self.markers.clear();
+    }
+
+    /// Digests the state after an entry that was admitted as [`Pass::Checkpoint`].
+    pub(crate) fn checkpoint(&self, state: ConsistentState) {
+        self.checkpoints.take(state);
+    }
+
+    /// A thread begins a task of this entry. A crash counts against the entry until [`Gate::end`].
+    pub(crate) fn begin(&self, thread: usize, log_id: LogId) {
+        // Modules may keep running until the process has exited.
+        if !self.is_ending.load(Relaxed) {
+            self.markers.begin(thread, log_id.leader_id.term, log_id.index);
+        }
+    }
+
+    pub(crate) fn end(&self, thread: usize) {
+        self.markers.end(thread);
+    }
+
+    /// This entry and all earlier ones are finished, or were replaced by a snapshot, and this is the digest chain.
+    pub(crate) fn settled(&self, log_id: LogId, digest: &[u8; 32]) {
+        let index = log_id.index;
+        self.markers.survived(log_id.leader_id.term, index);
+        lock(&self.ring).push(index, short(digest));
+        let unread = || lock(&self.unread).pop_front_if(|stamp| stamp.index <= index);
+        while let Some(stamp) = unread() {
+            self.is_suspect(stamp);
+        }
+        // A state from elsewhere may have the entry in it.
+        if self.health.borrow().poison.is_some() {
+            self.health.send_if_modified(|health| health.poison.take_if(|p| p.index <= index).is_some());
+        }
+    }
+
+    /// Compares a stamp with this node's digest chain. If they differ, one of the two nodes has diverged.
+    fn is_suspect(&self, stamp: Stamp) -> bool {
+        let Stamp { term, index, theirs } = stamp;
+        if index == 0 {
+            return false;
+        }
+        let ours = {
+            let ring = lock(&self.ring);
+            if ring.newest().is_none_or(|(newest, _)| newest < index) {
+                let mut unread = lock(&self.unread);
+                if unread.len() < UNREAD_MAX && unread.back().is_none_or(|last| last.index < index) {
+                    unread.push_back(stamp);
+                }
+                return false;
+            }
+            ring.get(index)
+        };
+        let Some(ours) = ours.filter(|ours| *ours != theirs) else { return false };
+        if term == self.distrusted_term.load(Relaxed) {
+            return false;
+        }
+        if term != self.leader_term.load(Relaxed) {
+            if self.complained_term.swap(term, Relaxed) != term {
+                tracing::warn!(
+                    index,
+                    "the leader of term {term} had the digest {}, but this node has {}; the next divergence check \
+                     will compare the current states",
+                    hex(&theirs),
+                    hex(&ours)
+                );
+            }
+            return false;
+        }
+        self.doubt(Doubt { what: What::Chain, index, why: Why::Stamp { term, ours, theirs } });
+        true
+    }
+
+    fn skip_or_hold(&self, entry: &Entry, term: u64, kind: Kind) -> Option<Pass> {
+        let index = entry.log_id().index;
+        let deaths = self.deaths.iter().find(|d| (d.term, d.index) == (term, index)).map_or(0, |d| d.count);
+        let is_poison = deaths >= if kind == Kind::ActivateModule { ACTIVATION_DEATHS_MAX } else { DEATHS_MAX };
+        let mut skips = lock(&self.skips);
+        if !is_poison && !skips.contains_key(&index) {
+            return None;
+        }
+        let checksum = checksum(entry);
+        let refused_skip = match skips.get_mut(&index) {
+            Some(skip) if skip.checksum == checksum => {
+                skip.durable = true;
+                let durable = skips.iter().filter(|(_, s)| s.durable).map(|(i, s)| (*i, s.checksum)).collect();
+                match skips::write(&self.dir, durable) {
+                    Ok(()) => {
+                        tracing::warn!("skipping entry {index}:{checksum} because of --skip-entry");
+                        return Some(Pass::Skip);
+                    }
+                    Err(e) => tracing::error!("can't skip entry {index}:{checksum}: can't write skip.json: {e}"),
+                }
+                None
+            }
+            Some(Skip { checksum: given, .. }) => {
+                tracing::error!(
+                    "--skip-entry {index}:{given} is rejected: the checksum does not match; the entry is \
+                     {index}:{checksum}"
+                );
+                Some(*given)
+            }
+            None => None,
+        };
+        // A mistyped flag must not hold a harmless entry. A skip that can't be recorded must not happen.
+        let is_innocent = !is_poison && refused_skip.is_some();
+        (!is_innocent).then(|| self.hold(Poison { index, checksum, deaths, refused_skip }))
+    }
+
+    fn hold(&self, poison: Poison) -> Pass {
+        tracing::error!("held: {poison}");
+        self.health.send_modify(|health| health.poison = Some(poison));
+        Pass::Hold
+    }
+
+    /// Closes the gate until a comparison at the doubt's index or later.
+    pub fn doubt(&self, doubt: Doubt) {
+        self.health.send_if_modified(|health| {
+            // The first index at which they differ is enough: chains that have parted never meet again.
+            let is_known = health.doubt.as_ref().is_some_and(|d| {
+                let splits = matches!((&d.why, &doubt.why), (Why::NoMajority { .. }, Why::NoMajority { .. }));
+                // One that can't be decided is enough, and the chain says more.
+                *d == doubt || splits && (d.what == doubt.what || d.what == What::Chain)
+            });
+            let is_new = health.quarantine.is_none() && !is_known;
+            if is_new {
+                tracing::error!("this node has suspended applying log entries: {doubt}");
+                health.doubt = Some(doubt);
+            }
+            is_new
+        });
+    }
+
+    /// This node's digest was found to be the majority's.
+    pub fn cleared(&self, what: What, index: u64) {
+        self.health.send_if_modified(|health| {
+            let Some(doubt) = health.doubt.take_if(|d| d.what == what && d.index <= index) else { return false };
+            if let Why::Stamp { term, .. } = doubt.why {
+                self.distrusted_term.store(term, Relaxed);
+            }
+            tracing::warn!(index, "this node's {what} matches the majority's; resuming");
+            true
+        });
+    }
+
+    /// Only a snapshot from a peer and a restart end the quarantine.
+    pub fn quarantine(&self, quarantine: Quarantine) {
+        self.health.send_if_modified(|health| {
+            if health.quarantine.is_some() {
+                return false;
+            }
+            tracing::error!("this node is entering quarantine: {quarantine}");
+            health.quarantine = Some(quarantine);
+            health.doubt = None;
+            true
+        });
+    }
+
+    /// Sets the term of the leader that this node follows.
+    pub fn follow(&self, term: Option<u64>) {
+        self.leader_term.store(term.unwrap_or(0), Relaxed);
+    }
+
+    /// This node's settled index and digest chain, for entry headers. Zeros while the gate is closed.
+    pub fn stamp(&self) -> (u64, Short) {
+        if !self.is_open() {
+            return (0, [0; 16]);
+        }
+        lock(&self.ring).newest().unwrap_or_default()
+    }
+
+    pub fn applied(&self) -> Option<u64> {
+        lock(&self.ring).newest().map(|(index, _)| index)
+    }
+
+    /// The chain at an index. None: not applied yet, or too long ago.
+    pub fn chain(&self, index: u64) -> Option<Short> {
+        lock(&self.ring).get(index)
+    }
+
+    /// The content digests of the last checkpoints, oldest first.
+    pub fn contents(&self) -> Vec<(u64, Short)> {
+        self.checkpoints.known()
+    }
+
+    /// The index of the last checkpoint that was applied since the start.
+    pub fn last_checkpoint(&self) -> Option<u64> {
+        self.checkpoints.last()
+    }
+}
+
+/// What `--skip-entry` names beside the index: of the whole entry, as it is in the log.
+pub fn checksum(entry: &Entry) -> Checksum {
+    let (header, payload) = codec::encode(entry);
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&header).update(&payload);
+    Checksum(hasher.finalize().as_bytes()[..8].try_into().expect("8 bytes"))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no code panics under this lock")
+}
+
+#[cfg(test)]
+#[path = "gate_tests.rs"]
+mod tests;

@@ -1,0 +1,281 @@
+//! The tasks that change a module's code or schema: deployment, migration steps, and a change of engine.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftlet_program::{
+    Applied, BatchReplies, CommandStore, Compiler, Context, Description, Feature, Limits, LocalFault, Migrated,
+    Program, QueryBounds, Randomness, ReadStore, Secrets, Settings, ValidBatch,
+};
+
+use super::task::{Effects, Tools};
+use super::{Installed, Migration, Mount};
+use crate::cluster::level::{MODULE_IMPORTS, check_level};
+use crate::digest::Link;
+use crate::overlay::{Overlay, Writes};
+use crate::{Activation, Change, ClusterState, EntryContext, Reach};
+
+/// The content of an entry that activates a module.
+pub(crate) struct Deployment {
+    pub activation: Activation,
+    pub reach: Option<Reach>,
+    pub module: Bytes,
+}
+
+impl Mount {
+    /// Creates the module for the first deployment at a path, which is the cluster's last entry. It owns the path at
+    /// once, but can't run until it has executed that deployment.
+    pub(crate) fn uncompiled(Deployment { activation, reach, module }: &Deployment, cluster: &ClusterState) -> Mount {
+        let (index, program) = (cluster.applied_index(), Uncompiled(Description::default(), activation.limits));
+        let installed = Installed::new(activation.clone(), module.clone(), Arc::new(program));
+        Mount {
+            taken: if cluster.has(Feature::ModuleKeys) { index } else { 0 },
+            reach: Arc::new(reach.clone().filter(|_| cluster.has(Feature::HostNames)).unwrap_or_default()),
+            ..Mount::new(installed, cluster.first_command, index)
+        }
+    }
+
+    /// False until the module has executed its first deployment.
+    pub fn is_compiled(&self) -> bool {
+        *self.module.program.digest() != Uncompiled::DIGEST
+    }
+
+    /// Replaces the module's code, and runs the first step of its migration. The inner error is a rejection, after
+    /// which nothing has changed. A first deployment can't be rejected, because later entries are already routed to it;
+    /// its proposer has checked the feature level.
+    pub(super) fn deploy(
+        &mut self,
+        now: &EntryContext,
+        Deployment { activation, reach, module }: &Deployment,
+        tools: &Tools,
+        effects: &mut Effects,
+    ) -> Result<Result<Change, String>, LocalFault> {
+        let program = compile(&*tools.compiler, module, activation)?;
+        let mut new = Installed::new(activation.clone(), module.clone(), program);
+        if !now.has(Feature::StoreQuotas) {
+            new.active.activation.limits = activation.limits.without_store();
+        }
+        let mut keys_migrated = 0;
+        if self.is_compiled() {
+            let may_replace = check_level(now.level, new.program.level_min(), MODULE_IMPORTS)
+                .and_then(|()| self.may_become(new.program.description()));
+            if let Err(why) = may_replace {
+                return Ok(Err(why));
+            }
+            let from_schema = self.module.program.description().schema;
+            let mut new = self.taken_over_by(new);
+            if from_schema != new.module.program.description().schema {
+                new.migration = Some(Migration::from(from_schema));
+                let writes = match new.migrate(now)? {
+                    Ok(writes) => writes,
+                    Err(why) => return Ok(Err(format!("its migration from schema {from_schema} failed: {why}"))),
+                };
+                keys_migrated = writes.count();
+                effects.wrote(now, self.path(), writes);
+            }
+            *self = new;
+        } else {
+            self.module = Arc::new(new);
+        }
+        effects.links.push(Link::Digest(activation.digest));
+        if let Some(reach) = reach.as_ref().filter(|_| now.has(Feature::HostNames)) {
+            effects.links.push(Link::Digest(blake3::hash(&reach.to_bytes()).into()));
+            self.reach = Arc::new(reach.clone());
+        }
+        let Description { name, version, .. } = self.module.program.description();
+        Ok(Ok(Change { what: format!("module {name} {version} is active at {}", self.path()), keys_migrated }))
+    }
+
+    /// Checks that the module `new` may replace the current one and inherit its data.
+    ///
+    /// # Errors
+    /// It has another name, or it changes the schema during a migration.
+    fn may_become(&self, new: &Description) -> Result<(), String> {
+        let (old, path) = (self.module.program.description(), self.path());
+        if old.name != new.name {
+            // `raftlet module deploy` recognizes this error by its beginning.
+            return Err(format!(
+                "the data at {path} belongs to the module {:?}, so {:?} can't be deployed there",
+                old.name, new.name
+            ));
+        }
+        if self.migration.is_some() && old.schema != new.schema {
+            return Err(format!(
+                "the data at {path} is still being migrated to schema {}; until that is finished, only a module with \
+                 the same schema can be deployed, but this one has schema {}",
+                old.schema, new.schema
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns this mount with another module, before any migration.
+    fn taken_over_by(&self, mut new: Installed) -> Mount {
+        let old = &self.module;
+        let (before, after) = (&old.active.activation, &new.active.activation);
+        let is_same = before.digest == after.digest && before.limits.without_store() == after.limits.without_store();
+        new.previous = if is_same { old.previous.clone() } else { Some(old.active.clone()) };
+        // The quota belongs to the path, so a rollback must not restore an old one.
+        if let Some(previous) = &mut new.previous {
+            previous.activation.limits = previous.activation.limits.without_store();
+        }
+        let migration = self.migration.clone().map(|migration| Migration { failed: None, ..migration });
+        let has_prepared = self.has_prepared || crate::idempotency::retries::prepares(old.program.description());
+        Mount { module: Arc::new(new), migration, has_prepared, ..self.clone() }
+    }
+
+    /// Runs the next migration step. If the module returns an error, which is the inner one, nothing changes.
+    pub(crate) fn migrate(&mut self, now: &EntryContext) -> Result<Result<Writes, String>, LocalFault> {
+        let Some(Migration { from_schema, cursor, steps, .. }) = &self.migration else {
+            return Ok(Ok(Writes::default()));
+        };
+        let store = Box::new(Overlay::new(self.map.clone()));
+        let of_step = |own: Secrets| match own.randomness {
+            Randomness::None => own,
+            _ => Secrets { randomness: Randomness::Seeded(own.key.derive(&[b"step", &steps.to_le_bytes()])), ..own },
+        };
+        let own = now.secrets_of(self).map(of_step);
+        let (result, store) = self.module.program.migrate(*from_schema, cursor, own, store)?;
+        let cursor = match result {
+            Ok(cursor) => cursor,
+            Err(why) => return Ok(Err(why)),
+        };
+        let store: Box<dyn Any> = store;
+        let overlay: Box<Overlay> =
+            store.downcast().map_err(|_| LocalFault("a migration returned a different store".into()))?;
+        let (map, writes) = overlay.finish();
+        self.map = map;
+        let next = |cursor| Migration { from_schema: *from_schema, cursor, steps: steps + 1, failed: None };
+        self.migration = cursor.map(next);
+        Ok(Ok(writes))
+    }
+
+    /// Runs the next step of a migration, unless the entry is a duplicate of an earlier step.
+    pub(super) fn continue_migration(
+        &mut self,
+        now: &EntryContext,
+        steps: u64,
+        effects: &mut Effects,
+    ) -> Result<(), LocalFault> {
+        if self.migration.as_ref().is_none_or(|migration| migration.steps != steps || migration.failed.is_some()) {
+            return Ok(());
+        }
+        match self.migrate(now)? {
+            Ok(writes) => effects.wrote(now, self.path(), writes),
+            Err(why) => {
+                tracing::error!(
+                    "the migration of the data at {} is stuck after {steps} steps: {why}; deploy a fixed module with \
+                     the same schema to resume it",
+                    self.path()
+                );
+                self.migration.as_mut().expect("it was there a moment ago").failed = Some(why);
+            }
+        }
+        if self.migration.is_none() {
+            tracing::info!(index = now.log_id.index, "the data at {} is migrated, in {} steps", self.path(), steps + 1);
+        }
+        Ok(())
+    }
+
+    /// Compiles the module again if the new engine differs in whether it counts the call depth. `cluster upgrade` has
+    /// precompiled it on all nodes.
+    pub(super) fn set_engine(&mut self, engine: &str, tools: &Tools) -> Result<(), LocalFault> {
+        let Installed { active, program, previous } = &*self.module;
+        if active.activation.engine != engine {
+            let (mut active, mut program, previous) = (active.clone(), program.clone(), previous.clone());
+            active.activation.engine = engine.into();
+            if *program.limits() != active.activation.limits.of_engine(engine) {
+                program = compile(&*tools.compiler, &active.module, &active.activation)?;
+            }
+            self.module = Arc::new(Installed { active, program, previous });
+        }
+        Ok(())
+    }
+}
+
+/// Compiles a module for its activation. An error is this machine's, because the proposer has compiled the same bytes
+/// with the same limits.
+pub(crate) fn compile(
+    compiler: &dyn Compiler,
+    module: &[u8],
+    activation: &Activation,
+) -> Result<Arc<dyn Program>, LocalFault> {
+    let local = |why: String| LocalFault(format!("an active module can't be used on this node: {why}"));
+    let program = compiler.compile(module, activation.limits.of_engine(&activation.engine)).map_err(local)?;
+    if activation.settings.is_empty() {
+        return Ok(program);
+    }
+    Ok(program.with_settings(compiler.open(&activation.settings).map_err(local)?))
+}
+
+pub(crate) fn warn_of_other_engine(activation: &Activation, level: u32, compiler: &dyn Compiler) {
+    let (theirs, ours) = (&activation.engine, compiler.identity(level));
+    if theirs != ours {
+        tracing::warn!(
+            "the module was activated for the engine {theirs}, but this node has {ours}; run the same release on all \
+             nodes, and then `raftlet cluster upgrade`"
+        );
+    }
+}
+
+/// The program of [`Mount::uncompiled`]. Commands are queued behind the deployment, and queries wait for it, so it is
+/// never run.
+struct Uncompiled(Description, Limits);
+
+impl Uncompiled {
+    const DIGEST: [u8; 32] = [0; 32];
+
+    fn fault<T>() -> Result<T, LocalFault> {
+        Err(LocalFault("the module is not compiled yet".into()))
+    }
+}
+
+impl Program for Uncompiled {
+    fn digest(&self) -> &[u8; 32] {
+        &Self::DIGEST
+    }
+
+    fn description(&self) -> &Description {
+        &self.0
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.1
+    }
+
+    fn with_settings(&self, _: Settings) -> Arc<dyn Program> {
+        Arc::new(Uncompiled(self.0.clone(), self.1))
+    }
+
+    fn apply(
+        &self,
+        _: &Context,
+        _: ValidBatch<'_>,
+        _: &[u32],
+        _: Box<dyn CommandStore>,
+    ) -> Result<Applied, LocalFault> {
+        Self::fault()
+    }
+
+    fn migrate(
+        &self,
+        _: u32,
+        _: &[u8],
+        _: Option<Secrets>,
+        _: Box<dyn CommandStore>,
+    ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault> {
+        Self::fault()
+    }
+
+    fn query(
+        &self,
+        _: &Context,
+        _: ValidBatch<'_>,
+        _: &[u32],
+        _: Box<dyn ReadStore>,
+        _: QueryBounds,
+    ) -> Result<BatchReplies, LocalFault> {
+        Self::fault()
+    }
+}

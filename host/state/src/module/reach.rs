@@ -1,0 +1,225 @@
+//! How clients can reach a module other than by its path: its host names, and whether it accepts unauthenticated
+//! callers. Replicated from feature level 2, and encoded after the activation in a log entry and after the level in a
+//! snapshot. `http/src/browser.rs` and `http/src/authentication.rs` enforce it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use raftlet_entry::FIRST_LEVEL;
+use raftlet_program::Feature;
+use serde::{Deserialize, Serialize};
+
+use crate::{Mount, State};
+
+/// A marker among the host names of a module that is only reachable by them. It is not a valid host name, so older
+/// binaries ignore it.
+const BY_HOST_ONLY: &str = "/";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reach {
+    /// Lowercase host names. The module serves all requests for them, whatever the path. Use [`Reach::names`] to read
+    /// them.
+    hosts: BTreeSet<String>,
+    /// Whether the host admits unauthenticated callers, and leaves authentication to the module.
+    pub is_public: bool,
+}
+
+/// An operator's change to a [`Reach`]. A field that is None stays unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReachChange {
+    /// Replaces all host names. Empty names are ignored.
+    pub hosts: Option<Vec<String>>,
+    pub is_public: Option<bool>,
+    pub is_by_host_only: Option<bool>,
+}
+
+const HOST_BYTES_MAX: usize = 253;
+
+impl Reach {
+    #[cfg(test)]
+    pub(crate) fn of(hosts: &[&str], is_public: bool) -> Self {
+        Reach { hosts: hosts.iter().copied().map(Into::into).collect(), is_public }
+    }
+
+    pub fn without_names(is_public: bool) -> Self {
+        Reach { is_public, ..Reach::default() }
+    }
+
+    /// The module's host names.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.hosts.iter().filter(|host| *host != BY_HOST_ONLY)
+    }
+
+    /// Whether the module is unreachable by its path, so that its pages share no origin with other modules.
+    pub fn is_by_host_only(&self) -> bool {
+        self.hosts.contains(BY_HOST_ONLY)
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        postcard::to_allocvec(self).expect("text can be encoded")
+    }
+}
+
+impl State {
+    /// Validates a change, and returns the resulting [`Reach`] of the module at this path. Returns None below feature
+    /// level 2.
+    ///
+    /// # Errors
+    /// A host name is invalid, taken or missing, or the feature level is too low.
+    pub fn reach(&self, path: &str, change: &ReachChange) -> Result<Option<Reach>, String> {
+        if !self.has(Feature::HostNames) {
+            let needed = if *change == ReachChange::default() { FIRST_LEVEL } else { Feature::HostNames.level() };
+            return self.check_level(needed, "module host names and public modules are").map(|()| None);
+        }
+        let mut reach = self.mount(path).map(|mount| Reach::clone(&mount.reach)).unwrap_or_default();
+        let is_by_host_only = change.is_by_host_only.unwrap_or(reach.is_by_host_only());
+        reach.hosts.remove(BY_HOST_ONLY);
+        if let Some(hosts) = &change.hosts {
+            let named = hosts.iter().filter(|host| !host.is_empty());
+            reach.hosts = named.map(|host| check_host(host)).collect::<Result<_, _>>()?;
+        }
+        if is_by_host_only {
+            if reach.hosts.is_empty() {
+                return Err(format!(
+                    "the module at {path} would be unreachable: --host-only requires a host name, for example --host \
+                     team-a.example"
+                ));
+            }
+            reach.hosts.insert(BY_HOST_ONLY.into());
+        }
+        reach.is_public = change.is_public.unwrap_or(reach.is_public);
+        self.check_hosts(path, &reach).map(|()| Some(reach))
+    }
+
+    /// Runs before an activation is logged, not when it is applied, because no module's result may depend on another
+    /// module (`lanes.rs`). If two concurrent deployments claim the same name, the module whose path sorts first gets
+    /// it.
+    ///
+    /// # Errors
+    /// Another module has one of the names.
+    fn check_hosts(&self, path: &str, reach: &Reach) -> Result<(), String> {
+        for other in self.mounts.iter().filter(|mount| mount.path() != path) {
+            if let Some(host) = other.reach.names().find(|host| reach.hosts.contains(*host)) {
+                return Err(format!(
+                    "the host name {host} is already used by the module at {}; choose another one",
+                    other.path()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the module with this host name, ignoring case. `host` must not include a port.
+    pub fn at_host(&self, host: &str) -> Option<&Mount> {
+        let is_this = |own: &String| own.eq_ignore_ascii_case(host);
+        self.mounts.iter().map(|mount| &**mount).find(|mount| mount.reach.names().any(is_this))
+    }
+}
+
+/// Checks a host name, and returns it in lower case.
+fn check_host(host: &str) -> Result<String, String> {
+    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_name = host.split('.').all(|part| !part.is_empty() && part.bytes().all(is_fit));
+    let is_local = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok();
+    if !is_name || is_local || host.len() > HOST_BYTES_MAX {
+        return Err(format!(
+            "invalid host name {host:?}; use a DNS name such as team-a.example, without a port (not localhost or an \
+             IP address)"
+        ));
+    }
+    Ok(host.to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::map::Map;
+    use crate::testing::{at_level, mount};
+
+    fn state(level: u32) -> State {
+        let reach = Reach::of(&["a.example"], true);
+        let known = Mount { reach: Arc::new(reach), ..mount("/a", Map::new()) };
+        State { mounts: vec![mount("/", Map::new()).into(), known.into()], ..at_level(level, &[]) }
+    }
+
+    fn hosts(names: &[&str]) -> ReachChange {
+        let hosts = Some(names.iter().copied().map(Into::into).collect());
+        ReachChange { hosts, ..ReachChange::default() }
+    }
+
+    #[test]
+    fn a_name_belongs_to_one_module() {
+        let state = state(2);
+        assert_eq!(state.at_host("A.Example").map(Mount::path), Some("/a"));
+        assert!(state.at_host("b.example").is_none());
+        assert!(
+            state
+                .reach("/b", &hosts(&["b.example", "A.example"]))
+                .unwrap_err()
+                .contains("already used by the module at /a")
+        );
+        let own = state.reach("/a", &hosts(&["B.example", "a.example"])).unwrap().unwrap();
+        assert_eq!(own.names().collect::<Vec<_>>(), ["a.example", "b.example"]);
+        assert!(own.is_public);
+    }
+
+    #[test]
+    fn what_is_not_named_stays_and_an_empty_name_takes_all_away() {
+        let state = state(2);
+        let before = Reach::clone(&state.mounts[1].reach);
+        assert_eq!(state.reach("/a", &ReachChange::default()), Ok(Some(before)));
+        let change = ReachChange { is_public: Some(false), ..hosts(&[""]) };
+        assert_eq!(state.reach("/a", &change), Ok(Some(Reach::default())));
+    }
+
+    #[test]
+    fn a_host_name_is_plain() {
+        for name in ["a", "a.localhost", "team-a.example"] {
+            assert_eq!(check_host(name), Ok(name.into()));
+        }
+        for name in [
+            "localhost",
+            "a.example:80",
+            "127.0.0.1",
+            "::1",
+            "a..b",
+            ".a",
+            "a.",
+            "*",
+            "a/b",
+            "\u{e9}",
+            &"x".repeat(254),
+        ] {
+            assert!(check_host(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_first_level_has_none_of_it() {
+        let state = state(FIRST_LEVEL);
+        assert_eq!(state.reach("/a", &ReachChange::default()), Ok(None));
+        for change in [hosts(&["b.example"]), ReachChange { is_public: Some(true), ..ReachChange::default() }] {
+            assert!(state.reach("/a", &change).unwrap_err().contains("raftlet cluster upgrade"));
+        }
+    }
+
+    #[test]
+    fn a_module_may_answer_by_its_names_alone() {
+        let mut state = state(2);
+        let only = |is: bool| ReachChange { is_by_host_only: Some(is), ..ReachChange::default() };
+        let reach = state.reach("/a", &only(true)).unwrap().unwrap();
+        assert!(reach.is_by_host_only() && reach.names().eq(["a.example"]));
+        assert!(state.reach("/b", &only(true)).unwrap_err().contains("requires a host name"));
+        Arc::make_mut(&mut state.mounts[1]).reach = Arc::new(reach.clone());
+        assert!(state.at_host("/").is_none());
+        assert!(state.reach("/b", &hosts(&["b.example"])).is_ok(), "two modules may answer so");
+        assert_eq!(state.reach("/a", &hosts(&["c.example"])).unwrap().unwrap().names().next().unwrap(), "c.example");
+        assert!(state.reach("/a", &hosts(&["c.example"])).unwrap().unwrap().is_by_host_only(), "it stays so");
+        assert!(state.reach("/a", &hosts(&[""])).unwrap_err().contains("would be unreachable"));
+        assert!(!state.reach("/a", &only(false)).unwrap().unwrap().is_by_host_only());
+        // As programs without it write and read it.
+        assert_eq!(reach.to_bytes(), b"\x02\x01/\x09a.example\x01");
+    }
+}

@@ -1,0 +1,99 @@
+//! Replaces one module's data with that of a backup, in a running cluster. The module's code, limits and settings stay,
+//! and its command numbers never go back.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::Change;
+use crate::EntryContext;
+use crate::digest::Link;
+use crate::idempotency::IdempotencyTable;
+use crate::module::task::Effects;
+use crate::module::{Migration, Mount};
+use crate::snapshot::read_module;
+use raftlet_program::{Feature, LocalFault};
+
+/// The payload of [`raftlet_entry::Kind::RestoreModule`]. The backup is uploaded in chunks before this entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreOrder {
+    pub path: String,
+    /// The name and the schema of the module in the backup. They are in the entry because finding them out means
+    /// running that module.
+    pub name: String,
+    pub schema: u32,
+}
+
+impl RestoreOrder {
+    /// Returns None if the bytes are not a valid restore entry.
+    pub fn read(bytes: &[u8]) -> Option<RestoreOrder> {
+        postcard::from_bytes(bytes).ok()
+    }
+
+    pub fn to_bytes(&self) -> Bytes {
+        postcard::to_allocvec(self).expect("numbers and text can be encoded").into()
+    }
+}
+
+impl Mount {
+    /// Restores a backup. The inner error is a rejection, after which nothing has changed.
+    pub(crate) fn restore(
+        &mut self,
+        now: &EntryContext,
+        order: &RestoreOrder,
+        backup: &[u8],
+        effects: &mut Effects,
+    ) -> Result<Result<Change, String>, LocalFault> {
+        let about = self.module.program.description();
+        if about.name != order.name {
+            return Ok(Err(format!(
+                "the backup belongs to the module {:?}, but the module at this path is {:?}; restore it at a path \
+                 with the same module",
+                order.name, about.name
+            )));
+        }
+        let mut loaded = match read_module(backup, now.level) {
+            Ok(loaded) => loaded,
+            Err(why) => return Ok(Err(why)),
+        };
+        let (Some((map, records)), Some(head)) = (loaded.stores.pop(), loaded.header.mounts.pop()) else {
+            return Ok(Err("the backup has no module".into()));
+        };
+        let (bytes, bytes_max) = (map.bytes(), self.module.active.activation.limits.store_bytes_max);
+        if bytes_max > 0 && bytes > bytes_max {
+            return Ok(Err(format!(
+                "the backup has {bytes} bytes of data, but the module's quota is {bytes_max}; raise store_bytes_max \
+                 first"
+            )));
+        }
+        let Ok(idempotency) = IdempotencyTable::restore(records) else {
+            return Ok(Err("the backup's idempotency keys can't be read".into()));
+        };
+        let schema = about.schema;
+        let migration = head.migration.or_else(|| (order.schema != schema).then(|| Migration::from(order.schema)));
+        let mut restored = Mount {
+            map,
+            idempotency,
+            migration,
+            first_command: self.first_command.max(head.first_command),
+            // Makes this module's subscribers run their queries again.
+            restored: now.log_id.index,
+            // With the old key, login sessions that have ended since the backup would be valid again.
+            taken: if now.has(Feature::RestoreRekeys) { now.log_id.index } else { self.taken },
+            ..self.clone()
+        };
+        effects.links.push(Link::Digest(blake3::hash(backup).into()));
+        let mut keys_migrated = 0;
+        if restored.migration.is_some() {
+            match restored.migrate(now)? {
+                Ok(writes) => {
+                    keys_migrated = writes.count();
+                    effects.wrote(now, self.path(), writes);
+                }
+                Err(why) => return Ok(Err(format!("its migration from schema {} failed: {why}", order.schema))),
+            }
+        }
+        *self = restored;
+        let what = format!("restored the module at {} from the backup: {} keys", self.path(), self.map.len());
+        Ok(Ok(Change { what, keys_migrated }))
+    }
+}

@@ -1,0 +1,128 @@
+//! Runs scheduled requests. A [`Kind::Tick`] entry runs those that are due by the replicated clock, identically on all
+//! nodes. The leader proposes these entries (`group/src/ticker.rs`), and `program/src/schedule.rs` stores the requests.
+//!
+//! [`Kind::Tick`]: raftlet_entry::Kind::Tick
+
+use bytes::Bytes;
+use raftlet_machine::{Batch, Header, SCHEDULED};
+use raftlet_program::schedule::{self, Failed, Place, ScheduledRequest};
+use raftlet_program::{CommandStore, Failure, LocalFault, ReplyView, ValidBatch};
+use serde::{Deserialize, Serialize};
+
+use crate::module::task::{Effects, Tools};
+use crate::overlay::Overlay;
+use crate::{Change, EntryContext, Mount, State};
+
+/// Maximum number of requests per module that one tick runs, so that client requests can run in between.
+pub(crate) const AT_ONCE: usize = 256;
+/// How many characters of an error response are stored with a failed request.
+const WHY_CHARS_MAX: usize = 300;
+
+/// The payload of [`raftlet_entry::Kind::ChangeSchedule`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleChange {
+    /// Resumes scheduled requests, which are paused in a restored cluster.
+    Resume,
+    /// Retries a failed request of the module at this path.
+    Run(String, Place),
+    /// Discards a failed request of the module at this path.
+    Drop(String, Place),
+}
+
+impl ScheduleChange {
+    pub fn to_bytes(&self) -> Bytes {
+        postcard::to_allocvec(self).expect("numbers and text can be encoded").into()
+    }
+
+    /// Returns None if the bytes are not a valid schedule change.
+    pub(crate) fn read(bytes: &[u8]) -> Option<ScheduleChange> {
+        postcard::from_bytes(bytes).ok()
+    }
+}
+
+impl State {
+    /// The earliest scheduled request. Lagging modules are excluded, because they couldn't run it yet.
+    pub fn next_due(&self) -> Option<Place> {
+        let present = self.mounts.iter().filter(|mount| mount.lag.is_none());
+        present.filter_map(|mount| schedule::next(&mount.map)).min().filter(|_| !self.is_paused)
+    }
+}
+
+impl Mount {
+    /// Whether one of the module's scheduled requests is due.
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
+        schedule::next(&self.map).is_some_and(|next| next.time_ms <= now_ms)
+    }
+
+    /// Runs up to [`AT_ONCE`] requests that are due.
+    pub(crate) fn tick(&mut self, now: &EntryContext, tools: &Tools, effects: &mut Effects) -> Result<(), LocalFault> {
+        if !self.is_due(now.time_ms) {
+            return Ok(());
+        }
+        let due = self.alter(now, effects, |store| schedule::take(store, now.time_ms, AT_ONCE));
+        let command = |(_, later): &(Place, ScheduledRequest)| {
+            let mut request = later.request();
+            request.headers.push(Header { name: SCHEDULED.into(), value: later.name.clone().into() });
+            request
+        };
+        let bytes = Batch { commands: due.iter().map(command).collect() }.to_bytes();
+        let batch = ValidBatch::new(&bytes).map_err(|e| LocalFault(format!("a batch of scheduled requests is {e}")))?;
+        let replies = self.run(now, batch, tools, effects)?;
+        self.alter(now, effects, |store| {
+            for ((place, later), reply) in due.into_iter().zip(replies.iter()) {
+                settle(store, place, later, reply);
+            }
+        });
+        Ok(())
+    }
+
+    fn alter<R>(
+        &mut self,
+        now: &EntryContext,
+        effects: &mut Effects,
+        change: impl FnOnce(&mut dyn CommandStore) -> R,
+    ) -> R {
+        let mut overlay = Overlay::new(self.map.clone());
+        let result = change(&mut overlay);
+        let (map, writes) = overlay.finish();
+        self.map = map;
+        effects.wrote(now, self.path(), writes);
+        result
+    }
+
+    pub(crate) fn reschedule(
+        &mut self,
+        now: &EntryContext,
+        place: Place,
+        is_dropped: bool,
+        effects: &mut Effects,
+    ) -> Result<Change, String> {
+        let found = self.alter(now, effects, |store| {
+            let later = schedule::take_failed(store, place)?;
+            if !is_dropped {
+                schedule::put(store, now.time_ms, &later);
+            }
+            Some(later.name)
+        });
+        let name = found.ok_or("there is no such failed request; see `raftlet schedule list`")?;
+        let what = if is_dropped { "is dropped" } else { "is due again" };
+        Ok(Change { what: format!("{name} {what}"), keys_migrated: 0 })
+    }
+}
+
+/// Handles the response to a scheduled request. A failed request is stored, with the reason, as replicated state.
+fn settle(store: &mut dyn CommandStore, place: Place, later: ScheduledRequest, reply: ReplyView<'_>) {
+    let why = match reply {
+        ReplyView::Module(reply) if reply.status < 400 => return,
+        ReplyView::Module(reply) => {
+            let said: String = String::from_utf8_lossy(&reply.body).chars().take(WHY_CHARS_MAX).collect();
+            format!("{} {said}", reply.status)
+        }
+        // The request didn't run, so it stays due.
+        ReplyView::Failed(Failure::BatchBudget) => return schedule::put_at(store, place, &later),
+        ReplyView::Failed(failure) => failure.to_string(),
+        ReplyView::Replayed(_) => return,
+    };
+    tracing::warn!(target: "module", "the scheduled request {:?} has failed: {why}", later.name);
+    schedule::fail(store, place, &Failed { later, why });
+}

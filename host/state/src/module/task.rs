@@ -1,0 +1,263 @@
+//! Tasks: a module's part of an entry (steps 7 and 8 of 8). The result depends only on the module's state, the task and
+//! the [`EntryContext`], so the tasks of different modules can run in parallel.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use raftlet_metrics::Metrics;
+use raftlet_program::schedule::Place;
+use raftlet_program::{
+    Applied, BatchReplies, Compiler, Context, Feature, KeptBatch, LocalFault, Program, ReplyView, Secrets, ValidBatch,
+};
+
+use super::Mount;
+use super::deploy::Deployment;
+use super::split::{Seen, Selection, valid};
+use crate::cluster::secret;
+use crate::digest::Link;
+use crate::idempotency::RecordRules;
+use crate::overlay::{Overlay, Writes};
+use crate::query::subscribers::Written;
+use crate::{Change, EntryContext, RestoreOrder};
+
+pub(crate) enum Task {
+    /// Run these commands. The batch is None while it is left in the log to save memory.
+    Run(Option<KeptBatch>, Selection),
+    /// Run the scheduled requests that are due.
+    Tick,
+    Deploy(Box<Deployment>),
+    /// Run the next migration step, if exactly this many are done.
+    Migrate {
+        steps: u64,
+    },
+    /// Make a failed scheduled request due again.
+    Reschedule(Place),
+    /// Discard a failed scheduled request.
+    DropFailed(Place),
+    /// Replace the data with that of the backup in these chunks.
+    Restore(Box<RestoreOrder>, Vec<Bytes>),
+    SetEngine(Arc<str>),
+    /// The module's last task. With `reports_number`, the cluster continues from the module's command number.
+    Remove {
+        reports_number: bool,
+    },
+}
+
+/// What the proposer of an entry is told.
+pub(crate) enum Outcome {
+    Responses(BatchReplies),
+    /// The responses to the commands at these positions, if a batch is for several modules.
+    SomeResponses(Vec<u32>, BatchReplies),
+    /// The result of an operator's change. After an error, nothing has changed.
+    Change(Result<Change, String>),
+}
+
+/// What tasks need of the node.
+#[derive(Clone)]
+pub struct Tools {
+    pub compiler: Arc<dyn Compiler>,
+    pub metrics: Arc<Metrics>,
+    /// The last entry that was in the log at startup. Modules' failures up to it have been logged before.
+    pub last_before: u64,
+}
+
+/// What tasks have done, for the digest chain and for subscribers.
+pub(crate) struct Effects {
+    pub links: Vec<Link>,
+    /// None if the writes aren't needed.
+    pub written: Option<Vec<Written>>,
+}
+
+impl Task {
+    /// The size of the batch that it keeps in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Task::Run(Some(batch), _) => batch.get().bytes().len(),
+            _ => 0,
+        }
+    }
+}
+
+impl Outcome {
+    /// Adds the outcome of one task to that of its entry.
+    pub(crate) fn merge(of_entry: &mut Option<Outcome>, of_task: Option<Outcome>) {
+        match (of_entry, of_task) {
+            (_, None) => {}
+            (Some(Outcome::Responses(BatchReplies::Each(all))), Some(Outcome::SomeResponses(positions, some))) => {
+                positions.into_iter().zip(some.into_each()).for_each(|(at, reply)| all[at as usize] = reply);
+            }
+            (of_entry, of_task) => *of_entry = of_task,
+        }
+    }
+}
+
+impl EntryContext {
+    /// The module's secrets, derived from the cluster's.
+    pub fn secrets_of(&self, mount: &Mount) -> Option<Secrets> {
+        self.secret.map(|cluster| secret::of_module(cluster, mount.path(), mount.taken))
+    }
+
+    pub(crate) fn record_rules(&self, mount: &Mount) -> RecordRules {
+        let key = self.secrets_of(mount).filter(|_| self.has(Feature::SealedResponses)).map(|own| own.key);
+        RecordRules { has_marks: self.has(Feature::HostHeaders), key }
+    }
+
+    /// What the module's code sees.
+    pub(crate) fn guest_context(&self, mount: &Mount) -> Context {
+        let seed = blake3::hash(&self.cluster_id.to_le_bytes());
+        let time_ms = self.time_ms;
+        #[cfg(debug_assertions)]
+        let time_ms = crate::apply::faults::own_clock().unwrap_or(time_ms);
+        Context {
+            log_index: self.log_id.index,
+            term: self.log_id.leader_id.term,
+            time_ms,
+            leading_since_ms: self.leading.since_ms,
+            first_command: mount.first_command,
+            store_bytes_max: mount.module.active.activation.limits.store_bytes_max,
+            seed: u64::from_le_bytes(seed.as_bytes()[..8].try_into().expect("8 bytes")),
+            own: self.secrets_of(mount),
+            level: self.level,
+        }
+    }
+}
+
+impl Tools {
+    /// Suppresses log output while an entry from before the node's start is replayed.
+    fn quiet_on_replay<T>(&self, now: &EntryContext, run: impl FnOnce() -> T) -> T {
+        if now.log_id.index > self.last_before {
+            return run();
+        }
+        tracing::dispatcher::with_default(&tracing::Dispatch::none(), run)
+    }
+}
+
+impl Effects {
+    pub(crate) fn new(lists_writes: bool) -> Effects {
+        Effects { links: Vec::new(), written: lists_writes.then(Vec::new) }
+    }
+
+    /// Records the writes and responses of a batch, by the module at `path`.
+    fn ran(&mut self, now: &EntryContext, path: &str, writes: Writes, replies: &BatchReplies) {
+        let writes = Arc::new(writes);
+        self.links.push(Link::of(now.level, &writes, replies));
+        if let Some(written) = &mut self.written {
+            written.push(Written { index: now.log_id.index, module: path.into(), writes });
+        }
+    }
+
+    /// Records writes that no command has made.
+    pub(crate) fn wrote(&mut self, now: &EntryContext, path: &str, writes: Writes) {
+        self.ran(now, path, writes, &BatchReplies::Each(Vec::new()));
+    }
+}
+
+impl Mount {
+    /// # Errors
+    /// This machine failed; the node must stop.
+    pub(crate) fn execute(
+        &mut self,
+        now: &EntryContext,
+        task: &Task,
+        tools: &Tools,
+        effects: &mut Effects,
+    ) -> Result<Option<Outcome>, LocalFault> {
+        let _span = self.span().entered();
+        let change = match task {
+            Task::Run(batch, commands) => {
+                let batch = batch.as_ref().expect("the job has read it").get();
+                return self.run_selected(now, batch, commands, tools, effects).map(Some);
+            }
+            Task::Tick => return tools.quiet_on_replay(now, || self.tick(now, tools, effects)).map(|()| None),
+            Task::Migrate { steps } => return self.continue_migration(now, *steps, effects).map(|()| None),
+            Task::SetEngine(engine) => return self.set_engine(engine, tools).map(|()| None),
+            Task::Deploy(deployment) => self.deploy(now, deployment, tools, effects)?,
+            Task::Restore(order, backup) => self.restore(now, order, &backup.concat(), effects)?,
+            Task::Reschedule(place) => self.reschedule(now, *place, false, effects),
+            Task::DropFailed(place) => self.reschedule(now, *place, true, effects),
+            Task::Remove { .. } => {
+                let what = format!("removed the module at {} and its {} keys", self.path(), self.map.len());
+                Ok(Change { what, keys_migrated: 0 })
+            }
+        };
+        Ok(Some(Outcome::Change(change)))
+    }
+
+    /// Runs those commands of a batch that are this module's.
+    fn run_selected(
+        &mut self,
+        now: &EntryContext,
+        batch: ValidBatch<'_>,
+        commands: &Selection,
+        tools: &Tools,
+        effects: &mut Effects,
+    ) -> Result<Outcome, LocalFault> {
+        let seen = self.seen(now.level, batch, commands);
+        let seen = match &seen {
+            Seen::AsItIs => batch,
+            Seen::View(bytes) => valid(ValidBatch::new(bytes))?,
+            Seen::Part(bytes, positions) => valid(ValidBatch::part(bytes, positions))?,
+        };
+        let replies = tools.quiet_on_replay(now, || self.run(now, seen, tools, effects))?;
+        Ok(match commands {
+            Selection::Some(positions) => Outcome::SomeResponses(positions.clone(), replies),
+            Selection::Everything | Selection::All => Outcome::Responses(replies),
+        })
+    }
+
+    /// Runs a batch whose commands are all this module's.
+    pub(super) fn run(
+        &mut self,
+        now: &EntryContext,
+        batch: ValidBatch<'_>,
+        tools: &Tools,
+        effects: &mut Effects,
+    ) -> Result<BatchReplies, LocalFault> {
+        let count = batch.get().commands.len();
+        let context = now.guest_context(self);
+        let limits = self.module.active.activation.idempotency;
+        let mut idempotency = self.idempotency.clone();
+        let plan = idempotency.plan(batch.get(), now.time_ms, &limits, now.record_rules(self));
+        let run = plan.as_ref().map_or(&[][..], |plan| plan.run());
+        let to_run = if plan.is_some() { run.len() } else { count };
+        let started = Instant::now();
+        let overlay = Overlay::new(self.map.clone());
+        // For the module an empty `run` means all commands.
+        let (replies, overlay) = match to_run {
+            0 => (BatchReplies::Each(Vec::new()), overlay),
+            _ => run_on(&*self.module.program, &context, batch, run, overlay)?,
+        };
+        let (map, writes) = overlay.finish();
+        let took = started.elapsed();
+        tools.metrics.guest_seconds.observe(took.as_secs_f64());
+        let replies = match plan {
+            Some(plan) => plan.finish(replies, &mut idempotency, now.time_ms, self.first_command),
+            None => replies,
+        };
+        assert_eq!(replies.len(), count, "every command is answered");
+        let replays = replies.iter().filter(|reply| matches!(reply, ReplyView::Replayed(_))).count();
+        tools.metrics.replays.inc_by(replays as u64);
+        effects.ran(now, self.path(), writes, &replies);
+        self.map = map;
+        self.idempotency = idempotency;
+        self.first_command += count as u64;
+        self.spent += took;
+        Ok(replies)
+    }
+}
+
+/// Lends the overlay to the module for one run.
+fn run_on(
+    module: &dyn Program,
+    context: &Context,
+    batch: ValidBatch<'_>,
+    run: &[u32],
+    overlay: Overlay,
+) -> Result<(BatchReplies, Overlay), LocalFault> {
+    let Applied { replies, store } = module.apply(context, batch, run, Box::new(overlay))?;
+    let store: Box<dyn Any> = store;
+    let overlay = store.downcast().map_err(|_| LocalFault("a batch returned a different store".into()))?;
+    Ok((replies, *overlay))
+}

@@ -1,0 +1,91 @@
+//! Turns the loaded content of a snapshot into a state whose modules are ready to run.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use raftlet_program::{Compiler, LocalFault};
+
+use super::{Loaded, PiecesHead};
+use crate::idempotency::IdempotencyTable;
+use crate::module::deploy::{compile, warn_of_other_engine};
+use crate::{
+    Activation, Active, Changes, ClusterSecret, ClusterState, ConsistentState, Installed, Mount, State, Upload, Uploads,
+};
+
+/// Builds the state that a snapshot holds. Compiles its modules unless they are in `active`, which may take seconds. An
+/// error is this machine's, because another node has run these modules.
+pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &[Arc<Mount>]) -> Result<ConsistentState, LocalFault> {
+    let Loaded { header, stores, modules, pieces } = loaded;
+    let mut modules = Bytes::from(modules);
+    let mut mounts = Vec::new();
+    for (head, (map, records)) in header.mounts.into_iter().zip(stores) {
+        let idempotency = IdempotencyTable::restore(records)
+            .map_err(|e| LocalFault(format!("the snapshot's idempotency keys can't be read: {e}")))?;
+        let mut next = |activation: Activation| {
+            let module = modules.split_to(activation.bytes as usize);
+            Active { activation, module }
+        };
+        let (new, previous) = (next(head.activation), head.previous.map(next));
+        let limits = new.activation.limits.of_engine(&new.activation.engine);
+        let same = |mount: &&Arc<Mount>| {
+            let program = &mount.module.program;
+            let active = &mount.module.active.activation;
+            *program.digest() == new.activation.digest
+                && *program.limits() == limits
+                && active.settings == new.activation.settings
+        };
+        let program = match active.iter().find(same) {
+            Some(mount) => mount.module.program.clone(),
+            None => compile(compiler, &new.module, &new.activation)?,
+        };
+        warn_of_other_engine(&new.activation, header.level, compiler);
+        let module = Arc::new(Installed { active: new, program, previous });
+        let (first_command, migration) = (head.first_command, head.migration);
+        let (reach, since) = (Arc::new(head.reach), header.last.index);
+        let spent = Duration::ZERO;
+        let taken = head.taken;
+        let mount = Mount {
+            module,
+            map,
+            idempotency,
+            first_command,
+            migration,
+            reach,
+            taken,
+            since,
+            created: SystemTime::now(),
+            has_prepared: false,
+            restored: 0,
+            spent,
+            lag: None,
+        };
+        mounts.push(Arc::new(mount));
+    }
+    let mut pieces = &pieces[..];
+    let upload = |head: PiecesHead| {
+        let PiecesHead { first, next_sequence, time_ms, bytes } = head;
+        let bytes = pieces.split_off(..bytes as usize).expect("their sum was checked");
+        Arc::new(Upload { first, next_sequence, time_ms, chunks: vec![Bytes::copy_from_slice(bytes)] })
+    };
+    let uploads = Uploads(header.uploads.into_iter().map(upload).collect());
+    let cluster = ClusterState {
+        applied: Some(header.last),
+        membership: Arc::new(header.membership),
+        highest_node: header.highest_node,
+        time_ms: header.time_ms,
+        leading: header.leading,
+        first_command: header.first_command,
+        cluster_id: header.cluster,
+        level: header.level,
+        secret: ClusterSecret::open(compiler, header.secret)?.into(),
+        retained: Arc::new(header.retained),
+        changes: Changes::of_snapshot(header.last.index, header.time_ms),
+        uploads,
+        tokens: Arc::new(header.tokens),
+        revoked: Arc::new(header.revoked),
+        is_paused: header.is_paused,
+        leader_settled: 0,
+    };
+    Ok(ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: header.chain })
+}

@@ -1,0 +1,249 @@
+//! The state as readers see it, where each module is as far as it has got, and consistent copies of it, where all
+//! modules are at the same entry.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlet_machine::Batch;
+use raftlet_program::Route;
+use tokio::sync::watch;
+
+use crate::module::{find, serving};
+use crate::{ClusterState, Deployed, EntryContext, Mount, ROOT};
+
+/// How many results of changes are kept for their proposers.
+const DEPLOYED_MAX: usize = 256;
+
+/// The latest state of this node. It also signals when there is a newer one.
+pub type View = watch::Receiver<Arc<State>>;
+
+/// The cluster's state, and the latest state of each module. A module may lag behind the cluster ([`Mount::lag`]).
+/// Cloning takes constant time per module.
+#[derive(Clone, Default)]
+pub struct State {
+    pub cluster: ClusterState,
+    /// Sorted by path.
+    pub mounts: Vec<Arc<Mount>>,
+    /// The results of the most recent changes, the newest last. Not replicated.
+    pub deployed: Arc<Vec<Arc<Deployed>>>,
+    /// For the node's status: the digest chain, if no module lags.
+    pub settled_digest: Option<[u8; 32]>,
+}
+
+/// A state in which every module has applied exactly the entries that the cluster has. Only such a state can be written
+/// to a snapshot, or compared with another node's.
+#[derive(Clone, Default)]
+pub struct ConsistentState {
+    pub state: State,
+    /// The digest chain over all entries so far.
+    pub digest: [u8; 32],
+}
+
+impl Deref for State {
+    type Target = ClusterState;
+
+    fn deref(&self) -> &ClusterState {
+        &self.cluster
+    }
+}
+
+impl Deref for ConsistentState {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+/// How far each module is.
+impl State {
+    /// The last entry that the module at this position has applied.
+    pub fn context_of(&self, at: usize) -> EntryContext {
+        self.mounts[at].lag.map_or_else(|| self.context(), |lag| lag.applied)
+    }
+
+    /// Like [`State::context_of`], for the module with exactly this path.
+    pub fn find_context(&self, path: &str) -> Option<EntryContext> {
+        self.find(path).ok().map(|at| self.context_of(at))
+    }
+
+    /// The oldest [`State::context_of`] among the modules that serve a batch.
+    pub fn context_of_batch(&self, batch: &[u8]) -> EntryContext {
+        let lags = self.affected(batch, |mount| mount.lag.is_some()).filter_map(|mount| mount.lag);
+        lags.map(|lag| lag.applied).min_by_key(|applied| applied.log_id.index).unwrap_or_else(|| self.context())
+    }
+
+    /// Whether the modules that serve these paths have applied this entry. Without paths, whether all modules have.
+    pub fn covers(&self, paths: &[&str], index: u64) -> bool {
+        let lacks_it = |mount: &Arc<Mount>| mount.lag.is_some_and(|lag| lag.applied.log_id.index < index);
+        let is_affected = |path: &&str| self.route(path).is_some_and(|(at, _)| lacks_it(&self.mounts[at]));
+        self.applied.is_some_and(|applied| applied.index >= index)
+            && (!self.mounts.iter().any(lacks_it) || !paths.is_empty() && !paths.iter().any(is_affected))
+    }
+
+    /// Whether a module that serves a request of this batch meets a condition. Cheap if no module does.
+    pub fn any_module_of(&self, batch: &[u8], condition: impl Fn(&Mount) -> bool) -> bool {
+        self.affected(batch, condition).next().is_some()
+    }
+
+    fn affected<'a>(&'a self, batch: &'a [u8], condition: impl Fn(&Mount) -> bool) -> impl Iterator<Item = &'a Mount> {
+        let batch = self.mounts.iter().any(|mount| condition(mount)).then(|| Batch::access(batch).ok()).flatten();
+        let requests = batch.into_iter().flat_map(|batch| batch.commands.iter());
+        let mounts = requests.filter_map(|request| Some(&*self.mounts[self.route(&request.path)?.0]));
+        mounts.filter(move |mount| condition(mount))
+    }
+
+    /// Logs the result of an operator's change, and keeps it for its proposer.
+    pub(crate) fn conclude(&mut self, deployed: Deployed, last_before: u64) {
+        let index = deployed.index;
+        match &deployed.result {
+            Ok(done) => tracing::info!(index, "{done}"),
+            Err(why) if index > last_before => tracing::warn!(index, "nothing has changed: {why}"),
+            Err(_) => {}
+        }
+        let all = Arc::make_mut(&mut self.deployed);
+        if all.len() == DEPLOYED_MAX {
+            all.remove(0);
+        }
+        all.push(Arc::new(deployed));
+    }
+}
+
+/// Looking up modules.
+impl State {
+    pub fn mount(&self, path: &str) -> Option<&Mount> {
+        self.find(path).ok().map(|at| &*self.mounts[at])
+    }
+
+    /// The index of the module with exactly this path, or else its insertion point.
+    pub(crate) fn find(&self, path: &str) -> Result<usize, usize> {
+        find(&self.mounts, path)
+    }
+
+    /// Returns the index of the module that serves a path, and the path relative to that module.
+    pub fn route<'p>(&self, path: &'p str) -> Option<(usize, &'p str)> {
+        serving(&self.mounts, path)
+    }
+
+    /// If there are several modules, the key of the request queues of the one that serves `path`.
+    pub fn queue_key(&self, path: &str) -> Option<u64> {
+        if self.mounts.len() < 2 {
+            return None;
+        }
+        Some(queue_key(&self.mounts[self.route(path)?.0]))
+    }
+
+    /// The [`State::queue_key`] of a batch's first request.
+    pub fn queue_key_of_batch(&self, batch: &[u8]) -> Option<u64> {
+        if self.mounts.len() < 2 {
+            return None;
+        }
+        self.queue_key(&Batch::access(batch).ok()?.commands.first()?.path)
+    }
+
+    /// The queue keys of all modules.
+    pub fn queue_keys(&self) -> BTreeSet<u64> {
+        self.mounts.iter().map(|mount| queue_key(mount)).collect()
+    }
+
+    /// The path of the module that serves `path`, unless that is `/`.
+    pub fn prefix(&self, path: &str) -> Option<&str> {
+        let (at, _) = self.route(path)?;
+        Some(self.mounts[at].path()).filter(|prefix| *prefix != ROOT)
+    }
+
+    /// The lowercase names of the extra request headers that the module at `path` needs, or None if no module serves
+    /// it. Without a path, returns those of all modules.
+    pub fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>> {
+        let asked = |mount: &Arc<Mount>| mount.module.program.description().request_headers.clone();
+        match (path, &self.mounts[..]) {
+            (_, [only]) if only.path() == ROOT => Some(asked(only)),
+            (Some(path), _) => self.route(path).map(|(at, _)| asked(&self.mounts[at])),
+            (None, all) => Some(all.iter().flat_map(|mount| asked(mount).to_vec()).collect()),
+        }
+    }
+
+    /// The error and metric name mapping of the module that serves a path.
+    pub fn words(&self, path: &str) -> Arc<[(String, String)]> {
+        let module = self.route(path).map(|(at, _)| &self.mounts[at].module);
+        module.map(|module| module.program.description().words.clone()).unwrap_or_default()
+    }
+
+    /// Whether the module declares a POST to this path as read-only.
+    pub fn reads(&self, path: &str) -> bool {
+        let Some((at, path)) = self.route(path) else { return false };
+        let routes = &self.mounts[at].module.program.description().routes;
+        routes.iter().any(|route| route.reads && raftlet_machine::fits(&route.path, path))
+    }
+
+    /// The methods that the module declares for this path. Empty if it declares no matching route.
+    pub fn methods(&self, path: &str) -> BTreeSet<String> {
+        let Some((at, path)) = self.route(path) else { return BTreeSet::new() };
+        let routes = &self.mounts[at].module.program.description().routes;
+        let fitting = |fits: &dyn Fn(&str) -> bool| -> BTreeSet<String> {
+            let bare = |route: &&Route| fits(route.path.split('?').next().unwrap_or_default());
+            routes.iter().filter(bare).map(|route| route.method.clone()).collect()
+        };
+        let exactly = fitting(&|route| raftlet_machine::fits(route, path));
+        if !exactly.is_empty() {
+            return exactly;
+        }
+        // The key-value module's keys may have slashes.
+        fitting(&|route| {
+            let open = route.rsplit_once('/').filter(|(_, last)| last.starts_with('{'));
+            open.is_some_and(|(before, _)| raftlet_machine::fits(&format!("{before}/{{*}}"), path))
+        })
+    }
+
+    /// The total execution time of the current modules on this node.
+    pub fn spent(&self) -> Duration {
+        self.mounts.iter().map(|mount| mount.spent).sum()
+    }
+
+    /// Keys in all stores.
+    pub fn keys(&self) -> u64 {
+        self.mounts.iter().map(|mount| mount.map.len()).sum()
+    }
+
+    /// Bytes of keys and values in all stores.
+    pub fn bytes(&self) -> u64 {
+        self.mounts.iter().map(|mount| mount.map.bytes()).sum()
+    }
+}
+
+/// A later module at the same path gets another key, so it inherits no backlog.
+fn queue_key(mount: &Mount) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (mount.path(), mount.since).hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::with_modules;
+
+    #[test]
+    fn the_longest_path_has_the_request() {
+        let state = with_modules(&["/", "/a", "/a-b", "/a/b", "/c"]);
+        let route = |path| state.route(path).map(|(at, rest)| (state.mounts[at].path(), rest));
+        for (path, module, seen) in [
+            ("/", "/", "/"),
+            ("/x/a", "/", "/x/a"),
+            ("/a", "/a", "/"),
+            ("/a/", "/a", "/"),
+            ("/a/x", "/a", "/x"),
+            ("/ab", "/", "/ab"),
+            ("/a-b/x", "/a-b", "/x"),
+            ("/a/b", "/a/b", "/"),
+            ("/a/bc", "/a", "/bc"),
+            ("/a/b/c", "/a/b", "/c"),
+            ("/c/c", "/c", "/c"),
+        ] {
+            assert_eq!(route(path), Some((module, seen)), "{path}");
+        }
+        assert_eq!(with_modules(&["/a"]).route("/b"), None);
+    }
+}
