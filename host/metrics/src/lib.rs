@@ -1,34 +1,38 @@
 //! A node's metrics, as served at `/_/metrics`. All of them are registered here, so that other crates can record values
 //! without depending on the HTTP server. A test generates `docs/reference/metrics.md` from their descriptions.
 //!
+//! This file has the metrics of writes, reads and the node's state. `http.rs`, `grpc.rs`, `peers.rs` and `storage.rs`
+//! have the others.
+//!
 //! A write's latency is `queue_seconds` plus `commit_seconds`. The latter includes the log's fsync, on this node and on
 //! a quorum, and the apply.
 
 pub mod exposition;
+mod grpc;
+mod histogram;
+mod http;
 #[cfg(test)]
 mod manual;
 mod memory;
+mod peers;
+mod storage;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::ops::Deref;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 pub use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use exposition::{Content, Line};
-
-/// Limits on the gRPC methods of one module that get their own labels. On a route with parameters, clients choose the
-/// names.
-const GRPC_METHODS_MAX: usize = 1000;
-const GRPC_NAME_BYTES_MAX: usize = 256;
+pub use grpc::{GrpcMethod, GrpcMetrics};
+pub use histogram::{Doubling, Latency, Size};
+pub use http::HttpMetrics;
+pub use peers::PeerMetrics;
+pub use storage::{LogMetrics, SnapshotMetrics};
 
 /// Why a batch was sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelValue)]
@@ -50,205 +54,6 @@ pub enum SealReason {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Sealed {
     reason: SealReason,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Requests {
-    class: &'static str,
-    status: &'static str,
-}
-
-/// The labels of a gRPC method: those that go-grpc-prometheus uses, and the module's path.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct GrpcMethod {
-    pub module: String,
-    pub grpc_service: String,
-    pub grpc_method: String,
-    pub grpc_type: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct GrpcEnded {
-    #[prometheus(flatten)]
-    method: GrpcMethod,
-    grpc_code: &'static str,
-}
-
-/// The metrics of gRPC calls, under the names that other gRPC servers use.
-#[derive(Debug, Clone)]
-pub struct GrpcMetrics {
-    /// The methods that have labels, by module.
-    labelled: Arc<Mutex<HashMap<String, HashSet<GrpcMethod>>>>,
-    started: Family<GrpcMethod, Counter>,
-    handled: Family<GrpcEnded, Counter>,
-    seconds: Family<GrpcMethod, Histogram, fn() -> Histogram>,
-    received: Family<OfModule, Counter>,
-    sent: Family<OfModule, Counter>,
-}
-
-impl Default for GrpcMetrics {
-    fn default() -> Self {
-        let seconds = || Histogram::new(exponential_buckets(0.0005, 2.0, 16));
-        GrpcMetrics {
-            labelled: Arc::default(),
-            started: Family::default(),
-            handled: Family::default(),
-            seconds: Family::new_with_constructor(seconds),
-            received: Family::default(),
-            sent: Family::default(),
-        }
-    }
-}
-
-impl GrpcMetrics {
-    /// The module's counters for bytes received and bytes sent.
-    pub fn bytes(&self, module: &str) -> [Counter; 2] {
-        let module = OfModule { module: module.into() };
-        [&self.received, &self.sent].map(|family| family.get_or_create_owned(&module))
-    }
-
-    /// Counts the start of a call, and returns the labels under which it is counted. A name becomes `unknown` if it is
-    /// too long, isn't visible ASCII, or exceeds the module's limit on methods.
-    pub fn started(&self, mut method: GrpcMethod) -> GrpcMethod {
-        if self.started.get(&method).is_none() && !self.admit(&method) {
-            (method.grpc_service, method.grpc_method) = ("unknown".into(), "unknown".into());
-        }
-        self.started.get_or_create(&method).inc();
-        method
-    }
-
-    fn admit(&self, method: &GrpcMethod) -> bool {
-        let is_plain = |name: &str| name.len() <= GRPC_NAME_BYTES_MAX && name.bytes().all(|c| c.is_ascii_graphic());
-        let mut labelled = self.labelled.lock().expect("no code panics under this lock");
-        let own = labelled.entry(method.module.clone()).or_default();
-        if own.len() < GRPC_METHODS_MAX && is_plain(&method.grpc_service) && is_plain(&method.grpc_method) {
-            own.insert(method.clone());
-        }
-        own.contains(method)
-    }
-
-    /// Encodes the gRPC metrics of these modules only.
-    fn encode(&self, text: &mut String, modules: &BTreeSet<&str>) -> std::fmt::Result {
-        let mut all = String::new();
-        encode_registry(&mut all, &self.registry())?;
-        let is_shown = |line: &&str| match Line::parse(line.trim_end()).map(|line| line.content) {
-            Some(Content::Sample { labels, .. }) => {
-                labels.iter().any(|(name, path)| *name == "module" && modules.contains(path))
-            }
-            metadata => metadata.is_some(),
-        };
-        text.extend(all.split_inclusive('\n').filter(is_shown));
-        Ok(())
-    }
-
-    pub fn handled(&self, method: GrpcMethod, grpc_code: &'static str, took: Duration) {
-        self.seconds.get_or_create(&method).observe(took.as_secs_f64());
-        self.handled.get_or_create(&GrpcEnded { method, grpc_code }).inc();
-    }
-
-    fn registry(&self) -> Registry {
-        let mut registry = Registry::with_prefix("grpc_server");
-        registry.register("started", "gRPC calls started, by module and method", self.started.clone());
-        registry.register("handled", "gRPC calls completed, by module, method and status code", self.handled.clone());
-        registry.register_with_unit(
-            "handling",
-            "Duration of gRPC calls, by module and method",
-            Unit::Seconds,
-            self.seconds.clone(),
-        );
-        registry.register(
-            "received_bytes",
-            "Bytes of gRPC messages received from clients, by module",
-            self.received.clone(),
-        );
-        registry.register("sent_bytes", "Bytes of gRPC messages sent to clients, by module", self.sent.clone());
-        registry
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfNode {
-    node: u64,
-}
-
-/// The metrics of the connections to other nodes. Clones share their values.
-#[derive(Debug, Clone)]
-pub struct PeerMetrics {
-    received: Family<OfNode, Counter>,
-    sent: Family<OfNode, Counter>,
-    unreached: Family<OfNode, Counter>,
-    round_trip: Family<OfNode, Histogram, fn() -> Histogram>,
-}
-
-impl Default for PeerMetrics {
-    fn default() -> Self {
-        let seconds = || Histogram::new(exponential_buckets(0.0001, 2.0, 16));
-        PeerMetrics {
-            received: Family::default(),
-            sent: Family::default(),
-            unreached: Family::default(),
-            round_trip: Family::new_with_constructor(seconds),
-        }
-    }
-}
-
-impl PeerMetrics {
-    /// The counters for bytes received from the node and bytes sent to it.
-    pub fn bytes(&self, node: u64) -> [Counter; 2] {
-        // Create the series before the first failure, so that `rate()` counts that one too.
-        let _ = self.unreached.get_or_create(&OfNode { node });
-        [&self.received, &self.sent].map(|family| family.get_or_create_owned(&OfNode { node }))
-    }
-
-    pub fn unreached(&self, node: u64) {
-        self.unreached.get_or_create(&OfNode { node }).inc();
-    }
-
-    /// Records the round-trip time of a small request.
-    pub fn answered(&self, node: u64, took: Duration) {
-        self.round_trip.get_or_create(&OfNode { node }).observe(took.as_secs_f64());
-    }
-
-    fn register(&self, registry: &mut Registry) {
-        registry.register("peer_received_bytes", "Bytes received from each peer node", self.received.clone());
-        registry.register("peer_sent_bytes", "Bytes sent to each peer node", self.sent.clone());
-        registry.register("peer_unreachable", "Failed attempts to connect to each peer node", self.unreached.clone());
-        registry.register(
-            "peer_unreached",
-            "Failed attempts to connect to each peer node. The earlier name of raftlet_peer_unreachable",
-            self.unreached.clone(),
-        );
-        let round_trip = self.round_trip.clone();
-        registry.register_with_unit(
-            "peer_round_trip",
-            "Round-trip time of small requests to each peer node",
-            Unit::Seconds,
-            round_trip,
-        );
-    }
-}
-
-/// A histogram with 20 buckets that double in size. The first ends at `MILLIONTHS` / 1,000,000.
-#[derive(Debug)]
-pub struct Doubling<const MILLIONTHS: u64>(Histogram);
-
-/// Buckets from 10 µs to 5 s.
-pub type Latency = Doubling<10>;
-/// Buckets from 1 to 524,288.
-pub type Size = Doubling<1_000_000>;
-
-impl<const MILLIONTHS: u64> Default for Doubling<MILLIONTHS> {
-    fn default() -> Self {
-        Doubling(Histogram::new(exponential_buckets(MILLIONTHS as f64 / 1e6, 2.0, 20)))
-    }
-}
-
-impl<const MILLIONTHS: u64> Deref for Doubling<MILLIONTHS> {
-    type Target = Histogram;
-
-    fn deref(&self) -> &Histogram {
-        &self.0
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -294,40 +99,6 @@ pub struct Metrics {
     pub snapshots: SnapshotMetrics,
 }
 
-/// The metrics of the client port. Clones share their values.
-#[derive(Debug, Clone, Default)]
-pub struct HttpMetrics {
-    requests: Family<Requests, Counter>,
-    pub requests_in_flight: Gauge<u64, AtomicU64>,
-    pub connections_accepted: Counter,
-    pub connections_open: Gauge<u64, AtomicU64>,
-    pub unread_replies_bytes: Gauge<u64, AtomicU64>,
-    pub replies_cut_off: Counter,
-    pub grpc: GrpcMetrics,
-}
-
-/// The metrics of the snapshots that this node writes.
-#[derive(Default)]
-pub struct SnapshotMetrics {
-    pub built: Counter,
-    pub failed: Counter,
-    /// `bytes`, `seconds` and `index` describe the latest snapshot.
-    pub bytes: Gauge<u64, AtomicU64>,
-    pub seconds: Gauge<f64, AtomicU64>,
-    pub index: Gauge<u64, AtomicU64>,
-    pub purged_index: Gauge<u64, AtomicU64>,
-}
-
-/// The metrics of the Raft log, copied from its own counters on each scrape.
-#[derive(Default)]
-pub struct LogMetrics {
-    pub entries: Gauge<u64, AtomicU64>,
-    pub bytes: Gauge<u64, AtomicU64>,
-    pub fsyncs: Gauge<u64, AtomicU64>,
-    pub fsync_seconds: Gauge<f64, AtomicU64>,
-    pub tail_bytes: Gauge<u64, AtomicU64>,
-}
-
 impl Metrics {
     /// Creates and registers all metrics. `Metrics::default()` registers none.
     pub fn new() -> Metrics {
@@ -339,28 +110,7 @@ impl Metrics {
             // Export each series from the start, so that zero can be told from missing data.
             let _ = m.sealed.get_or_create(&Sealed { reason });
         }
-        let http = &m.http;
-        registry.register(
-            "http_requests",
-            "HTTP requests handled on the client port, by request class and status class",
-            http.requests.clone(),
-        );
-        registry.register(
-            "http_requests_in_flight",
-            "HTTP requests on the client port that are waiting for their response to start",
-            http.requests_in_flight.clone(),
-        );
-        registry.register("http_connections", "Open connections on the client port", http.connections_open.clone());
-        registry.register(
-            "http_accepted",
-            "Connections accepted on the client port",
-            http.connections_accepted.clone(),
-        );
-        registry.register(
-            "replies_cut_off",
-            "Responses aborted because all unread responses together exceeded --replies-bytes-max",
-            http.replies_cut_off.clone(),
-        );
+        m.http.register(&mut registry);
         registry.register(
             "batches_sealed",
             "Write batches that this node sealed for replication, by the reason for sealing",
@@ -374,7 +124,7 @@ impl Metrics {
         registry.register(
             "batch_size",
             "Number of writes per batch that this node sealed for replication",
-            m.batch_size.0.clone(),
+            Histogram::clone(&m.batch_size),
         );
         registry.register(
             "bulk_commands",
@@ -425,7 +175,7 @@ impl Metrics {
             ("apply", "Time to apply one group of committed log entries, including module execution", &m.apply_seconds),
         ];
         for (name, help, histogram) in histograms {
-            registry.register_with_unit(name, help, Unit::Seconds, histogram.0.clone());
+            registry.register_with_unit(name, help, Unit::Seconds, Histogram::clone(histogram));
         }
         let gauges = [
             ("applied_index", "Index of the last Raft log entry that this node has applied", &m.applied_index),
@@ -454,7 +204,7 @@ impl Metrics {
             (
                 "unread_replies_bytes",
                 "Bytes of responses that clients have not read yet, limited by --replies-bytes-max",
-                &http.unread_replies_bytes,
+                &m.http.unread_replies_bytes,
             ),
             (
                 "quarantined",
@@ -483,56 +233,9 @@ impl Metrics {
         for (name, help, gauge) in gauges {
             registry.register(name, help, gauge.clone());
         }
-        let log = &m.log;
-        let gauges = [
-            ("log_entries", "Raft log entries written to disk since the node started", &log.entries),
-            ("log_bytes", "Bytes of Raft log entries written to disk since the node started", &log.bytes),
-            ("log_fsyncs", "Number of times that the Raft log was synced to disk since the node started", &log.fsyncs),
-            ("log_tail_bytes", "Bytes of recent Raft log entries that are cached in memory", &log.tail_bytes),
-        ];
-        for (name, help, gauge) in gauges {
-            registry.register(name, help, gauge.clone());
-        }
-        registry.register(
-            "log_fsync_seconds",
-            "Total time spent making the Raft log durable since the node started, in seconds",
-            log.fsync_seconds.clone(),
-        );
-        metrics.snapshots.register(&mut registry);
+        m.log.register(&mut registry);
+        m.snapshots.register(&mut registry);
         Metrics { registry, ..metrics }
-    }
-}
-
-impl HttpMetrics {
-    /// The counter for requests of a `class` (`command`, `query`, `grpc`, `bulk` or `host`) and of the class of
-    /// `status`.
-    pub fn requests(&self, class: &'static str, status: u16) -> Counter {
-        let status = ["1xx", "2xx", "3xx", "4xx", "5xx"][usize::from(status / 100).clamp(1, 5) - 1];
-        self.requests.get_or_create_owned(&Requests { class, status })
-    }
-}
-
-impl SnapshotMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register("snapshots_built", "Snapshots that this node has written", self.built.clone());
-        registry.register("snapshots_failed", "Snapshots that this node failed to write", self.failed.clone());
-        registry.register("snapshot_bytes", "File size of this node's latest snapshot, in bytes", self.bytes.clone());
-        registry.register_with_unit(
-            "snapshot",
-            "Time that this node took to write its latest snapshot",
-            Unit::Seconds,
-            self.seconds.clone(),
-        );
-        registry.register(
-            "log_purged_index",
-            "Highest log index that compaction has removed from this node's Raft log",
-            self.purged_index.clone(),
-        );
-        registry.register(
-            "snapshot_index",
-            "Index of the last log entry that this node's latest snapshot includes",
-            self.index.clone(),
-        );
     }
 }
 
@@ -586,28 +289,5 @@ impl Metrics {
         if reason == SealReason::Bulk {
             self.bulk_commands.inc_by(commands as u64);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn callers_see_the_calls_of_their_modules_under_a_bounded_number_of_names() {
-        let metrics = Metrics::new();
-        let call = |module: &str, name: &str| {
-            let (module, grpc_service, grpc_method) = (module.into(), "s".into(), name.into());
-            metrics.http.grpc.started(GrpcMethod { module, grpc_service, grpc_method, grpc_type: "unary" }).grpc_method
-        };
-        assert_eq!([call("/a", "a\u{9b}"), call("/a", &"a".repeat(GRPC_NAME_BYTES_MAX + 1))], ["unknown"; 2]);
-        for name in (0..GRPC_METHODS_MAX).map(|number| number.to_string()) {
-            assert_eq!(call("/a", &name), name);
-        }
-        let forged = "\",module=\"/a";
-        assert_eq!([call("/a", "more"), call("/a", "0"), call("/b", forged)], ["unknown", "0", forged]);
-        let calls =
-            |module| metrics.encode([(module, [0; 4])].into_iter()).matches("grpc_server_started_total").count();
-        assert_eq!([calls("/a"), calls("/b"), calls("/c")], [GRPC_METHODS_MAX + 1, 1, 0]);
     }
 }

@@ -8,7 +8,7 @@ use crate::exposition::{Content, Line};
 use crate::{GrpcMethod, Metrics};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
-const MARKER: &str = "<!-- The rest of this page is generated from host/metrics/src/lib.rs. -->\n";
+const MARKER: &str = "<!-- The rest of this page is generated from the descriptions in host/metrics. -->\n";
 
 /// The sections of the page, with the prefixes of their metrics after `raftlet_`. The first match is used.
 const SECTIONS: [(&str, &[&str]); 8] = [
