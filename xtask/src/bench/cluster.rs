@@ -20,7 +20,8 @@ const THREE: u16 = 3;
 pub struct Programs {
     pub raftlet: PathBuf,
     pub etcd: Option<PathBuf>,
-    pub baseline: PathBuf,
+    /// None with `--ratios`, which doesn't use it.
+    pub baseline: Option<PathBuf>,
 }
 
 /// Builds the version of etcd that `tests/etcd` pins. Returns None if Go is not installed.
@@ -28,10 +29,15 @@ pub fn build_etcd(sh: &Shell) -> Result<Option<PathBuf>> {
     if cmd!(sh, "go version").quiet().ignore_stdout().ignore_stderr().run().is_err() {
         return Ok(None);
     }
-    let etcd = crate::proof::target(sh).join("etcd/etcd");
+    build_go(sh, "etcd", "go.etcd.io/etcd/server/v3").map(Some)
+}
+
+/// Builds a package of the Go module in `tests/etcd`, and returns the path of the binary.
+pub fn build_go(sh: &Shell, name: &str, package: &str) -> Result<PathBuf> {
+    let binary = crate::proof::target(sh).join("etcd").join(name);
     let _directory = sh.push_dir("tests/etcd");
-    cmd!(sh, "go build -o {etcd} go.etcd.io/etcd/server/v3").run()?;
-    Ok(Some(etcd))
+    cmd!(sh, "go build -o {binary} {package}").run()?;
+    Ok(binary)
 }
 
 /// A child process that is stopped on drop.
@@ -100,7 +106,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the cluster and waits until all nodes are ready. Returns None for etcd if it could not be built.
+    /// Starts the cluster and waits until all nodes are ready. Returns None if its binary was not built.
     pub fn start(programs: &Programs, side: Side, home: &Path) -> Result<Option<Cluster>> {
         let directory = tempfile::Builder::new().prefix("cluster-").tempdir_in(home)?.keep();
         let (processes, port, nodes, page) = match side {
@@ -110,7 +116,7 @@ impl Cluster {
                 let mut command = Command::new(&programs.raftlet);
                 command.args(["cluster", "start", "--nodes", &nodes.to_string(), "--port", &port.to_string(), "--dir"]);
                 command.arg(&directory).args(settings);
-                (vec![Process::start(command, &home.join("raftlet.log"))?], port, nodes, "/_/ready")
+                (vec![Process::start(command, &home.join(format!("raftlet-{port}.log")))?], port, nodes, "/_/ready")
             }
             Side::Etcd => {
                 let Some(etcd) = &programs.etcd else { return Ok(None) };
@@ -121,9 +127,10 @@ impl Cluster {
                 (nodes.collect::<Result<_>>()?, port, THREE, "/health")
             }
             Side::Baseline => {
+                let Some(baseline) = &programs.baseline else { return Ok(None) };
                 let port = free_ports(THREE)?;
                 let node = |node: u16| {
-                    let mut command = Command::new(&programs.baseline);
+                    let mut command = Command::new(baseline);
                     command.arg(format!("127.0.0.1:{}", port + node)).arg(directory.join(node.to_string()));
                     Process::start(command, &home.join(format!("baseline-{node}.log")))
                 };
@@ -140,6 +147,15 @@ impl Cluster {
             wait_until(&format!("{url} is ready"), is_ready)?;
         }
         Ok(Some(cluster))
+    }
+
+    /// Deploys etcd modules with the host names `etcd-0.localhost`, `etcd-1.localhost` and so on.
+    pub fn deploy_etcd_modules(&self, sh: &Shell, programs: &Programs, count: u32) -> Result<()> {
+        let (raftlet, directory) = (&programs.raftlet, &self.directory);
+        for name in (0..count).map(|number| format!("etcd-{number}")) {
+            cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --dir {directory}").read()?;
+        }
+        Ok(())
     }
 
     pub fn memory_bytes(&self) -> u64 {

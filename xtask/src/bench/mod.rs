@@ -2,9 +2,11 @@
 //! several interleaved rounds. Writes the last part of `docs/reference/benchmarks.md` and its charts.
 //!
 //! `scenarios.rs` defines the loads, `cluster.rs` starts the clusters, and `report.rs` and `charts.rs` present the results.
+//! `ratios.rs` measures the first table of the page.
 
 mod charts;
 mod cluster;
+mod ratios;
 mod report;
 mod scenarios;
 
@@ -28,7 +30,10 @@ pub struct Options {
     /// Run only these scenarios, and print the results instead of writing the benchmarks page
     #[arg(long, value_delimiter = ',', value_name = "NAME,NAME")]
     only: Vec<String>,
-    /// Run one round at a fifth of the duration, and print the results instead of writing the benchmarks page
+    /// Measure and print only the table "Compared with etcd" of the benchmarks page
+    #[arg(long, conflicts_with_all = ["only", "list"])]
+    ratios: bool,
+    /// Run one short round, and print the results instead of writing the benchmarks page
     #[arg(long)]
     quick: bool,
     /// List the scenarios
@@ -70,7 +75,11 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
         return Ok(());
     }
     let rounds = if options.quick { 1 } else { options.rounds as usize };
-    let programs = Programs { raftlet: binary(sh)?, etcd: cluster::build_etcd(sh)?, baseline: baseline(sh)? };
+    let mut programs = Programs { raftlet: binary(sh)?, etcd: cluster::build_etcd(sh)?, baseline: None };
+    if options.ratios {
+        return ratios::run(sh, &programs, rounds, options.quick);
+    }
+    programs.baseline = Some(baseline(sh)?);
     if programs.etcd.is_none() {
         println!("Go is not installed, so etcd can't be built; measuring only Raftlet");
     }

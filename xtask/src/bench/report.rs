@@ -57,6 +57,15 @@ impl Setup {
     }
 }
 
+impl std::fmt::Display for Setup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        writeln!(f, "- Machine: {}.", self.machine)?;
+        writeln!(f, "- Binary: {}. Default configuration.", self.raftlet)?;
+        let Some(etcd) = &self.etcd else { return Ok(()) };
+        writeln!(f, "- Compared with {etcd}. Default configuration, except for a larger quota.")
+    }
+}
+
 /// Returns the hand-written part of the page, up to and including the marker.
 pub fn introduction(page: &str) -> Result<&str> {
     let start = page.find(MARKER).with_context(|| format!("the benchmarks page must contain the line {MARKER}"))?;
@@ -66,12 +75,7 @@ pub fn introduction(page: &str) -> Result<&str> {
 /// Returns the part of the page that follows the marker.
 pub fn render(setup: &Setup, scenarios: &[Scenario], results: &Results, rounds: usize) -> Result<String> {
     let mut text = String::from("\n## Full benchmark run\n\n");
-    writeln!(text, "- Machine: {}.", setup.machine)?;
-    writeln!(text, "- Binary: {}. Default configuration.", setup.raftlet)?;
-    if let Some(etcd) = &setup.etcd {
-        writeln!(text, "- Compared with {etcd}. Default configuration, except for a larger quota.")?;
-    }
-    text.push_str(METHOD);
+    write!(text, "{setup}{METHOD}")?;
     writeln!(
         text,
         "- Results are medians of {rounds} interleaved rounds unless a table says otherwise. Single measurements differed from their\n  \
@@ -235,7 +239,7 @@ pub fn median<T>(rounds: &[T], pick: impl Fn(&T) -> f64) -> f64 {
 }
 
 /// Rounds to three significant digits, and adds thousands separators.
-fn grouped(value: f64) -> String {
+pub fn grouped(value: f64) -> String {
     let unit = 10f64.powf((value.max(1.0).log10().floor() - 2.0).max(0.0));
     let digits = format!("{:.0}", (value / unit).round() * unit);
     let mut text = String::new();

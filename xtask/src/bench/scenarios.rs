@@ -57,7 +57,7 @@ pub struct Scenario {
 pub const THREE: Side = Side::Raftlet { nodes: 3, settings: &[] };
 const ONE: Side = Side::Raftlet { nodes: 1, settings: &[] };
 /// Three nodes that run the etcd module.
-const LIKE_ETCD: Side = Side::Raftlet { nodes: 3, settings: &["--module", "etcd"] };
+pub const LIKE_ETCD: Side = Side::Raftlet { nodes: 3, settings: &["--module", "etcd"] };
 
 /// The default duration of a run.
 const SECONDS: u64 = 5;

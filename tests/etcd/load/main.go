@@ -1,0 +1,148 @@
+// Generates the loads of `cargo xtask bench --ratios` that `raftlet bench` can't: values of varying size, writes to several etcd
+// modules, and watches. It uses etcd's gRPC API, so the same command measures etcd and Raftlet.
+//
+//	go run ./load -writers 100 -connections 100 -modules 10 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
+//	go run ./load -watches 1000 -streams 20 -connections 20 127.0.0.1:2379
+//
+// It prints the rate of writes, or of delivered events, as JSON. Any failed request ends it with status 1.
+package main
+
+import (
+	"context"
+	cryptorand "crypto/rand"
+	"flag"
+	"fmt"
+	"log"
+	"math"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+const (
+	watchedWrites = 20
+	// The time that connecting and creating watches may take, in addition to -duration.
+	setupTimeout = 3 * time.Minute
+)
+
+var (
+	connections = flag.Int("connections", 6, "number of connections, spread over the addresses")
+	modules     = flag.Int("modules", 0, "spread the connections over this many host names: etcd-0.localhost, etcd-1.localhost and so on (Raftlet only)")
+	writers     = flag.Int("writers", 50, "number of concurrent writers")
+	duration    = flag.Duration("duration", 4*time.Second, "maximum time to write for")
+	writesMax   = flag.Int64("writes-max", math.MaxInt64, "maximum number of writes")
+	bytesMin    = flag.Int("value-bytes-min", 100, "minimum size of a value")
+	bytesMax    = flag.Int("value-bytes-max", 100, "maximum size of a value")
+	watches     = flag.Int("watches", 0, "measure the fan-out to this many watches of one key, instead of writes")
+	streams     = flag.Int("streams", 1, "number of streams that the watches are spread over")
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+// connect opens connection number n. It sends one read, so that no measurement includes the handshake.
+func connect(ctx context.Context, n int) *grpc.ClientConn {
+	options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy()}
+	if *modules > 0 {
+		options = append(options, grpc.WithAuthority(fmt.Sprintf("etcd-%d.localhost", n%*modules)))
+	}
+	connection := must(grpc.NewClient("passthrough:///"+flag.Arg(n%flag.NArg()), options...))
+	must(pb.NewKVClient(connection).Range(ctx, &pb.RangeRequest{Key: []byte("/load")}))
+	return connection
+}
+
+func newKey() []byte {
+	return fmt.Appendf(nil, "/load/%016x", rand.Uint64())
+}
+
+// incompressible returns a buffer from which the values are cut.
+func incompressible() []byte {
+	buffer := make([]byte, *bytesMax)
+	must(cryptorand.Read(buffer))
+	return buffer
+}
+
+// write puts new keys in a closed loop, and returns the number of writes per second.
+func write(ctx context.Context, pool []*grpc.ClientConn) float64 {
+	var started atomic.Int64
+	var running sync.WaitGroup
+	start := time.Now()
+	for writer := range *writers {
+		running.Go(func() {
+			kv, buffer := pb.NewKVClient(pool[writer%len(pool)]), incompressible()
+			for time.Since(start) < *duration && started.Add(1) <= *writesMax {
+				size := *bytesMin + rand.IntN(*bytesMax-*bytesMin+1)
+				must(kv.Put(ctx, &pb.PutRequest{Key: newKey(), Value: buffer[:size]}))
+			}
+		})
+	}
+	running.Wait()
+	return float64(min(started.Load(), *writesMax)) / time.Since(start).Seconds()
+}
+
+// fanOut writes one key, waits until all watches have received all writes, and returns the number of events per second.
+func fanOut(ctx context.Context, pool []*grpc.ClientConn) float64 {
+	key, perStream := newKey(), *watches / *streams
+	create := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}}}
+	var created, delivered sync.WaitGroup
+	created.Add(*streams)
+	for n := range *streams {
+		delivered.Go(func() {
+			stream := must(pb.NewWatchClient(pool[n%len(pool)]).Watch(ctx))
+			for range perStream {
+				if err := stream.Send(create); err != nil {
+					log.Fatal(err)
+				}
+				if response := must(stream.Recv()); !response.Created || response.Canceled {
+					log.Fatalf("the watch was not created: %v", response)
+				}
+			}
+			created.Done()
+			for missing := perStream * watchedWrites; missing > 0; {
+				missing -= len(must(stream.Recv()).Events)
+			}
+		})
+	}
+	created.Wait()
+
+	kv, value := pb.NewKVClient(connect(ctx, 0)), incompressible()
+	start := time.Now()
+	for range watchedWrites {
+		must(kv.Put(ctx, &pb.PutRequest{Key: key, Value: value}))
+	}
+	delivered.Wait()
+	return float64(*watches*watchedWrites) / time.Since(start).Seconds()
+}
+
+func main() {
+	flag.Parse()
+	switch {
+	case flag.NArg() == 0:
+		log.Fatal("pass the nodes' addresses, as HOST:PORT, after the flags")
+	case *connections < 1 || *streams < 1 || *watches%*streams != 0:
+		log.Fatal("-connections and -streams must be positive, and -watches a multiple of -streams")
+	case *bytesMin < 0 || *bytesMin > *bytesMax:
+		log.Fatal("-value-bytes-min must be between 0 and -value-bytes-max")
+	}
+	// A timer instead of a deadline, which gRPC would send with every request.
+	time.AfterFunc(*duration+setupTimeout, func() { log.Fatal("timed out waiting for the cluster") })
+	ctx := context.Background()
+	pool := make([]*grpc.ClientConn, *connections)
+	for n := range pool {
+		pool[n] = connect(ctx, n)
+	}
+	measure := write
+	if *watches > 0 {
+		measure = fanOut
+	}
+	fmt.Printf("{\"ops_per_second\":%.1f}\n", measure(ctx, pool))
+}

@@ -1,0 +1,205 @@
+//! `cargo xtask bench --ratios`: measures the table "Compared with etcd" of the benchmarks page, which the README quotes.
+//!
+//! Each row runs one load on Raftlet and on etcd back to back, so that both see the same conditions. The clusters are
+//! started once, and even rounds reverse the order.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use xshell::{Shell, cmd};
+
+use super::cluster::{self, Cluster, Programs};
+use super::report::{Setup, grouped, median};
+use super::scenarios::{LIKE_ETCD, Side, THREE};
+
+/// The size of the loads.
+struct Scale {
+    duration_ms: u32,
+    modules: u32,
+    watches: u32,
+}
+
+const FULL: Scale = Scale { duration_ms: 4_000, modules: 100, watches: 1_000 };
+const QUICK: Scale = Scale { duration_ms: 400, modules: 10, watches: 100 };
+
+/// How the load reaches Raftlet. It always reaches etcd over gRPC.
+#[derive(Clone, Copy, PartialEq)]
+enum Protocol {
+    /// gRPC, to a cluster with only the etcd module.
+    Grpc,
+    /// gRPC, to this many of the etcd modules of one cluster.
+    GrpcModules(u32),
+    PlainHttp,
+    RustClient,
+}
+
+/// The load generator, and the figure that is read from its output.
+#[derive(Clone, Copy, PartialEq)]
+enum Measure {
+    /// Operations per second, from `raftlet bench`.
+    Rate,
+    /// Median latency, from `raftlet bench`.
+    Latency,
+    /// Writes or events per second, from `tests/etcd/load`.
+    LoadRate,
+}
+
+struct Row {
+    load: String,
+    protocol: Protocol,
+    measure: Measure,
+    /// The flags of the load generator that are the same for both systems.
+    flags: String,
+}
+
+/// A row's results in each round: those of Raftlet, then those of etcd.
+type Samples = [Vec<f64>; 2];
+
+fn rows(scale: &Scale) -> Vec<Row> {
+    use Measure::{Latency, LoadRate, Rate};
+    use Protocol::{Grpc, GrpcModules, PlainHttp, RustClient};
+
+    let row =
+        |load: &str, protocol, measure, flags: &str| Row { load: load.into(), protocol, measure, flags: flags.into() };
+    let writers = |protocol| row("50 writers", protocol, Rate, "--clients 50");
+    let one_writer = |protocol| row("One writer, median latency", protocol, Latency, "--clients 1");
+    let readers = |protocol| row("50 linearizable readers", protocol, Rate, "--clients 50 --read-percent 100");
+    let spread = |modules: u32| {
+        let load = format!("100 writers across {modules} etcd modules, against one etcd cluster");
+        row(&load, GrpcModules(modules), LoadRate, "-writers 100 -connections 100")
+    };
+    let fan_out = |streams: u32| {
+        let watches = scale.watches;
+        let load = format!("Fan-out to {} watches on {} streams", grouped(watches.into()), grouped(streams.into()));
+        row(&load, Grpc, LoadRate, &format!("-watches {watches} -streams {streams} -connections 20"))
+    };
+    let large = "-writers 50 -value-bytes-min 4000 -value-bytes-max 8000 -writes-max 8000";
+    vec![
+        writers(Grpc),
+        row("50 writers, values of 4 to 8 kB", Grpc, LoadRate, large),
+        one_writer(Grpc),
+        readers(Grpc),
+        spread(scale.modules / 10),
+        spread(scale.modules),
+        fan_out(20),
+        fan_out(scale.watches),
+        writers(PlainHttp),
+        one_writer(PlainHttp),
+        readers(PlainHttp),
+        writers(RustClient),
+    ]
+}
+
+/// Measures all rows, and prints the table.
+pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Result<()> {
+    let scale = if is_quick { QUICK } else { FULL };
+    let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+    let start = |side| Cluster::start(programs, side, home.path())?.context("--ratios needs Go, to build etcd");
+    let etcd = start(Side::Etcd)?;
+    let load = cluster::build_go(sh, "load", "./load")?;
+    let (key_value, one_module, many_modules) = (start(THREE)?, start(LIKE_ETCD)?, start(THREE)?);
+    many_modules.deploy_etcd_modules(sh, programs, scale.modules)?;
+
+    let generators = Generators { sh, raftlet: &programs.raftlet, load: &load, duration_ms: scale.duration_ms };
+    let mut table: Vec<(Row, Samples)> = rows(&scale).into_iter().map(|row| (row, Samples::default())).collect();
+    for round in 1..=rounds {
+        for (row, [of_raftlet, of_etcd]) in &mut table {
+            eprintln!("round {round} of {rounds}: {}, {}", row.load, row.protocol.name());
+            let raftlet = match row.protocol {
+                Protocol::Grpc => &one_module,
+                Protocol::GrpcModules(_) => &many_modules,
+                Protocol::PlainHttp | Protocol::RustClient => &key_value,
+            };
+            let mut systems = [(raftlet, row.protocol, of_raftlet), (&etcd, Protocol::Grpc, of_etcd)];
+            if round.is_multiple_of(2) {
+                systems.reverse();
+            }
+            for (cluster, protocol, samples) in systems {
+                samples.push(generators.measure(row, protocol, &cluster.urls)?);
+            }
+        }
+    }
+    print!("\n{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, programs));
+    println!("| Load | Protocol to Raftlet | Relative to etcd | Raftlet | etcd |\n|---|---|---|---|---|");
+    table.iter().for_each(|(row, samples)| println!("{}", row.render(samples)));
+    Ok(())
+}
+
+struct Generators<'a> {
+    sh: &'a Shell,
+    raftlet: &'a Path,
+    load: &'a Path,
+    duration_ms: u32,
+}
+
+impl Generators<'_> {
+    /// Runs a row's load once. Both generators exit with status 1 if a request fails, which ends the benchmark.
+    fn measure(&self, row: &Row, protocol: Protocol, urls: &[String]) -> Result<f64> {
+        let Generators { sh, raftlet, load, duration_ms } = self;
+        let (flags, duration) = (row.flags.split(' '), format!("--duration={duration_ms}ms"));
+        let command = if row.measure == Measure::LoadRate {
+            let modules = if let Protocol::GrpcModules(count) = protocol { count } else { 0 }.to_string();
+            let addresses = urls.iter().map(|url| url.trim_start_matches("http://"));
+            cmd!(sh, "{load} {duration} {flags...} -modules {modules} {addresses...}")
+        } else {
+            let client = match protocol {
+                Protocol::Grpc | Protocol::GrpcModules(_) => "--target=etcd",
+                Protocol::PlainHttp => "--client=direct",
+                Protocol::RustClient => "--client=batched",
+            };
+            let urls = urls.iter().map(|url| format!("--url={url}"));
+            cmd!(sh, "{raftlet} bench --json {duration} {flags...} {client} {urls...}")
+        };
+        let output: serde_json::Value = serde_json::from_str(&command.read()?)?;
+        let field = if row.measure == Measure::Latency { "/latency_us/p50" } else { "/ops_per_second" };
+        output.pointer(field).and_then(serde_json::Value::as_f64).with_context(|| format!("no {field} in {output}"))
+    }
+}
+
+impl Protocol {
+    fn name(self) -> &'static str {
+        match self {
+            Protocol::Grpc | Protocol::GrpcModules(_) => "etcd's gRPC API",
+            Protocol::PlainHttp => "plain HTTP",
+            Protocol::RustClient => "Rust client, which batches concurrent requests",
+        }
+    }
+}
+
+impl Row {
+    /// One line of the table. A ratio above 1 always means that Raftlet is faster.
+    fn render(&self, samples: &Samples) -> String {
+        let [raftlet, etcd] = samples.each_ref().map(|rounds| median(rounds, |value| *value));
+        let (ratio, unit) =
+            if self.measure == Measure::Latency { (etcd / raftlet, " µs") } else { (raftlet / etcd, "/s") };
+        let [raftlet, etcd] = samples.each_ref().map(|rounds| {
+            let extreme = |pick: fn(f64, f64) -> f64| grouped(rounds.iter().copied().fold(f64::NAN, pick));
+            let middle = grouped(median(rounds, |value| *value));
+            format!("{middle}{unit} ({} to {})", extreme(f64::min), extreme(f64::max))
+        });
+        format!("| {} | {} | {ratio:.1}× | {raftlet} | {etcd} |", self.load, self.protocol.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_compares_medians_and_is_above_one_if_raftlet_is_faster() {
+        let samples = [vec![9_000.0, 2_000.0, 1_000.0], vec![1_000.0, 500.0, 1_100.0]];
+        let line = |measure| rows(&FULL).iter().find(|row| row.measure == measure).expect("a row").render(&samples);
+        let rate = "| 50 writers | etcd's gRPC API | 2.0× | 2,000/s (1,000 to 9,000) | 1,000/s (500 to 1,100) |";
+        assert_eq!(line(Measure::Rate), rate);
+        assert!(line(Measure::Latency).contains("| 0.5× | 2,000 µs "), "{}", line(Measure::Latency));
+    }
+
+    #[test]
+    fn the_benchmarks_page_has_exactly_the_measured_rows() {
+        let page = include_str!("../../../docs/reference/benchmarks.md");
+        let table = page.lines().skip_while(|line| !line.starts_with("| Load | Protocol to Raftlet |")).skip(2);
+        let published = table.take_while(|line| !line.is_empty()).map(|line| line.split(" | ").take(2).collect());
+        let measured = rows(&FULL).into_iter().map(|row| format!("| {}{}", row.load, row.protocol.name()));
+        assert_eq!(published.collect::<Vec<String>>(), measured.collect::<Vec<_>>());
+    }
+}
