@@ -50,7 +50,7 @@ fn an_error_rolls_back_and_is_a_problem_document() {
 #[test]
 fn middleware_rejects_writes_and_adds_a_header() {
     let mut host = host_with_setting::<handlers::middleware::Service>("READ_ONLY", "yes");
-    assert_eq!(host.call("POST /ping", ()).status(), 503);
+    assert_eq!(host.call("POST /ping", ()).status(), 403);
     assert_eq!(host.call("GET /ping", ()).header("x-content-type-options"), Some("nosniff"));
     host.settings.clear();
     assert_eq!(host.call("POST /ping", ()).text(), "pong");

@@ -37,7 +37,7 @@ test('an error rolls back', async () => {
 
 test('middleware rejects writes and adds a header', async () => {
   const host = await hostOf('handlers/middleware', { READ_ONLY: 'yes' });
-  assert.equal(await status(host.call('POST /ping')), 503);
+  assert.equal(await status(host.call('POST /ping')), 403);
   assert.equal((await host.call('GET /ping')).headers.get('x-content-type-options'), 'nosniff');
   assert.equal(await text((await hostOf('handlers/middleware')).call('POST /ping')), 'pong');
 });
@@ -104,6 +104,19 @@ test('a blocking request ends with the result', async () => {
   await host.fetch('/jobs/7', { method: 'PUT', body: 'done' });
   const done = await host.call('GET /jobs/7/wait?waiting');
   assert.deepEqual([await done.text(), done.headers.get('raftlet-follow')], ['done', '']);
+});
+
+test('gRPC methods take and return messages', async () => {
+  const host = await hostOf('grpc-websocket/grpc');
+  /** @type {(method: string, message: number[]) => Promise<Response>} */
+  const call = (method, message) =>
+    host.fetch(`/counter.Counter/${method}`, { method: 'POST', body: new Uint8Array(message) });
+  await call('Add', [0x08, 100]);
+  const sum = await call('Add', [0x10, 7, 0x08, 0xc8, 0x01]); // an unknown field, and 200
+  assert.deepEqual([...new Uint8Array(await sum.arrayBuffer())], [0x08, 0xac, 0x02]);
+  const overflow = await call('Add', [0x08, ...Array(9).fill(0xff), 0x01]);
+  assert.equal(overflow.headers.get('grpc-status'), '11');
+  assert.equal((await call('Watch', [])).headers.get('raftlet-follow'), 'after=300');
 });
 
 test('a hook redacts the body', async () => {
@@ -198,4 +211,15 @@ test('a migration rewrites all records', async () => {
   await host.upgrade(await load('deployment/migrate-the-schema'));
   await host.upgrade({ default: raw, schema: 2 });
   assert.deepEqual(await json(host.call('GET /')), Array(count).fill(300));
+});
+
+test('a down migration restores the old format', async () => {
+  const [v1, v2] = [await load('deployment/roll-back-a-schema-change'), await load('deployment/migrate-the-schema')];
+  const host = new TestHost(v1);
+  await host.call('POST /products', { name: 'tea', euros: 3 });
+  await host.upgrade(v2);
+  await host.call('POST /products', { name: 'jam', cents: 250 });
+  await host.upgrade(v1);
+  await host.upgrade({ default: { fetch: (_request, { store }) => Response.json([...store.list().values()]) } });
+  assert.deepEqual(await json(host.call('GET /')), [{ name: 'jam', euros: 2 }, { name: 'tea', euros: 3 }]);
 });
