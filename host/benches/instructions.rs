@@ -1,5 +1,5 @@
 //! Steps of a command's way, for counting instructions: `cargo xtask instructions` runs this under callgrind and compares
-//! with accepted figures. One thread, fixed seeds, the system's allocator (its counts don't depend on what is free), and
+//! with accepted counts. One thread, fixed seeds, the system's allocator (its counts don't depend on what is free), and
 //! nothing but the functions named `measured_...` is counted. Alone it only says that the steps run.
 //!
 //! The apply is that of the module's source compiled natively: valgrind can't reserve the address space of wasmtime's

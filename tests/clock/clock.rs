@@ -1,5 +1,5 @@
-//! Stands in for the C library's `clock_gettime` in a node that a test starts with `LD_PRELOAD`: the time of day is
-//! shifted by what the file at `RAFTLET_TEST_CLOCK` says, and changes when the file does. Monotonic clocks are true.
+//! Replaces the C library's `clock_gettime` in a node that a test starts with `LD_PRELOAD`. Shifts the wall clock by
+//! the current offset in the file that `RAFTLET_TEST_CLOCK` names. Monotonic clocks are unaffected.
 //! Built by `build.rs`; the file is written by `src/clocks.rs`: nanoseconds, `i64`, in the machine's byte order.
 
 use std::ffi::{c_char, c_int, c_long, c_void};

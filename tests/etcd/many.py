@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measures many etcds on three nodes of Raftlet: how long a deploy takes, memory, and writes. Beside it, clusters of etcd's own program.
+"""Measures deployment time, memory and writes of many etcd modules on three Raftlet nodes, or of as many real etcd clusters.
 
     RAFTLET=target/release/raftlet tests/etcd/many.py raftlet 100
     ETCD=~/bin/etcd tests/etcd/many.py etcd 10
 
-Prints one JSON object. Writes are a second, and microseconds of all members' processor time for each. Memory is that of all members, in
+Prints one JSON object. Write results are the rate per second, and the CPU microseconds of all members per write. Memory is that of all members, in
 MB; what processes share counts once. PORT is the first of 1,000 ports (24000).
 """
 import base64
@@ -49,7 +49,7 @@ def processor_time(members):
 
 
 def writes(members, urls):
-    """By CLIENTS clients together: how many a second, and the microseconds of processor time that all members take for each."""
+    """Runs CLIENTS clients. Returns the writes per second, and the CPU microseconds of all members per write."""
     command = [RAFTLET, "bench", "--target", "etcd", "--json", "--clients", str(CLIENTS), "--duration", "5s"]
     before = processor_time(members)
     done = subprocess.run(command + [f"--url={url}" for url in urls], stdout=subprocess.PIPE, check=True)
@@ -124,7 +124,7 @@ def etcd(count, work):
 if __name__ == "__main__":
     what, count = sys.argv[1], int(sys.argv[2])
     if "HOSTS" not in os.environ:
-        # Not every system knows names below localhost. So this has /etc/hosts of its own.
+        # Not every system resolves names below localhost, so use a private /etc/hosts.
         os.execvpe("unshare", ["unshare", "--map-root-user", "--mount", *sys.orig_argv], os.environ | {"HOSTS": "own"})
     with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
         names = ["localhost", *(f"etcd-{n}.localhost" for n in range(count))]

@@ -1,6 +1,6 @@
 //go:build tools
 
-// Keeps in go.mod the commands that people use, and the server that is measured and moved.
+// Keeps etcd's command-line tools and server in go.mod, for the benchmarks and the migration tests.
 package tools
 
 import (

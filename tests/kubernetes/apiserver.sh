@@ -3,8 +3,8 @@
 #
 #   RAFTLET=target/debug/raftlet tests/kubernetes/apiserver.sh
 #
-# RAFTLET_MODULE is the module, `etcd` unless it says otherwise. RAFTLET_PORT is the first node's port, 21000 unless it says otherwise; the
-# API server's is three higher.
+# RAFTLET_MODULE is the module (default: `etcd`). RAFTLET_PORT is the first node's port (default: 21000); the API
+# server's is three higher.
 # OBJECTS and KILLS are how many objects are written, and how many nodes die meanwhile.
 # SERVER=apiextensions-apiserver runs the server for custom resources alone, in go.mod's version, which Go builds.
 set -euo pipefail
@@ -41,7 +41,7 @@ stop() {
     wait "$pid" || true
 }
 
-# What the programs have said stays in target/apiserver.
+# The programs' output is kept in target/apiserver.
 clean_up() {
     while [ ${#started[@]} -gt 0 ]; do stop; done
     for node in 1 2 3; do cp "$work/data/node-$node/log" "$work/node-$node.log" 2>/dev/null || true; done
@@ -70,10 +70,10 @@ until_true() {
 echo "the cluster and the API server start"
 start cluster "$RAFTLET" cluster start --dir "$work/data" --port "$port" --module "${RAFTLET_MODULE:-etcd}"
 until_true "the cluster is ready" grep "The cluster is ready" "$work/cluster.log"
-# Also watches without events know then how far they are, as with kubeadm's etcd. Or a compaction could pass them.
+# As with kubeadm's etcd, idle watches get progress notifications. Otherwise a compaction could overtake them.
 "$RAFTLET" module deploy "${RAFTLET_MODULE:-etcd}" --set WATCH_PROGRESS_NOTIFY_SECONDS=2 --dir "$work/data" >"$work/deploy.log"
 openssl genrsa -out "$work/accounts.key" 2048 2>/dev/null
-# Kubernetes lets this group do all.
+# Kubernetes gives this group all permissions.
 openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj "/O=system:masters/CN=admin" -keyout "$work/admin.key" -out "$work/admin.crt" 2>/dev/null
 export KUBECONFIG="$work/kubeconfig"
 cat >"$KUBECONFIG" <<END
@@ -99,7 +99,7 @@ if [ "$server" = kube-apiserver ]; then
     kubectl create namespace objects
 else
     go build -o "$logs/$server" "k8s.io/$server"
-    # It asks a whole API server who a user is, and for namespaces. Here, there is none.
+    # It delegates authentication and namespaces to a full API server, which doesn't exist here.
     start "$server" "$logs/$server" "${flags[@]}" --kubeconfig="$KUBECONFIG" --authentication-kubeconfig="$KUBECONFIG" \
         --authorization-kubeconfig="$KUBECONFIG" --authentication-skip-lookup --enable-priority-and-fairness=false \
         --disable-admission-plugins=NamespaceLifecycle,MutatingAdmissionWebhook,ValidatingAdmissionWebhook,ValidatingAdmissionPolicy,MutatingAdmissionPolicy
@@ -118,7 +118,7 @@ before=$(kubectl get --raw "$things" | grep -o '"resourceVersion":"[0-9]*"' | he
 go run ./objects -server "https://127.0.0.1:$api" -ca "$work/certificates/apiserver.crt" -cert "$work/admin.crt" \
     -key "$work/admin.key" -resource "$things" -kind Thing -count "${OBJECTS:-1000}" -dir "$work/data" -port "$port" -kills "${KILLS:-3}"
 
-# The lists came from the API server's cache. So each node is asked, too.
+# The lists came from the API server's cache, so query each node too.
 count=$(kubectl get --raw "$things" | grep -o '"uid"' | wc -l)
 from=$(printf /registry/raftlet.test/things/ | base64)
 to=$(printf /registry/raftlet.test/things0 | base64)

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Moves a Kubernetes API server, while it is written to, from an etcd to a Raftlet cluster, and back to another etcd. No object is lost.
+# Migrates a Kubernetes API server under load from etcd to a Raftlet cluster, and back to another etcd. No object may be
+# lost.
 #
 #   PATH=target/programs/bin:target/etcd:$PATH RAFTLET=target/debug/raftlet tests/kubernetes/move.sh
 #
@@ -37,7 +38,7 @@ until_true() {
     done
 }
 
-# etcd NAME PORT: with the data that its folder has.
+# etcd NAME PORT: starts etcd on its existing data directory.
 etcd() {
     local url=http://127.0.0.1:$2 peer=http://127.0.0.1:$(($2 + 1))
     start "$1" server --name "$1" --data-dir "$work/$1" --listen-client-urls "$url" --advertise-client-urls "$url" \

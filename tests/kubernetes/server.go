@@ -41,7 +41,8 @@ func NewTestConfig(t testing.TB) *embed.Config {
 	return config
 }
 
-// freePorts returns the first of some that are free, also a thousand above and below, as `cluster start` counts.
+// freePorts returns the first of several free ports. Those 1,000 above and below, which `cluster start` uses, are free
+// too.
 func freePorts(t testing.TB) int {
 	for range 1000 {
 		first := 12000 + 10*rand.Intn(700)

@@ -53,7 +53,7 @@ EOF
     pid[patroni-$1]=$!
 }
 
-# Its own process first; the shell doesn't tell of its end.
+# Its own process first, without a job-control message from the shell.
 crash() { kill -9 "$@" && wait "$1" 2>/dev/null || true; }
 now() { echo $((${EPOCHREALTIME/./} / 1000)); }
 sql() { psql -qAtX -h 127.0.0.1 -p $((port + 6 + $1)) -U postgres -c "$2" 2>/dev/null; }

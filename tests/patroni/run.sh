@@ -4,7 +4,7 @@
 #
 #   PATRONI=~/patroni tests/patroni/run.sh [features/basic_replication.feature ...]
 #
-# PATRONI is a folder with Patroni's sources, from its repository. Needs PostgreSQL's programs on the PATH, and for Python
+# PATRONI is a directory with a clone of Patroni's repository. Needs PostgreSQL's programs on the PATH, and for Python
 # `pip install "patroni[etcd3,psycopg3]" behave psutil coverage`. As root, it runs as the user postgres, because PostgreSQL wants that.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
@@ -23,6 +23,6 @@ if [ "$(id -u)" = 0 ]; then
     as=(setpriv --reuid=postgres --regid="$(id -g postgres)" --clear-groups)
 fi
 cd "$work"
-# What its nodes and ours have said.
+# The logs of Patroni and of the nodes.
 trap 'logs=$here/../../target/patroni; rm -rf "$logs"; mkdir -p "$logs"; cp -r "$work/features/output/." "$logs"; rm -rf "$work"' EXIT
 "${as[@]}" python3 -m behave --format progress3 "$@"

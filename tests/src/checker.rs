@@ -4,8 +4,8 @@
 //!
 //! Each key is checked alone first (linearizability is local: Herlihy and Wing 1990, §3.3), which names the smallest
 //! failing key; then all keys of one prefix together as one object, because a list reads several keys at one moment,
-//! and because revisions order the writes of all keys. Both searches are exact. Four things keep them small, and none
-//! of them loses an answer:
+//! and because revisions order the writes of all keys. Both searches are exact. Four rules keep them small without
+//! changing the verdict:
 //!
 //! - A definite operation that is right now and changes nothing is done now: in any order that does it later it can be
 //!   moved here.
@@ -40,11 +40,11 @@ pub struct Violation {
     /// One key, or all that had to be looked at together.
     pub keys: Vec<String>,
     pub why: String,
-    /// Places in the history: those that can't be placed.
+    /// The indexes in the history of the operations that can't be placed.
     pub operations: Vec<usize>,
 }
 
-/// What a check has done.
+/// Statistics of a check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Effort {
     pub objects: usize,
@@ -116,7 +116,7 @@ enum Move {
     Open(usize),
 }
 
-/// A choice that may have to be taken back.
+/// A choice that may have to be backtracked.
 struct Choice {
     moves: Vec<Move>,
     next: usize,
@@ -179,7 +179,7 @@ impl<'p> Search<'p> {
         }
     }
 
-    /// Takes back what leads nowhere and makes the next choice; false if there is none left.
+    /// Backtracks from dead ends and makes the next choice. Returns false if there is none left.
     fn advance(&mut self, choices: &mut Vec<Choice>) -> bool {
         while let Some(choice) = choices.last_mut() {
             let done = std::mem::take(&mut choice.done);

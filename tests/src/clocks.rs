@@ -5,7 +5,7 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Shifts a node's time of day from the true one, now and at its next starts.
+/// Offsets a node's wall clock, now and after restarts.
 #[track_caller]
 pub fn set(directory: &Path, node: u64, milliseconds: i64) {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(path(directory, node));

@@ -22,7 +22,7 @@ use crate::{clocks, paths, wait};
 
 /// Generous, because each node compiles its module, and a JavaScript engine takes minutes on a busy machine.
 pub const START_WITHIN: Duration = Duration::from_secs(600);
-/// How long an election may take, and what follows from it.
+/// The timeout for an election and its effects.
 pub const ELECT_WITHIN: Duration = wait::LONG;
 /// How long all nodes may take to apply what they have, on a slow machine, and with a module that takes long.
 const APPLIED_WITHIN: Duration = wait::LONG;
@@ -353,7 +353,7 @@ impl Cluster {
         usage(self.pid(id))
     }
 
-    /// None if the node does not run, is paused, or does not answer in two seconds.
+    /// None if the node is stopped or paused, or doesn't respond within two seconds.
     pub fn status(&self, id: u64) -> Option<Status> {
         if self.node(id).process.is_none() || self.node(id).paused {
             return None;
@@ -368,7 +368,7 @@ impl Cluster {
         Some(status)
     }
 
-    /// The statuses of the nodes that answer.
+    /// The statuses of the nodes that respond.
     pub fn statuses(&self) -> Vec<Status> {
         self.ids().filter_map(|id| self.status(id)).collect()
     }

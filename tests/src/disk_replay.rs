@@ -79,11 +79,11 @@ impl Recording {
         ]
     }
 
-    /// Takes in the record of a run that has ended, however it did, and compares what all runs lead to with the real
-    /// directory, below `name` in the root.
+    /// Adds the recording of a run that has ended, and compares the result of all runs with the real directory `name`
+    /// below the root.
     ///
     /// # Errors
-    /// The record shows something that a replay can't, or the directory differs: some operation was not seen.
+    /// If the recording has an unsupported operation, or if the directory differs because an operation was missed.
     pub fn add_run(&mut self, out: &Path, name: &str) -> Result<(), String> {
         let bytes = std::fs::read(out).map_err(|e| format!("{}: {e}", out.display()))?;
         self.records.push(Record::start());
@@ -92,7 +92,7 @@ impl Recording {
         self.disk_at(self.records.len()).compare(&self.root, name)
     }
 
-    /// The recording as if fdatasync did nothing: a planted bug.
+    /// The recording as if fdatasync did nothing, to test the tests.
     pub fn ignoring_data_syncs(mut self) -> Recording {
         self.ignore_data_syncs = true;
         self
@@ -116,7 +116,7 @@ impl Recording {
         self.records.partition_point(|r| r.time_ns < time_ns)
     }
 
-    /// The latest time at which the power may have gone with this many records written: before it, all is seen.
+    /// The latest time at which power can fail with only this many records written.
     pub fn time_of(&self, position: usize) -> u64 {
         self.records.get(position).map_or(u64::MAX, |r| r.time_ns)
     }
@@ -143,7 +143,7 @@ impl Replay<'_> {
         self.position = position;
     }
 
-    /// Writes into the empty directory `target` what the disk may hold if the power goes here.
+    /// Writes one possible disk state after a power cut at this position into the empty directory `target`.
     pub fn build(&self, mode: Mode, rng: &mut Rng, target: &Path) -> std::io::Result<()> {
         build::build(&self.disk, mode, rng, target)
     }

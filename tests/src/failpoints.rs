@@ -14,12 +14,12 @@ use crate::settings;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Failpoint {
-    /// `room.step`, as in the host's source.
+    /// `component.step`, as in the host's source.
     pub name: &'static str,
     pub reach: Reach,
-    /// The failpoint may be passed so often before it fires: a seed chooses how often. For steps that come rarely, 0.
+    /// The maximum number of passes before the failpoint fires; the seed chooses the actual number. 0 for rare steps.
     pub passes_max: u32,
-    /// What an I/O error there does; None if none can be asked for there.
+    /// The effect of an I/O error there. None if the failpoint can't inject one.
     pub on_error: Option<OnError>,
 }
 
@@ -42,15 +42,15 @@ pub enum Reach {
     Fetches,
     /// As the leader of a node that is so far behind.
     Serves,
-    /// By founding a cluster.
+    /// By bootstrapping a cluster.
     Founds,
-    /// By joining the cluster that another node founds.
+    /// By joining a cluster that another node bootstraps.
     Joins,
     /// By being told to skip the entry that it holds.
     Skips,
-    /// By having another state than the others, as the leader.
+    /// By diverging as the leader.
     Diverges,
-    /// As the leader, when another node has another state.
+    /// As the leader, when another node diverges.
     Judges,
     /// By `raftlet node rejoin`.
     Marks,
@@ -60,12 +60,12 @@ pub enum Reach {
     Rejoins,
 }
 
-/// What becomes of a node that meets an I/O error.
+/// How a node reacts to an I/O error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnError {
-    /// The node says so and ends.
+    /// The node logs the error and exits.
     Ends,
-    /// The node says so and goes on.
+    /// The node logs the error and continues.
     GoesOn,
 }
 
@@ -81,23 +81,22 @@ use OnError::{Ends, GoesOn};
 use Reach::{Compacts, Diverges, Fetches, Founds, Joins, Judges, Leads, Marks, Rejoins, Serves, Skips, Snapshots};
 use Reach::{Starts, Truncates, Votes, Writes};
 
-/// All of them, by room, with what has just happened or is about to.
+/// All failpoints, by component. The comments say what has just happened or is about to.
 pub const ALL: &[Failpoint] = &[
-    // The log is created: nothing is there, all but the marker is there, all is durable but its name, all is done.
+    // Creating the log: before anything exists; before the marker; before its name is durable; afterwards.
     at("log.create-begun", Joins, 0, None),
     at("log.create-before-sync", Founds, 0, None),
     at("log.create-before-rename", Joins, 0, None),
     at("log.create-after-rename", Founds, 0, None),
-    // Another node has joined, and the founder has no entry of it yet; a node has joined, and the founder doesn't know.
+    // A node has joined, but the bootstrap node hasn't logged that yet, or hasn't learned of it.
     at("founding.joined", Founds, 1, None),
     at("joining.joined", Joins, 0, None),
     // About to open sled. Sled has what only the journal had.
     at("log.open", Starts, 0, None),
     at("log.replayed", Starts, 0, None),
-    // The log was written anew; the old data is aside, and the new hasn't its name yet.
+    // The log was rewritten. The old data has been moved aside, and the new data hasn't been renamed yet.
     at("log.rewritten", Compacts, 0, None),
-    // Of one commit: it is nowhere; it is in the kernel; it is durable and the watermark is older; it is durable and
-    // nobody was told.
+    // During a commit: before the write; before the sync; before the watermark is updated; before the acknowledgement.
     at("log.before-write", Writes, 200, Some(Ends)),
     at("log.before-sync", Writes, 200, Some(Ends)),
     at("log.before-watermark", Writes, 200, Some(Ends)),
@@ -118,13 +117,13 @@ pub const ALL: &[Failpoint] = &[
     // Before a checkpoint is logged, and before a node digests its content for one.
     at("checkpoint.before-propose", Leads, 1, None),
     at("checkpoint.before-digest", Writes, 2, None),
-    // The note of the entry that is being applied is read and written anew.
+    // The crash marker of the entry that is being applied is read and rewritten.
     at("note.before-count", Starts, 0, Some(Ends)),
     at("note.after-count", Starts, 0, Some(Ends)),
     // Entries to be skipped are remembered.
     at("skip.before-write", Skips, 0, Some(GoesOn)),
     at("skip.after-write", Skips, 0, Some(GoesOn)),
-    // A leader has a verdict to tell; a leader that is wrong hands over; a node that is wrong marks itself.
+    // A leader is about to announce a verdict; a diverged leader transfers leadership; a diverged node marks itself.
     at("audit.before-verdict", Judges, 0, None),
     at("audit.before-hand-over", Diverges, 0, None),
     at("quarantine.before-marker", Diverges, 0, Some(GoesOn)),
@@ -137,7 +136,8 @@ pub const ALL: &[Failpoint] = &[
     at("snapshot.after-rename", Snapshots, 1, None),
     at("snapshot.before-delete", Snapshots, 1, None),
     at("snapshot.before-purge", Snapshots, 1, None),
-    // A snapshot from a peer: a piece is asked for, has arrived; all is there, verified, durable, handed over, installed.
+    // A snapshot from a peer: a chunk is requested, received; the file is complete, verified, durable, submitted,
+    // installed.
     at("transfer.serve", Serves, 0, Some(GoesOn)),
     at("transfer.chunk", Fetches, 0, Some(GoesOn)),
     at("transfer.before-adopt", Fetches, 0, None),
@@ -148,7 +148,7 @@ pub const ALL: &[Failpoint] = &[
     at("snapshot.install", Fetches, 0, Some(Ends)),
     at("snapshot.before-swap", Fetches, 0, None),
     at("transfer.after-install", Fetches, 0, None),
-    // A node is marked to be reloaded; it has been, and the mark is about to go.
+    // A node is marked for resynchronization; it has resynchronized, and the mark is about to be removed.
     at("rejoin.before-mark", Marks, 0, Some(Ends)),
     at("rejoin.before-unmark", Rejoins, 0, None),
 ];
@@ -158,7 +158,7 @@ const fn at(name: &'static str, reach: Reach, passes_max: u32, on_error: Option<
 }
 
 impl Failpoint {
-    /// A crash, and, where I/O errors can be asked for, one of them. `RAFTLET_FAILPOINT_ERRORS`: how many, up to 2.
+    /// A crash and, if the failpoint supports them, I/O errors. `RAFTLET_FAILPOINT_ERRORS` sets how many, up to 2.
     pub fn ways(&self, rng: &mut Rng) -> Vec<How> {
         let mut errors: Vec<How> =
             self.on_error.map(|e| ["eio", "enospc"].map(|name| How::Error(name, e))).into_iter().flatten().collect();
@@ -185,7 +185,7 @@ impl Failpoint {
 }
 
 impl How {
-    /// What the node's log must say.
+    /// The text that the node's log must contain.
     pub fn trace(self) -> &'static str {
         match self {
             How::Crash => "failpoint: the process dies here",
@@ -194,7 +194,7 @@ impl How {
         }
     }
 
-    /// The node must have ended by a signal, or in good order with an error, and in any case with the trace.
+    /// The node must have been killed by a signal or have exited with an error, and must have logged the failpoint.
     #[track_caller]
     pub fn check_end(self, status: ExitStatus, said: &str) {
         match self {
@@ -207,7 +207,7 @@ impl How {
     }
 }
 
-/// Whether this is a run of the proof, or of one failpoint.
+/// Whether this is the long run of `cargo xtask proof`, or a run of one failpoint.
 pub fn all_are_wanted() -> bool {
     ["RAFTLET_FAILPOINT", "RAFTLET_FAILPOINT_ERRORS"].iter().any(|name| std::env::var_os(name).is_some())
 }
@@ -224,7 +224,7 @@ pub fn chosen(reaches: &[Reach]) -> Vec<&'static Failpoint> {
     ALL.iter().filter(|f| reaches.contains(&f.reach)).filter(wanted).collect()
 }
 
-/// The failpoints in the host's source: name, and whether an I/O error can be asked for.
+/// The failpoints in the host's source: each one's name, and whether it can inject an I/O error.
 pub fn in_source() -> BTreeMap<String, bool> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in the workspace");
     let mut files = Vec::new();

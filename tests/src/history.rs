@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-/// When an operation returned that never did: its effect may come at any later time, or never.
+/// The end time of an operation that never returned: it may take effect at any later time, or never.
 pub const NEVER: u64 = u64::MAX;
 
 /// The one clock of a run: nanoseconds since it began, monotonic, the same for all clients.
@@ -17,17 +17,17 @@ pub struct Clock(Instant);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub client: u32,
-    /// The node that was asked last.
+    /// The node that received the last attempt.
     pub node: u64,
     pub action: Action,
     pub outcome: Outcome,
     /// Nanoseconds, just before the first byte of the first attempt was sent.
     pub invoked: u64,
-    /// Nanoseconds, just after the last byte of the answer; [`NEVER`] if the outcome is unknown.
+    /// Nanoseconds, just after the last byte of the response; [`NEVER`] if the outcome is unknown.
     pub returned: u64,
     /// How often it was sent. More than once only under one idempotency key.
     pub attempts: u32,
-    /// The last answer was one that had been kept: the write had happened by an earlier attempt.
+    /// The last response was replayed: an earlier attempt had applied the write.
     #[serde(default)]
     pub replayed: bool,
 }
@@ -47,7 +47,7 @@ pub enum Action {
         key: String,
         when: When,
     },
-    /// All keys that begin with this, in one read.
+    /// All keys with this prefix, in one read.
     List {
         prefix: String,
     },
@@ -83,7 +83,7 @@ pub enum Outcome {
     Failed,
     /// Keys with their etags.
     Listed(Vec<(String, u64)>),
-    /// Nothing happened, now or later.
+    /// The operation had no effect, and never will.
     Rejected,
     Unknown,
 }

@@ -122,10 +122,10 @@ impl Client {
     }
 
     fn exchange(&mut self, bytes: &[u8], to_head: bool) -> Result<Response, Failure> {
-        // All clients that keep connections look first: whoever sends on one that has ended can't know what became of it.
+        // Check a pooled connection first: a request that is sent on a closed one has an unknown outcome.
         self.stream.take_if(|stream| has_ended(stream));
         let stream = self.connected().map_err(Failure::NotSent)?;
-        // A server may refuse a large body before it has read it: its response counts more than the write error.
+        // A server may reject a large body without reading it, so its response takes precedence over the write error.
         let written = stream.get_mut().write_all(bytes);
         let result = self.receive(to_head);
         match (written, result) {
@@ -213,7 +213,7 @@ fn read_response(stream: &mut impl BufRead, to_head: bool) -> io::Result<Respons
     loop {
         let (status, headers) = read_head(stream)?;
         let mut response = Response { status, headers, body: Vec::new() };
-        // Interim responses (100 Continue) have no body and are not the answer.
+        // Skip interim responses (100 Continue), which have no body.
         if (100..200).contains(&status) {
             continue;
         }
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_or_foreign_bytes_are_errors() {
+    fn truncated_or_malformed_responses_are_errors() {
         for bytes in ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab", "SSH-2.0-x\r\n\r\n"]
         {
             assert!(response(bytes).is_err(), "{bytes:?}");
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn problem_documents_say_the_outcome() {
+    fn the_outcome_is_read_from_problem_documents() {
         let problem = |body: &str| {
             let head = "HTTP/1.1 503 X\r\nContent-Type: application/problem+json\r\nContent-Length: ";
             response(&format!("{head}{}\r\n\r\n{body}", body.len())).unwrap().refusal()

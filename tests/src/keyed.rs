@@ -10,13 +10,13 @@ use crate::http::{Client, Failure, Response};
 
 pub const KEY: &str = "idempotency-key";
 pub const REPLAYED: &str = "idempotent-replayed";
-/// How long a command may take to be answered through an election, with repetitions.
+/// The timeout for a command, including retries during an election.
 pub const INSIST: Duration = crate::wait::LONG;
 
 /// Status, headers and body.
 pub type Essence = (u16, Vec<(String, String)>, Vec<u8>);
 
-/// What must be the same each time. What is left out tells of the entry and the moment, not of the command.
+/// The parts of a response that a retry must reproduce. The rest describes the log entry or the time.
 pub fn essence(response: &Response) -> Essence {
     let of_the_moment = ["connection", "date", "raftlet-index", "raftlet-term", REPLAYED, "retry-after"];
     let headers = response.headers.iter().filter(|(name, _)| !of_the_moment.contains(&name.as_str()));
@@ -25,20 +25,20 @@ pub fn essence(response: &Response) -> Essence {
     if !is_problem {
         return (response.status, headers, response.body.clone());
     }
-    // The first answer names its line in the log. Programs of the first level don't write the other two.
+    // Only the first response has the id of its log line. Binaries of feature level 1 omit the other two fields.
     let mut document = response.json();
     document.as_object_mut().expect("a document").retain(|name, _| !["id", "code", "message"].contains(&name.as_str()));
     headers.retain(|(name, _)| name != "content-length");
     (response.status, headers, document.to_string().into_bytes())
 }
 
-/// Sends the same request to one node after the other until one knows the answer.
+/// Sends the same request to each node in turn until the outcome is known.
 #[track_caller]
 pub fn insist(nodes: &[SocketAddr], first: usize, method: &str, target: &str, key: &str, body: &[u8]) -> Response {
     insist_with(nodes, first, method, target, &[(KEY, key)], body)
 }
 
-/// Sends the same JSON to one node after the other until one knows the answer.
+/// Sends the same JSON to each node in turn until the outcome is known.
 #[track_caller]
 pub fn insist_json(
     nodes: &[SocketAddr],

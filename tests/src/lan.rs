@@ -11,7 +11,7 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 
 use crate::needs;
 
-/// The thread that made it is at the switch: it, and what it starts, can reach all machines.
+/// The thread that creates it joins the bridge's namespace, so it and its children can reach all machines.
 pub struct Lan {
     switch: File,
 }
@@ -23,7 +23,7 @@ pub struct Machine {
 
 impl Lan {
     /// # Errors
-    /// This process may not make namespaces.
+    /// If this process isn't permitted to create namespaces.
     pub fn new() -> io::Result<Lan> {
         let switch = new_network()?;
         needs::require(&[needs::IPROUTE]);

@@ -15,7 +15,7 @@ use crate::process::{self, Process, Signal, assert_no_panic, tail};
 use crate::slots::{self, Slot};
 use crate::wait;
 
-/// A launcher's directory and ports; runs of the launcher come and go.
+/// A launcher's directory and ports, which outlive its individual runs.
 #[derive(Debug)]
 pub struct Launcher {
     process: Option<Process>,
@@ -34,7 +34,7 @@ impl Launcher {
         Launcher { process: None, nodes, port, directory, _held: held, _slot: slot }
     }
 
-    /// How many the next start has, at most as many as there are ports for.
+    /// The number of nodes at the next start, limited by the reserved ports.
     pub fn set_nodes(&mut self, nodes: u16) {
         self.nodes = nodes;
     }
@@ -58,7 +58,7 @@ impl Launcher {
         Client::new(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
     }
 
-    /// Starts the launcher and waits until all its nodes are ready and it says so.
+    /// Starts the launcher, and waits until it reports that all nodes are ready.
     #[track_caller]
     pub fn start(&mut self, more: &[&str]) {
         let mut args: Vec<OsString> = ["cluster", "start", "--nodes"].map(Into::into).into();
@@ -113,7 +113,7 @@ impl Launcher {
         self.process.as_ref().map_or_else(String::new, Process::stdout)
     }
 
-    /// Does what should end the launcher, waits for its end and checks that its nodes ended with it.
+    /// Triggers the launcher's exit, waits for it, and checks that its nodes have exited too.
     #[track_caller]
     pub fn end_by(&mut self, act: impl FnOnce(&mut Process)) -> ExitStatus {
         // Before, because a launcher removes the files.
@@ -133,7 +133,7 @@ impl Launcher {
     }
 }
 
-/// Whether this pid is (still) a node of the cluster in this directory: pids are given again.
+/// Whether this pid is still a node of the cluster in this directory. Pids are reused.
 fn is_node_of(pid: u32, dir: &Path) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     process::is_alive(pid) && String::from_utf8_lossy(&command).contains(&*dir.to_string_lossy())

@@ -12,7 +12,7 @@ use crate::history::{Action, NEVER, Operation, Outcome, When};
 /// What a key holds.
 pub type Slot = u32;
 pub const ABSENT: Slot = 0;
-/// Something that a put with an unknown outcome wrote and no read has shown the value of.
+/// A value that a put with an unknown outcome wrote, and that no read has returned.
 pub const UNSEEN: Slot = 1;
 /// Slot of put number 0; the others follow.
 const FIRST_PUT: Slot = 2;
@@ -28,7 +28,7 @@ pub struct Call {
     pub effect: Effect,
     /// The revision. Calls with one happen in the order of their revisions.
     pub rank: Option<u64>,
-    /// An unknown outcome that nothing shows: it may also never happen.
+    /// An unknown outcome with no observed effect, which may also never be applied.
     pub optional: bool,
     /// The call's place in the history.
     pub source: usize,
@@ -82,7 +82,7 @@ pub struct Problem {
     pub calls: Vec<Call>,
 }
 
-/// What needs no search to be wrong.
+/// A violation that is found without a search.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Impossible {
     pub why: String,
@@ -90,7 +90,7 @@ pub struct Impossible {
     pub operations: Vec<usize>,
 }
 
-/// All that replies and reads say about puts.
+/// What all responses reveal about puts.
 struct Puts<'h> {
     by_value: HashMap<u64, (usize, Slot)>,
     by_etag: HashMap<u64, u64>,
@@ -271,11 +271,11 @@ impl Condition {
 /// What happens if a call takes effect now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The call would not have been answered so.
+    /// The call would have returned a different response.
     Wrong,
-    /// Right, and nothing changes.
+    /// The response is consistent, and nothing changes.
     Same,
-    /// Right, and this key changes.
+    /// The response is consistent, and this key changes.
     Sets(usize, Slot),
 }
 

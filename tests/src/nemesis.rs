@@ -18,12 +18,12 @@ use crate::workload::Workload;
 
 /// How long a fault lasts.
 const FAULT_MS: std::ops::Range<u64> = 300..3_500;
-/// The time from one round's end to the next one's begin.
+/// The pause between rounds.
 const CALM_MS: std::ops::Range<u64> = 100..1_500;
-/// All was healed: the clients must be served again. An election, a debug build's start, a machine with other work.
+/// The timeout for progress after all faults are healed: an election and a debug build's start, on a busy machine.
 const PROGRESS_WITHIN: Duration = crate::wait::LONG;
 const PROGRESS_OPERATIONS: u64 = 20;
-/// A follower is kept away for so long, at most, for its leader to purge what it lacks.
+/// The maximum time that a follower is kept away while its leader purges the entries that it lacks.
 const LAG_WITHIN: Duration = Duration::from_secs(20);
 /// How long a change of members may take.
 const CHANGED_WITHIN: Duration = Duration::from_secs(30);
@@ -34,14 +34,14 @@ pub enum Fault {
     KillLeader,
     /// All nodes at once.
     Restart,
-    /// SIGTERM, which hands the lead over.
+    /// SIGTERM, which transfers leadership.
     Terminate,
     Pause,
     PauseLeader,
     Cut,
     CutOneWay,
     IsolateLeader,
-    /// The leader hears its followers and they don't hear it, or the other way round.
+    /// A one-way partition between the leader and its followers, in either direction.
     HalfIsolateLeader,
     /// Into a minority and a majority.
     Partition,
@@ -51,11 +51,11 @@ pub enum Fault {
     ClockStep,
     /// A follower is cut off until the others have a snapshot of what it lacks, and have purged it.
     Lag,
-    /// A node loses its vote, or gets it back. The change goes on beside the next faults.
+    /// A node is demoted or promoted. The change runs concurrently with the next faults.
     Member,
 }
 
-/// Faults that need nothing of the binary.
+/// Faults that need no support from the binary.
 pub const BASIC: [Fault; 14] = [
     Fault::Kill,
     Fault::KillLeader,
@@ -87,7 +87,7 @@ pub struct Nemesis {
     pub outrun: u32,
     /// How many changes of members were made.
     pub members: Arc<AtomicU32>,
-    /// When what was done, for the report.
+    /// The timeline of faults, for the report.
     pub diary: Vec<(u64, String)>,
 }
 
@@ -249,7 +249,7 @@ impl Nemesis {
         format!("{latency:?}, {bytes_per_second} bytes/s, {}", if everywhere { "everywhere" } else { "some links" })
     }
 
-    /// What the leader, or a follower, has on the way arrives after what it sends over its next connections.
+    /// The leader's or a follower's data in flight arrives after the data on its next connections.
     fn reconnect_late(&mut self, cluster: &Cluster, leader: u64, ids: &[u64]) -> String {
         let other = self.other(ids, leader);
         let (from, to) = if self.rng.bool() { (leader, other) } else { (other, leader) };
@@ -303,7 +303,7 @@ impl Nemesis {
         let admin = status.ok().and_then(|status| status["admin_address"].as_str()?.parse().ok());
         if let Some(admin) = admin {
             let (members, target) = (self.members.clone(), format!("/_/nodes/{node}/{change}"));
-            // Refused, cut off or made: any of it may happen.
+            // The change may be rejected, interrupted or completed.
             std::thread::spawn(move || {
                 let answer = Client::new(admin).answer_within(CHANGED_WITHIN).request("POST", &target, &[], b"");
                 members.fetch_add(u32::from(answer.is_ok_and(|answer| answer.is_success())), Relaxed);
@@ -321,7 +321,7 @@ impl Nemesis {
         std::thread::sleep(Duration::from_millis(self.rng.u64(milliseconds)));
     }
 
-    /// Adds to the diary.
+    /// Adds to the timeline.
     pub fn note(&mut self, load: &Workload, what: String) {
         self.diary.push((load.clock().now(), what));
     }
@@ -339,7 +339,7 @@ fn pause(cluster: &mut Cluster, id: u64) -> String {
     format!("node {id}")
 }
 
-/// Who leads in the newest term, if anybody says so.
+/// The leader of the newest term, if any node reports one.
 fn leader(cluster: &Cluster) -> Option<u64> {
     let leads = |status: &Status| status.role == "leader";
     cluster.statuses().into_iter().filter(leads).max_by_key(|status| status.term).map(|status| status.node_id)

@@ -18,7 +18,7 @@ pub struct Newcomer {
     dir: PathBuf,
     listen: Reserved,
     pub peer: Reserved,
-    /// The program of its next start.
+    /// The binary for its next start.
     pub program: PathBuf,
     /// Variables of its next start.
     pub environment: Vec<(String, String)>,
@@ -30,7 +30,7 @@ impl Newcomer {
         Self::start_program(&paths::raftlet(), cluster.directory(), name, invitation)
     }
 
-    /// Starts another program than the one under test. `directory` is the one that its own gets a place in.
+    /// Starts a binary other than the one under test. Its data directory is created in `directory`.
     pub fn start_program(program: &Path, directory: &Path, name: &str, invitation: &str) -> Newcomer {
         let mut new = Self::new(program, directory, name);
         new.run(&["--join", invitation]);
@@ -83,7 +83,7 @@ impl Newcomer {
     }
 }
 
-/// The index that a node has applied, and the digest of its state there. None: there is none while a module takes long.
+/// The index that a node has applied, and the digest of its state there. None while a slow module lags.
 pub fn state(mut client: Client) -> Option<(u64, String)> {
     let status = client.get("/_/status").ok()?.json();
     let digest = status["state_digest"].as_str().filter(|digest| !digest.is_empty())?;

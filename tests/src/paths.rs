@@ -19,7 +19,7 @@ pub fn raftlet() -> PathBuf {
     path
 }
 
-/// A built guest, `name` without its ending: from `RAFTLET_GUESTS`, else from `target/guests` of this workspace.
+/// A built module, by `name` without its extension: from `RAFTLET_GUESTS`, or else from `target/guests`.
 pub fn guest(name: &str) -> PathBuf {
     let directory = env::var_os("RAFTLET_GUESTS").map_or_else(|| target().join("guests"), PathBuf::from);
     let path = directory.join(name).with_extension("wasm");

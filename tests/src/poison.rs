@@ -13,8 +13,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// How long all nodes may take to die three times, and to elect a leader in between.
 const HELD_WITHIN: Duration = wait::LONG;
 
-/// Starts all nodes, which do not run yet, and lets them die of an entry until all hold it; what `--skip-entry` takes.
-/// All nodes run then, with the failpoint.
+/// Starts all nodes, and lets a poison entry crash them until all hold it. Returns the value for `--skip-entry`.
+/// Afterwards all nodes are running, with the failpoint.
 #[track_caller]
 pub fn hold_everywhere(cluster: &mut Cluster) -> String {
     cluster.ids().for_each(|id| cluster.set_variable(id, "FAILPOINTS", FAILPOINT));

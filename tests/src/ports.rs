@@ -23,7 +23,7 @@ impl Reserved {
     pub fn exactly(port: u16) -> io::Result<Reserved> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
-        // After the bind, which so was exclusive: from here on the node may bind the port too.
+        // After the bind, so that the bind was exclusive. From now on the node can bind the port too.
         socket.set_reuse_address(true)?;
         let address = socket.local_addr()?.as_socket().expect("an IPv4 socket has an IPv4 address");
         Ok(Reserved { address, _socket: socket })

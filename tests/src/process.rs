@@ -56,7 +56,7 @@ impl Process {
         Self::start_program(&paths::raftlet(), name, directory, args, environment, at_parents_death)
     }
 
-    /// Starts another program than the one under test.
+    /// Starts a binary other than the one under test.
     pub fn start_program(
         program: &Path,
         name: &str,
@@ -96,9 +96,9 @@ impl Process {
         let (stdout, stderr) = (directory.join(format!("{name}.out")), directory.join(format!("{name}.err")));
         let mut command = Command::new(program);
         command.args(args).stdin(Stdio::null()).stdout(appended(&stdout)).stderr(appended(&stderr));
-        // What it makes for itself goes with the test's directory.
+        // Its temporary files are deleted with the test's directory.
         command.env("TMPDIR", directory);
-        // The harness' own variables, and settings of whoever runs the tests, are none of the node's.
+        // Don't pass on the harness's variables, or the settings of the user who runs the tests.
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("RAFTLET_") {
                 command.env_remove(variable);
@@ -182,7 +182,7 @@ pub fn run<A: Into<OsString> + Clone>(args: &[A], within: Duration) -> Finished 
     run_program(&paths::raftlet(), args, within)
 }
 
-/// Runs another program than the one under test to its end.
+/// Runs a binary other than the one under test until it exits.
 #[track_caller]
 pub fn run_program<A: Into<OsString> + Clone>(program: &Path, args: &[A], within: Duration) -> Finished {
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -222,7 +222,7 @@ fn are_stopped(pid: u32) -> bool {
 /// A process's resource usage.
 #[derive(Debug, Clone, Copy)]
 pub struct Usage {
-    /// The processor time of all its threads since its start.
+    /// The CPU time of all its threads since its start.
     pub cpu: Duration,
     /// Its current resident memory.
     pub resident_bytes: u64,
@@ -276,7 +276,7 @@ fn spawn(command: Command) -> io::Result<Child> {
         let (orders, queue) = channel::<Order>();
         std::thread::spawn(move || {
             for (mut command, reply) in queue {
-                // An asker that is gone needs no answer.
+                // The caller may no longer be waiting.
                 let _ = reply.send(command.spawn());
             }
         });

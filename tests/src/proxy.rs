@@ -35,12 +35,12 @@ struct Link {
     carried: Arc<AtomicU64>,
 }
 
-/// What a link does now.
+/// The current state of a link.
 #[derive(Debug, Clone, Copy, Default)]
 struct State {
-    /// What comes from the node that dials.
+    /// Traffic from the node that dials.
     forward: Flow,
-    /// The answers to it.
+    /// Traffic back to it.
     backward: Flow,
     /// Connections that were accepted under a smaller number are reset.
     resets: u64,
@@ -60,8 +60,8 @@ pub enum Flow {
     Slow { latency: Duration, bytes_per_second: u32 },
 }
 
-/// `--peers` for a node. Its own list goes before the addresses in the membership, so each node can have its own way
-/// to each other one.
+/// `--peers` for a node. The flag overrides the addresses in the membership, so each node can have its own link to each
+/// peer.
 pub fn peer_list(network: Option<&Network>, peers: &[(u64, SocketAddr)], node: u64) -> String {
     let address = |&(to, direct): &(u64, SocketAddr)| match network {
         Some(network) if to != node => network.address(node, to),
@@ -89,7 +89,7 @@ impl Network {
     /// Where `from` must dial to reach `to`.
     ///
     /// # Panics
-    /// If there is no such link. So do all others.
+    /// If there is no such link. The same applies to the other methods.
     #[track_caller]
     pub fn address(&self, from: u64, to: u64) -> SocketAddr {
         self.link(from, to).address
@@ -101,7 +101,7 @@ impl Network {
         self.cut_one_way(b, a);
     }
 
-    /// What `from` sends doesn't reach `to`, whoever dialled. The other direction is whole.
+    /// Drops what `from` sends to `to`, whichever of them dialled. The other direction is unaffected.
     pub fn cut_one_way(&self, from: u64, to: u64) {
         self.set_one_way(from, to, Flow::Held);
     }
@@ -130,7 +130,7 @@ impl Network {
         self.link(from, to).state.send_modify(|state| state.late = (state.late.0 + 1, delay));
     }
 
-    /// All links are whole, and what was held is delivered.
+    /// Heals all links, and delivers the data that was held.
     pub fn heal(&self) {
         for link in self.links.values() {
             link.state.send_modify(|state| (state.forward, state.backward) = (Flow::Open, Flow::Open));
@@ -288,7 +288,7 @@ async fn deliver_late(
     }
 }
 
-/// Makes these close with a reset from now on, instead of an orderly end.
+/// Makes these sockets close with a reset instead of an orderly shutdown.
 fn reset(streams: &[&TcpStream]) {
     for stream in streams {
         // One that fails is closed already.

@@ -32,7 +32,7 @@ pub fn versions() -> Vec<String> {
     versions
 }
 
-/// The release before the present program.
+/// The last release.
 pub fn last() -> String {
     versions().pop().expect("there is a release")
 }
@@ -63,7 +63,7 @@ pub fn unpack(cluster: &Path, into: &Path) {
     tar::Archive::new(unpacked(&packed)).unpack(into).expect("the directories can be unpacked");
 }
 
-/// Whether this machine runs the last release's program. If not, it says so: the test has to do without.
+/// Whether this machine can run the last release's binary. If not, reports the test as skipped.
 pub fn can_run() -> bool {
     let can = std::env::var_os(OLD_BIN).is_some() || cfg!(all(target_os = "linux", target_arch = "x86_64"));
     if !can {
@@ -74,7 +74,7 @@ pub fn can_run() -> bool {
     can
 }
 
-/// The program of the last release.
+/// The binary of the last release.
 ///
 /// # Panics
 /// If it isn't for this machine ([`can_run`]).
@@ -85,7 +85,7 @@ pub fn program() -> PathBuf {
     std::env::var_os(OLD_BIN).map_or_else(|| UNPACKED.get_or_init(unpack_program).clone(), PathBuf::from)
 }
 
-/// Several test programs may do so at once: each writes a file of its own, which gets the name when it is whole.
+/// Several test binaries may do this at once, so each writes its own file and renames it when it is complete.
 fn unpack_program() -> PathBuf {
     let version = last();
     let directory = paths::target().join("released");

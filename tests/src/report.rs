@@ -20,10 +20,10 @@ fn part(history: &[Operation], generation: u64) -> Vec<Operation> {
     history.iter().filter(|o| o.action.key().starts_with(&prefix)).cloned().collect()
 }
 
-/// Whether the operations on one generation's keys can have happened in any order that explains them.
+/// Checks that the operations on one generation's keys are linearizable.
 ///
 /// # Errors
-/// The operations that can't have happened so, and why.
+/// The operations that can't be linearized, and why.
 ///
 /// # Panics
 /// If the search was given up.
@@ -64,7 +64,7 @@ impl Report<'_> {
         );
     }
 
-    /// Writes that were sent again and answered as the first time.
+    /// Retried writes that got the recorded response.
     pub fn replayed(&self) -> usize {
         self.history.iter().filter(|o| o.replayed).count()
     }
@@ -76,7 +76,7 @@ impl Report<'_> {
     }
 
     /// # Panics
-    /// On a violation, after all of it was written down.
+    /// On a violation, after it has been saved.
     pub fn judge(&self, generations: u64) -> Effort {
         if std::env::var_os("RAFTLET_LIN_OUT").is_some() {
             println!("the history is in {}", self.save(&[]).display());

@@ -64,7 +64,7 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Damages a file that isn't empty; says how.
+/// Corrupts a non-empty file, and returns a description of the damage.
 pub fn damage(path: &Path, rng: &mut Rng) -> io::Result<String> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let bytes = file.metadata()?.len();
@@ -101,7 +101,7 @@ pub fn damage(path: &Path, rng: &mut Rng) -> io::Result<String> {
     }
 }
 
-/// Where: anywhere, or, half of the time, where the file says something.
+/// The position: random or, half of the time, a nonzero byte.
 fn place(file: &File, bytes: u64, rng: &mut Rng) -> io::Result<u64> {
     let mut at = rng.u64(0..bytes);
     if rng.bool() {
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_leave_out_what_differs_from_file_to_file() {
+    fn file_kinds_omit_ids_and_indexes() {
         for (path, expected) in [
             ("identity.json", "identity.json"),
             ("raft-log/sled/db", "raft-log/sled/db"),

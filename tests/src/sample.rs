@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_opened_and_written_is_seen() {
+    fn samples_count_open_files_and_written_bytes() {
         let before = process(std::process::id()).expect("this process runs");
         let directory = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(directory.path().join("inner")).expect("a directory");

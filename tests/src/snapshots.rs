@@ -15,7 +15,7 @@ pub const VALUE_BYTES: usize = 20_000;
 /// How long as many writes as make snapshots may take, on a busy machine.
 pub const PROGRESS_WITHIN: Duration = wait::LONG;
 
-/// A value that says which one it is and can't be compressed much.
+/// An incompressible value that identifies itself.
 pub fn value(number: usize) -> Vec<u8> {
     let mut rng = fastrand::Rng::with_seed(number as u64);
     let mut value = format!("value {number} ").into_bytes();
@@ -44,7 +44,7 @@ pub fn assert_values(client: &mut Client, count: usize) {
     }
 }
 
-/// Files in the node's directory of snapshots whose names are such, the newest first.
+/// The matching files in the node's snapshot directory, newest first.
 pub fn files(data: &Path, matches: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let Ok(directory) = fs::read_dir(data.join("snapshots")) else { return Vec::new() };
     let names = directory.map(|f| f.expect("the directory can be read").file_name().to_string_lossy().into_owned());
@@ -68,7 +68,7 @@ pub fn index_of(path: &Path) -> u64 {
 /// Bytes of the partial file of a node that fetches.
 pub fn partial_bytes(data: &Path) -> Option<u64> {
     let partial = files(data, |name| name.ends_with(".partial"));
-    // It may have become a whole one meanwhile.
+    // The transfer may have completed meanwhile.
     partial.first().and_then(|path| fs::metadata(path).ok()).map(|meta| meta.len())
 }
 
@@ -81,7 +81,7 @@ pub fn flip_a_byte(path: &Path) {
     fs::write(path, bytes).expect("the file can be written");
 }
 
-/// What a node's metrics say; it has to run.
+/// The value of a metric of a running node.
 #[track_caller]
 pub fn metric(cluster: &Cluster, id: u64, name: &str) -> u64 {
     let text = cluster.client(id).get("/_/metrics").expect("metrics").body;
@@ -100,13 +100,13 @@ pub fn purged(cluster: &Cluster, id: u64) -> u64 {
 /// from `from`; returns how many there are then.
 #[track_caller]
 pub fn leave_behind(cluster: &Cluster, down: u64, writer: u64, from: usize) -> usize {
-    /// Enough for a snapshot of some pieces.
+    /// Enough for a snapshot of several chunks.
     const NEW: usize = 120;
     const AT_ONCE: usize = 20;
     let there = cluster.status(writer).and_then(|s| s.last_log_index).expect("the writer has a log");
     let count = from + NEW;
     write(cluster, writer, from..count);
-    // The same ones again: a state that grew with the log would put off the next snapshot each time.
+    // Reuse the keys: a state that grew with the log would keep postponing the next snapshot.
     let mut again = (from..count).step_by(AT_ONCE).cycle();
     wait::until("the others have purged their logs", PROGRESS_WITHIN, || {
         let first = again.next().expect("a cycle has no end");

@@ -21,22 +21,22 @@ const READ_EVERY: usize = 10;
 const ANSWER_WITHIN: Duration = crate::wait::LONG;
 /// A client that went to another node tries its own again after so many requests: else all would end up on one.
 const AWAY: usize = 200;
-/// After a refusal: a node that is down refuses connections as fast as they are tried.
+/// The delay after a failed connection, which would otherwise be retried in a busy loop.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A request that was not answered as a healthy cluster answers.
+/// A request that got a response that a healthy cluster wouldn't give.
 #[derive(Debug, Clone)]
 pub struct Trouble {
     pub began: Instant,
     pub ended: Instant,
-    /// From the last answer on this connection to the end.
+    /// From the last response on this connection to the failure.
     pub silence: Duration,
-    /// The fate of a write.
+    /// The outcome of a write.
     pub fate: Option<Fate>,
     pub what: String,
 }
 
-/// What happened since it was last asked.
+/// The counts since the last call.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// The latencies of the acknowledged writes.
@@ -72,7 +72,7 @@ struct Worker {
     at: usize,
     stop: Arc<AtomicBool>,
     tally: Arc<Mutex<Tally>>,
-    /// When it connected, or was answered.
+    /// When it connected, or received its last response.
     heard: Instant,
     put_aside: Vec<Held>,
 }
@@ -191,7 +191,7 @@ impl Worker {
         Trouble { began, ended: Instant::now(), silence: self.heard.elapsed(), fate, what }
     }
 
-    /// False: the node gave no answer.
+    /// Returns false if the node didn't respond.
     fn read(&self, client: &mut Client, key: &Held) -> bool {
         let began = Instant::now();
         let result = client.get(&key.path);
@@ -210,7 +210,7 @@ impl Worker {
 }
 
 impl Held {
-    /// What is wrong with a node's answer to a read of this key.
+    /// Describes what is wrong with a node's response to a read of this key.
     fn wrong(&self, response: &Response) -> Option<String> {
         let is = |number| response.status == 200 && response.body == value(&self.path, number, response.body.len());
         let right = match (self.acknowledged, self.unknown) {
@@ -248,7 +248,7 @@ fn shown(result: Result<Response, crate::http::Failure>) -> String {
     result.map_or_else(|e| format!("{e:?}"), |r| r.to_string())
 }
 
-/// The value that says which write it is of, filled up to `bytes`.
+/// A value that identifies its write, padded to `bytes`.
 fn value(path: &str, number: u64, bytes: usize) -> Vec<u8> {
     let mut value = format!("{path}={number};").into_bytes();
     value.resize(value.len().max(bytes), b'.');

@@ -15,7 +15,7 @@ use crate::{needs, wait};
 pub const BUCKET: &str = "backups";
 const KEY: &str = "raftlet";
 const SECRET: &str = "only-for-tests";
-/// The ends of the line, which is one between nodes.
+/// The node ids that stand for the two ends of the proxied link.
 const COMMAND: u64 = 1;
 const STORE: u64 = 2;
 
@@ -46,7 +46,7 @@ impl Store {
         let data = self.directory.path().join("data").into_os_string();
         let listen = self.address.address().to_string();
         let args = ["server".into(), "--quiet".into(), "--address".into(), listen.into(), data];
-        // It asks nobody for newer versions.
+        // Disable the check for updates.
         let environment = [
             ("MINIO_ROOT_USER", KEY),
             ("MINIO_ROOT_PASSWORD", SECRET),
@@ -73,12 +73,12 @@ impl Store {
         &self.line
     }
 
-    /// Where a command reaches it, over the line.
+    /// The address for CLI commands, through the proxy.
     pub fn address(&self) -> SocketAddr {
         self.line.address(COMMAND, STORE)
     }
 
-    /// The variables with which a command finds the store and is let in. None of the real ones of whoever runs the tests is left.
+    /// The endpoint and credentials for CLI commands. They override all real ones of the user who runs the tests.
     pub fn environment(&self) -> Vec<(String, String)> {
         let endpoint = format!("http://{}", self.address());
         let variables = [

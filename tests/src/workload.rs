@@ -19,9 +19,9 @@ const GENERATION: Duration = Duration::from_secs(5);
 pub const KEYS: [&str; 3] = ["a", "b", "c"];
 /// Between two operations of one client, at most.
 const PAUSE_MS_MAX: u64 = 15;
-/// Over `--request-timeout` of the nodes, so that a node answers first if it can.
+/// Longer than the nodes' `--request-timeout`, so that the node's own timeout fires first.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// An operation under one idempotency key is sent again for so long.
+/// How long an operation with an idempotency key is retried.
 const RETRY_WITHIN: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
@@ -32,7 +32,7 @@ pub struct Plan {
     /// Every second client's writes have an `Idempotency-Key` and are sent again until their outcome is known. The
     /// other clients send theirs once, because a key would hide that a node has applied one batch twice.
     pub retries: bool,
-    /// Reads are asked with `?consistency=stale` and recorded as if they weren't: for a test of the tests.
+    /// Reads use `?consistency=stale` but are recorded as linearizable, to test the checker.
     pub stale: bool,
 }
 
@@ -93,7 +93,7 @@ impl Workload {
         self.shared.clock
     }
 
-    /// Waits until so many more operations were answered.
+    /// Waits until this many more operations have completed.
     #[track_caller]
     pub fn wait_for_more(&self, operations: u64, within: Duration) {
         let goal = self.definite() + operations;
@@ -217,7 +217,7 @@ impl One {
             let (outcome, replayed) = self.attempt(&action, keyed.then_some(token.as_str()));
             perhaps |= outcome == Outcome::Unknown;
             match outcome {
-                // Once it may have happened, a rejection only speaks of the last attempt.
+                // After an unknown outcome, a rejection applies only to the last attempt.
                 Outcome::Unknown | Outcome::Rejected if keyed && perhaps => {
                     if clock.now() > retry_until {
                         break (Outcome::Unknown, false);
@@ -233,7 +233,7 @@ impl One {
         Operation { client: self.number, node, action, outcome, invoked, returned, attempts, replayed }
     }
 
-    /// The outcome, and whether the answer was one that had been kept.
+    /// The outcome, and whether the response was replayed.
     fn attempt(&mut self, action: &Action, token: Option<&str>) -> (Outcome, bool) {
         let stale = if self.shared.plan.stale { "consistency=stale" } else { "" };
         let (method, target, when, body) = match action {
@@ -285,7 +285,7 @@ fn body(value: u64) -> String {
 }
 
 /// # Panics
-/// On an answer that the module's and the host's pages don't allow: that is a finding too.
+/// On a response that the API documentation doesn't allow.
 fn outcome(action: &Action, response: &Response) -> Outcome {
     match response.refusal() {
         Some(http::Outcome::Rejected) => return Outcome::Rejected,

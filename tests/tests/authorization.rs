@@ -15,7 +15,7 @@ use serde_json::Value;
 /// In the store, the settings and the log lines of every foreign module.
 const MARKER: &str = "Zq7xKv93mWb5TgJ1";
 
-/// Who may use a route.
+/// The callers that are authorized for a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
     Anybody,
@@ -182,7 +182,7 @@ impl World {
         assert_eq!(routes, rows.iter().map(|(route, _)| route.to_string()).collect(), "each route needs a row");
     }
 
-    /// All that none of the callers may change.
+    /// The state that none of the callers may change.
     fn protected(&self) -> Vec<String> {
         assert!(self.operate(self.client, "GET /kv/secret", "").is_success(), "the node has all earlier writes");
         let get = |target: &str| self.operate(self.admin, &format!("GET {target}"), "").json();
@@ -349,7 +349,7 @@ fn on_the_modules_routes_a_caller_stays_in_its_scope() {
 }
 
 #[test]
-fn a_wrong_or_revoked_token_opens_nothing() {
+fn an_invalid_or_revoked_token_grants_no_access() {
     let world = World::start();
     let revoked = world.cluster.token("former", "admin", "/");
     world.cluster.cli(&["token", "revoke", "former"]);
@@ -371,7 +371,7 @@ fn a_wrong_or_revoked_token_opens_nothing() {
 }
 
 #[test]
-fn a_tenant_keeps_its_limits_and_its_tokens_are_named() {
+fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
     let world = World::start();
     let cluster = &world.cluster;
     let tenant = format!("Bearer {}", world.callers[3].token.as_ref().expect("the tenant's"));

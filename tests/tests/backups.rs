@@ -17,7 +17,7 @@ const VALUE_BYTES: usize = 900_000;
 /// A key pair of `age-keygen`, for this test only.
 const RECIPIENT: &str = "age1jnf2ekaedf6337kpz7yrlqnvdu66x2xcmvm5pmajy9ycyk0hkgtqkdp94j";
 const IDENTITY: &str = "AGE-SECRET-KEY-1AVC2P4SK0NEK6EEW89EZX6TEK6XEYH5HCKJJJDHHQX983PEZD2EQAAPE9V\n";
-/// An upload would take 40 s, and is met half way after two.
+/// An upload would take 40 s, so after 2 s it is still in progress.
 const SLOW: Flow = Flow::Slow { latency: Duration::ZERO, bytes_per_second: 512 << 10 };
 
 fn value(number: u64) -> Vec<u8> {
@@ -69,7 +69,7 @@ fn refused(cluster: &Cluster, args: &[&str], environment: &[(String, String)], w
     assert!(words.iter().all(|word| said.contains(word)), "{args:?}: no {words:?} in {said}");
 }
 
-/// Waits for a part of a backup to go over the line.
+/// Waits until a part of a backup has been sent.
 #[track_caller]
 fn half_way(store: &Store, before: u64) {
     wait::until("a backup is half way", WITHIN, || (store.line().carried() > before + (1 << 20)).then_some(()));
@@ -106,7 +106,7 @@ fn the_newest_backup_of_a_store_becomes_a_new_cluster() {
         environment.iter().for_each(|(name, value)| new.set_variable(1, name, value));
         new.restart_as(1, &args);
     };
-    // Ended while it fetches, it begins anew.
+    // If it is killed during the download, it starts again.
     for signal in [Signal::KILL, Signal::TERM] {
         store.line().set_one_way(2, 1, SLOW);
         let before = store.line().carried();
@@ -135,7 +135,7 @@ fn the_newest_backup_of_a_store_becomes_a_new_cluster() {
 }
 
 #[test]
-fn a_store_that_breaks_off_has_no_half_backup_and_gets_the_next() {
+fn an_interrupted_upload_leaves_no_partial_backup_and_the_next_one_succeeds() {
     let (mut store, cluster) = (Store::start(), start());
     let environment = store.environment();
     let place = place("two");
@@ -159,7 +159,7 @@ fn a_store_that_breaks_off_has_no_half_backup_and_gets_the_next() {
     assert!(names.len() == 1 && names != first, "{names:?}");
     assert_eq!(store.unfinished(), 0, "what the store had of the first attempt is deleted");
 
-    // A connection that breaks is only made again.
+    // A broken connection is retried.
     store.line().set_one_way(1, 2, SLOW);
     let before = store.line().carried();
     let mut saving = begin(&cluster, &["save", &place], &environment);
@@ -169,7 +169,7 @@ fn a_store_that_breaks_off_has_no_half_backup_and_gets_the_next() {
     assert!(saving.wait(WITHIN).success(), "{}", saving.stderr());
     done(&cluster, &["verify", &format!("{place}/{}", store.names("two")[1])], &environment);
 
-    // Who is asked to end leaves nothing.
+    // A command that is stopped gracefully leaves nothing behind.
     store.line().set_one_way(1, 2, SLOW);
     let before = store.line().carried();
     let mut saving = begin(&cluster, &["save", &place], &environment);
@@ -179,7 +179,7 @@ fn a_store_that_breaks_off_has_no_half_backup_and_gets_the_next() {
     assert!(!saving.wait(WITHIN).success());
     assert_eq!((store.names("two").len(), store.unfinished()), (2, 0));
 
-    // Who is killed leaves no state on this machine.
+    // A command that is killed leaves no state on this machine.
     store.line().set_one_way(1, 2, SLOW);
     let before = store.line().carried();
     let mut saving = begin(&cluster, &["save", &place, "--recipient", RECIPIENT], &environment);
@@ -192,7 +192,7 @@ fn a_store_that_breaks_off_has_no_half_backup_and_gets_the_next() {
 }
 
 #[test]
-fn a_refusal_names_its_cause() {
+fn a_failed_backup_names_its_cause() {
     let (store, cluster) = (Store::start(), start());
     let place = place("three");
     let with = |name: &str, value: &str| {
@@ -210,7 +210,7 @@ fn a_refusal_names_its_cause() {
     ] {
         refused(&cluster, &["save", &place], &environment, &words);
     }
-    // A store that is away for a moment costs no hour.
+    // A short outage of the store doesn't delay the backup by a whole interval.
     let saving = begin(&cluster, &["save", &place, "--every", "1h"], &with("AWS_ENDPOINT_URL", &nobody));
     wait::until("it says when it tries again", WITHIN, || saving.stderr().contains("retrying in 1m").then_some(()));
     drop(saving);

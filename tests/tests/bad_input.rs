@@ -18,7 +18,7 @@ use raftlet_tests::{Client, Cluster, Process, Response, paths, slots, wait};
 const REFUSED_WITHIN: Duration = wait::LONG;
 const BODY_BYTES_MAX: usize = 2 << 20;
 
-/// Runs a command that must fail, and say these words on stderr.
+/// Runs a command that must fail with these words on stderr.
 #[track_caller]
 fn refused<A: Into<OsString> + Clone>(args: &[A], words: &[&str]) -> Finished {
     let finished = run(args, REFUSED_WITHIN);
@@ -41,7 +41,7 @@ fn with_module(bytes: &[u8]) -> (Cluster, Vec<OsString>) {
 }
 
 #[test]
-fn unknown_words_are_refused() {
+fn unknown_arguments_are_rejected() {
     refused(&["--no-such-flag"], &["--no-such-flag"]);
     refused(&["node", "start", "--no-such-flag"], &["--no-such-flag"]);
     refused(&["cluster", "start", "--nodes", "many"], &["many"]);
@@ -175,7 +175,7 @@ fn too_large(reply: Response) {
 }
 
 #[test]
-fn bytes_that_are_no_good_request_get_a_client_error() {
+fn malformed_requests_get_a_client_error() {
     let cluster = Cluster::start(1);
     let long = "x".repeat(200_000);
     let cases = [
@@ -200,7 +200,7 @@ fn bytes_that_are_no_good_request_get_a_client_error() {
 }
 
 #[test]
-fn a_client_that_sends_its_head_too_slowly_is_cut_off() {
+fn a_client_that_sends_its_headers_too_slowly_is_disconnected() {
     let options = Options { args: vec!["--idle-timeout=1s".into()], ..Options::default() };
     let cluster = Cluster::start_with(1, options);
     let mut slow: Vec<Client> = (0..20).map(|_| cluster.client(1).answer_within(REFUSED_WITHIN)).collect();
@@ -242,9 +242,9 @@ fn unused() -> String {
     Reserved::any().expect("a port").address().to_string()
 }
 
-/// Standard error is a pipe, and it is full. The node goes on, counts what nobody read, and ends when it is told to.
+/// Standard error is a full pipe. The node keeps serving, counts the dropped lines, and exits when it is stopped.
 #[test]
-fn a_log_that_nobody_reads_neither_stops_a_node_nor_keeps_it_alive() {
+fn a_blocked_stderr_neither_stalls_a_node_nor_delays_its_exit() {
     let cluster = Cluster::prepare(1, Options::default(), Some(slots::take()));
     let mut command = Command::new(paths::raftlet());
     command.args(cluster.arguments(1, true)).env("RAFTLET_LOG", "trace").stdout(Stdio::null()).stderr(Stdio::piped());
@@ -272,7 +272,7 @@ fn a_log_that_nobody_reads_neither_stops_a_node_nor_keeps_it_alive() {
 }
 
 #[test]
-fn what_a_node_writes_is_for_its_owner_alone() {
+fn a_nodes_files_are_accessible_only_to_their_owner() {
     fn check(directory: &Path) {
         for file in fs::read_dir(directory).expect("a directory") {
             let file = file.expect("an entry");
@@ -292,12 +292,12 @@ fn what_a_node_writes_is_for_its_owner_alone() {
 }
 
 #[test]
-fn clients_that_come_all_at_once_are_all_let_in() {
+fn a_burst_of_connections_is_accepted() {
     let system = fs::read_to_string("/proc/sys/net/core/somaxconn").expect("a number");
     let many = system.trim().parse().map_or(500, |most: usize| most.min(500));
     let mut cluster = Cluster::start(1);
     cluster.pause(1);
-    // Nobody accepts them yet. One that finds no room would try again after a second.
+    // The node isn't accepting yet. A connection that doesn't fit into the backlog would be retried after a second.
     let connect = |_| TcpStream::connect_timeout(&cluster.address(1), Duration::from_millis(900));
     let waiting: Result<Vec<TcpStream>, _> = (0..many).map(connect).collect();
     cluster.resume(1);

@@ -23,15 +23,15 @@ const KINDS: [&str; 3] = ["identity.json", "applying", SNAPSHOT];
 const SNAPSHOT: &str = "snapshots/*.snapshot";
 const SKIPS: &str = "skip.json";
 const QUARANTINE: &str = "quarantine.json";
-/// All of a small file that says one thing: it is damaged more often.
+/// A small file in which every byte matters is damaged more often.
 const QUARANTINE_TIMES: u64 = 3;
-/// A node changes its state where this stands in a command, if it was started with the failpoint of this name.
+/// With the failpoint of this name, a node corrupts its state when a command contains this text.
 const CORRUPT: &str = "apply.corrupt-write=return";
 const CORRUPTING: &[u8] = b"failpoint:corrupt-write";
 const WRITERS: usize = 8;
 const WRITES: u64 = 250;
 const PROGRESS_WITHIN: Duration = wait::LONG;
-/// A node that says what is damaged may still repair it. Later, it serves nobody.
+/// The time that a node has to repair damage that it has reported.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(40);
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 
@@ -107,7 +107,7 @@ struct Bench {
 #[derive(Debug, PartialEq, Eq)]
 enum Conduct {
     Ended,
-    /// The node runs, serves nobody, and its log or `/_/ready` names the damage.
+    /// The node runs but serves no requests, and its log or `/_/ready` names the damage.
     Abstains,
     Serves,
 }
@@ -149,7 +149,7 @@ impl Bench {
         let what = format!("node {node}, {kind}: {how}");
         println!("{what}");
         let others: Vec<u64> = self.cluster.ids().filter(|id| *id != node).collect();
-        // Beside one other first, in half of the cases: so it may be elected.
+        // In half of the cases, start it with only one other node first, so that it can be elected.
         let first = if rng.bool() { vec![node, others[0]] } else { vec![others[0], others[1]] };
         first.iter().for_each(|id| self.cluster.restart(*id));
         self.cluster.ids().filter(|id| !first.contains(id)).for_each(|id| self.cluster.restart(id));
@@ -197,7 +197,7 @@ impl Bench {
         })
     }
 
-    /// What the node has by itself, without asking the leader how far it must be.
+    /// A stale read shows the node's own data.
     fn stale_reads(&self, node: u64, what: &str) {
         let mut client = self.cluster.client(node);
         for write in self.ledger.writes.iter().filter(|w| w.fate == Fate::Acknowledged) {
@@ -207,8 +207,8 @@ impl Bench {
         }
     }
 
-    /// The nodes whose files are whole don't panic at all. The other one may where it says at once that a file is
-    /// damaged. Then the logs are set aside.
+    /// The undamaged nodes must not panic. The damaged one may, if it reports the damaged file. Then the logs are set
+    /// aside.
     fn check_panics(&self, node: u64, what: &str) {
         for id in self.cluster.ids() {
             let log = self.cluster.log(id);

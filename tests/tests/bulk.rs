@@ -45,7 +45,7 @@ fn ask(client: &mut Client, commands: &[Request]) -> Vec<Reply> {
     taken_apart(&post(client, "", ARCHIVE, &Batch { commands: commands.to_vec() }.to_bytes()))
 }
 
-/// Sends a batch to any node in turn until it is answered. All commands must have keys.
+/// Sends a batch to each node in turn until one responds. All commands must have idempotency keys.
 #[track_caller]
 fn insist(cluster: &Cluster, commands: &[Request]) -> Vec<Reply> {
     let archive = Batch { commands: commands.to_vec() }.to_bytes();
@@ -89,7 +89,7 @@ fn metric(cluster: &Cluster, id: u64, name: &str) -> u64 {
 }
 
 #[test]
-fn both_forms_through_every_node_are_one_entry_each_and_outlive_restarts() {
+fn a_batch_in_either_format_is_one_entry_and_survives_restarts() {
     const COMMANDS: usize = 500;
     let mut cluster = Cluster::start(3);
     for id in cluster.ids() {
@@ -150,7 +150,7 @@ fn both_forms_through_every_node_are_one_entry_each_and_outlive_restarts() {
 }
 
 #[test]
-fn a_bulk_of_queries_sees_what_was_acknowledged_before_it() {
+fn a_batch_of_queries_sees_all_acknowledged_writes() {
     let cluster = Cluster::start(3);
     let mut rng = seed::rng("a_bulk_of_queries");
     for turn in 0..50 {
@@ -175,7 +175,7 @@ fn a_bulk_of_queries_sees_what_was_acknowledged_before_it() {
 }
 
 #[test]
-fn keys_count_once_inside_and_across_batches_single_requests_and_restarts() {
+fn idempotency_keys_deduplicate_across_batches_single_requests_and_restarts() {
     let mut cluster = Cluster::start(3);
     let first = [
         keyed("k1", put("a", "one")),
@@ -222,7 +222,7 @@ fn keys_count_once_inside_and_across_batches_single_requests_and_restarts() {
 }
 
 #[test]
-fn one_command_that_fails_harms_no_other() {
+fn a_failed_command_does_not_affect_the_rest_of_its_batch() {
     let module = Some(paths::guest("hostile"));
     let cluster = Cluster::start_with(3, Options { module, ..Options::default() });
     let of = |path: &str| request(Put, path, b"v");
@@ -247,7 +247,7 @@ fn one_command_that_fails_harms_no_other() {
         assert_eq!(statuses(&replies), [200, 200, 200, 500]);
         assert_eq!(problem(&replies[3]), "module-trap");
     }
-    // What is read is bounded, and the rest may be asked for again.
+    // The responses are limited in size, and the remaining reads can be retried.
     let large = vec![request(Get, "/big-reply/20000000", b""); 8];
     let replies = ask(&mut cluster.client(1), &large);
     let read = replies.iter().filter(|reply| reply.status == 200).count();
@@ -297,7 +297,7 @@ fn the_largest_batch_is_an_entry_like_any_other() {
 }
 
 #[test]
-fn limits_of_the_node_hold_for_batches() {
+fn the_nodes_limits_apply_to_batches() {
     let args = [
         "--bulk-bytes-max",
         "64KiB",
@@ -320,7 +320,7 @@ fn limits_of_the_node_hold_for_batches() {
     assert_eq!(post(&mut client, "", ARCHIVE, &of(&[33 << 10, 33 << 10])).status, 413);
     let body = post(&mut cluster.client(leader), "", ARCHIVE, &of(&[1, (40 << 10) + 1]));
     assert!(body.status == 413 && String::from_utf8_lossy(&body.body).contains("request 1:"), "{body}");
-    // Without a quorum they wait, and take the queue's room.
+    // Without a quorum they wait, and fill the queue.
     let others: Vec<u64> = cluster.ids().filter(|id| *id != leader).collect();
     others.iter().for_each(|id| cluster.pause(*id));
     std::thread::scope(|scope| {

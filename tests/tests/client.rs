@@ -27,7 +27,7 @@ fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
 }
 
-/// Lets `write` go on in so many tasks until it was stopped; `count` is told of each one that was acknowledged.
+/// Runs `write` in this many tasks until it is stopped, and counts the acknowledged writes in `count`.
 fn load<W, F>(runtime: &Runtime, stop: &Arc<AtomicBool>, count: &Arc<AtomicU64>, write: W) -> JoinSet<Vec<(u64, Fate)>>
 where
     W: Fn(u64) -> F + Clone + Send + 'static,
@@ -73,7 +73,7 @@ impl Fate {
     }
 }
 
-/// Kills the leader twice under load; what was acknowledged goes on rising after each.
+/// Kills the leader twice under load. Writes must be acknowledged again after each kill.
 /// Two, and for at least this long.
 fn kill_leaders(cluster: &mut Cluster, acknowledged: &AtomicU64, long: Duration) {
     let started = Instant::now();
@@ -95,7 +95,7 @@ fn kill_leaders(cluster: &mut Cluster, acknowledged: &AtomicU64, long: Duration)
 }
 
 #[test]
-fn what_was_acknowledged_is_there_and_what_was_rejected_is_not() {
+fn acknowledged_writes_are_present_and_rejected_ones_absent() {
     let mut cluster = Cluster::start(3);
     let runtime = runtime();
     let client = runtime.block_on(async { Client::builder(urls(&cluster)).deadline(DEADLINE).build() }).unwrap();
@@ -108,13 +108,13 @@ fn what_was_acknowledged_is_there_and_what_was_rejected_is_not() {
     kill_leaders(&mut cluster, &acknowledged, Duration::ZERO);
     stop.store(true, Ordering::Relaxed);
     let fates: Vec<(u64, Fate)> = runtime.block_on(tasks.join_all()).into_iter().flatten().collect();
-    let figures = client.figures();
+    let stats = client.stats();
     println!(
-        "{} writes, {} unknown; {figures:?}",
+        "{} writes, {} unknown; {stats:?}",
         fates.len(),
         fates.iter().filter(|(_, f)| *f == Fate::Unknown).count()
     );
-    assert!(figures.exchanges < figures.requests / 4, "callers that wait together are sent together: {figures:?}");
+    assert!(stats.http_requests < stats.requests / 4, "concurrent requests are batched: {stats:?}");
     runtime.block_on(async {
         for chunk in fates.chunks(1000) {
             let queries = chunk.iter().map(|(id, _)| request(Method::Get, &format!("/kv/{id}"), "")).collect();
@@ -136,7 +136,7 @@ fn what_was_acknowledged_is_there_and_what_was_rejected_is_not() {
 }
 
 #[test]
-fn with_keys_each_command_happens_once() {
+fn with_idempotency_keys_each_command_is_applied_once() {
     let module: Option<PathBuf> = Some(paths::guest("counter"));
     let mut cluster = Cluster::start_with(3, Options { module, ..Options::default() });
     let runtime = runtime();
@@ -155,15 +155,15 @@ fn with_keys_each_command_happens_once() {
     assert_eq!(lost, 0, "with a key nothing stays unknown");
     let total = runtime.block_on(client.get("/counter/all")).expect("an answer").body();
     let total: u64 = std::str::from_utf8(&total).expect("text").trim().parse().expect("a number");
-    println!("{total} commands; {:?}", client.figures());
+    println!("{total} commands; {:?}", client.stats());
     assert_eq!(total, acknowledged.load(Ordering::Relaxed));
-    assert!(client.figures().again > 0, "a leader died: something was sent again");
+    assert!(client.stats().retries > 0, "a leader died, so a request was retried");
     cluster.restart_all();
     cluster.wait_converged();
 }
 
 #[test]
-fn all_forms_give_the_same_replies() {
+fn responses_are_the_same_with_and_without_batching() {
     let cluster = Cluster::start(3);
     let runtime = runtime();
     runtime.block_on(async {
@@ -181,7 +181,7 @@ fn all_forms_give_the_same_replies() {
             assert!(matches!(&reused, Error::Rejected(why) if why.kind == "idempotency-key-reused"), "{reused}");
             let read = client.get(&path).await.unwrap();
             assert_eq!((read.status(), read.body().as_ref(), read.header("etag")), (200, &b"one"[..], Some(&etag[..])));
-            // Any node may answer it, perhaps one that is behind.
+            // Any node may serve it, including one that lags.
             let stale = || client.query(request(Method::Get, &path, ""), Consistency::Stale);
             while stale().await.unwrap().status() != 200 {}
             let head = client.query(request(Method::Head, &path, ""), Consistency::Linearizable).await.unwrap();
@@ -194,7 +194,7 @@ fn all_forms_give_the_same_replies() {
 
 /// `RAFTLET_FEED_SECONDS`: for how long.
 #[test]
-fn whoever_follows_changes_gets_each_one_once_and_in_order() {
+fn a_feed_subscriber_gets_each_change_once_and_in_order() {
     const LAST: &str = "fed-last";
     let mut cluster = Cluster::start(3);
     let runtime = runtime();

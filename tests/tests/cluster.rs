@@ -95,7 +95,7 @@ impl Owner {
 }
 
 #[test]
-fn followers_forward_writes_and_answer_reads() {
+fn followers_forward_writes_and_serve_reads() {
     let cluster = Cluster::start_with(3, Options::calm());
     let leader = cluster.leader();
     let followers: Vec<u64> = cluster.ids().filter(|id| *id != leader).collect();
@@ -175,7 +175,7 @@ fn a_read_after_an_acknowledged_write_sees_it_on_every_node() {
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_order() {
+fn pipelined_responses_arrive_in_order() {
     const PAIRS: usize = 20;
     let mut rng = seed::rng("pipelined_requests");
     let cluster = Cluster::start_with(3, Options::calm());
@@ -204,7 +204,7 @@ fn pipelined_requests_are_answered_in_order() {
 }
 
 #[test]
-fn connections_are_kept_and_closed_as_http_says() {
+fn keep_alive_follows_the_http_specification() {
     let cluster = Cluster::start(1);
     let mut kept = cluster.client(1);
     for i in 0..100 {
@@ -235,7 +235,7 @@ fn connections_are_kept_and_closed_as_http_says() {
 }
 
 #[test]
-fn http_2_is_spoken_without_tls() {
+fn http_2_works_without_tls() {
     const SETTINGS: u8 = 4;
     const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
     let cluster = Cluster::start(1);
@@ -289,9 +289,9 @@ fn five_nodes_work_without_two_of_them() {
 }
 
 #[test]
-fn an_idle_cluster_rests() {
+fn an_idle_cluster_uses_little_cpu() {
     const OBSERVED: Duration = Duration::from_secs(6);
-    /// Three times what a release build may use: this is a dev build. It still catches whoever polls.
+    /// Three times the limit for a release build, because this is a dev build. It still detects polling.
     const CORE_PERCENT_MAX: u32 = 9;
     let cluster = Cluster::start_with(3, Options::calm());
     cluster.wait_converged();
@@ -304,7 +304,7 @@ fn an_idle_cluster_rests() {
 }
 
 #[test]
-fn status_health_and_metrics_say_what_they_promise() {
+fn status_health_and_metrics_match_their_documentation() {
     let mut cluster = Cluster::start_with(3, Options::calm());
     let put = cluster.client(2).put("/kv/a", b"1").expect("an answer");
     cluster.wait_converged();

@@ -17,8 +17,8 @@ use raftlet_tests::process::{assert_no_panic, tail};
 use raftlet_tests::{Cluster, Fate, Ledger, Load, sample, seed, settings, wait};
 
 const KILLS_DEFAULT: u64 = 15;
-/// Then a new cluster begins: a snapshot is due when the log has grown by as much as the state has, so in a state that
-/// grew for ever they would become rare.
+/// Then a new cluster starts. A snapshot is due when the log has grown by the size of the state, so snapshots would
+/// become rare in a state that kept growing.
 const KILLS_PER_CLUSTER: u64 = 50;
 /// Overwrites of one large value before the kills of a round, at most: the log grows by them and the state does not.
 const OVERWRITES_MAX: usize = 30;
@@ -43,20 +43,20 @@ fn killed_nodes_lose_nothing_acknowledged() {
     let kills = settings::number("RAFTLET_KILLS", KILLS_DEFAULT);
     let mut rng = seed::rng("crash_loop");
     let began = Instant::now();
-    let mut total = Figures::default();
+    let mut total = Stats::default();
     while total.kills < kills {
         let is_busy = rng.bool();
-        let figures = Run::start(is_busy).until(KILLS_PER_CLUSTER.min(kills - total.kills), &mut rng);
-        total.add(&figures);
+        let stats = Run::start(is_busy).until(KILLS_PER_CLUSTER.min(kills - total.kills), &mut rng);
+        total.add(&stats);
         println!("{} s: {total}", began.elapsed().as_secs());
     }
     assert!(total.snapshots >= total.rounds / 4 && total.purges > 0, "snapshots and purges were to be among it");
     assert!(total.held <= 1 + total.kills / 100, "kills from outside hit the same entry three times far too often");
 }
 
-/// What there was of it.
+/// Statistics of a run.
 #[derive(Debug, Default)]
-struct Figures {
+struct Stats {
     kills: u64,
     rounds: u64,
     /// Over all nodes, as seen between rounds.
@@ -71,8 +71,8 @@ struct Figures {
     slowest_recovery: Duration,
 }
 
-impl Figures {
-    fn add(&mut self, other: &Figures) {
+impl Stats {
+    fn add(&mut self, other: &Stats) {
         self.kills += other.kills;
         self.rounds += other.rounds;
         self.snapshots += other.snapshots;
@@ -85,7 +85,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -121,7 +121,7 @@ struct Run {
     busy: Option<Busy>,
     cluster: Cluster,
     ledger: Ledger,
-    figures: Figures,
+    stats: Stats,
     /// The last entry in each snapshot, and of each purge, that was seen, with its node.
     snapshots: BTreeSet<(u64, u64)>,
     purges: BTreeSet<(u64, u64)>,
@@ -132,7 +132,7 @@ struct Run {
 }
 
 impl Run {
-    /// `is_busy`: a second module is at work.
+    /// `is_busy`: a second module is under load.
     fn start(is_busy: bool) -> Run {
         let mut args = settings::frequent_snapshots("256KiB");
         args.extend(["--admin-listen", "127.0.0.1:0"].map(Into::into));
@@ -141,7 +141,7 @@ impl Run {
             busy: is_busy.then(|| Busy::start(&cluster)),
             cluster,
             ledger: Ledger::default(),
-            figures: Figures::default(),
+            stats: Stats::default(),
             snapshots: BTreeSet::new(),
             purges: BTreeSet::new(),
             at_rest: HashMap::new(),
@@ -149,9 +149,9 @@ impl Run {
         }
     }
 
-    fn until(mut self, kills: u64, rng: &mut Rng) -> Figures {
-        while self.figures.kills < kills {
-            self.figures.rounds += 1;
+    fn until(mut self, kills: u64, rng: &mut Rng) -> Stats {
+        while self.stats.kills < kills {
+            self.stats.rounds += 1;
             self.round(rng);
         }
         // All of them once more from one node; equal digests vouch for the others, and samples for the digests.
@@ -161,13 +161,13 @@ impl Run {
         self.ledger.verify_on(&self.cluster, &[whole]);
         self.ledger.sample(self.ledger.writes.len() / 20 + 1, rng).verify(&self.cluster);
         self.cluster.wait_converged();
-        Figures {
+        Stats {
             snapshots: self.snapshots.len() as u64,
             purges: self.purges.len() as u64,
             acknowledged: self.ledger.count(Fate::Acknowledged),
             rejected: self.ledger.count(Fate::Rejected),
             unknown: self.ledger.count(Fate::Unknown),
-            ..self.figures
+            ..self.stats
         }
     }
 
@@ -178,14 +178,14 @@ impl Run {
         load.wait_for_more(rng.u64(5..150), PROGRESS_WITHIN);
         self.overwrite(rng);
         let victims = self.victims(rng);
-        let Figures { rounds, kills, .. } = self.figures;
+        let Stats { rounds, kills, .. } = self.stats;
         println!("round {rounds}: {moment:?}, victims {victims:?}, {kills} kills so far");
         victims.iter().for_each(|id| self.kill(*id));
         self.meanwhile(moment, &victims, &load, rng);
 
         let began = Instant::now();
         self.restart_all();
-        self.figures.slowest_recovery = self.figures.slowest_recovery.max(began.elapsed());
+        self.stats.slowest_recovery = self.stats.slowest_recovery.max(began.elapsed());
         load.wait_for_more(rng.u64(5..50), PROGRESS_WITHIN);
         let written = load.stop();
         self.cluster.wait_converged();
@@ -220,8 +220,8 @@ impl Run {
         }
     }
 
-    /// Starts what is dead and waits until all are ready. Two kills from outside that hit the same entry are taken for
-    /// the entry's doing; then this does what the node says is to be done.
+    /// Restarts the dead nodes and waits until all are ready. A node mistakes two kills during the same entry for a
+    /// poison entry; in that case, this follows the advice in its message.
     fn restart_all(&mut self) {
         let ids: Vec<u64> = self.cluster.ids().collect();
         for id in &ids {
@@ -242,7 +242,7 @@ impl Run {
             });
             if let Some(detail) = held {
                 println!("node {id}: {detail}");
-                self.figures.held += 1;
+                self.stats.held += 1;
                 self.cluster.terminate(id);
                 fs::remove_file(self.cluster.data(id).join("applying")).expect("the file that counts the deaths");
                 self.cluster.restart(id);
@@ -312,7 +312,7 @@ impl Run {
         let ended = self.cluster.exited(id);
         assert!(ended.is_none(), "node {id} had ended by itself ({ended:?}):\n{}", tail(&self.cluster.log(id), 30));
         self.cluster.kill(id);
-        self.figures.kills += 1;
+        self.stats.kills += 1;
     }
 
     fn check_processes(&mut self) {

@@ -14,14 +14,14 @@ use raftlet_tests::{Cluster, Response, seed, wait};
 const OBSERVED: Duration = Duration::from_secs(3);
 /// Until what was going on when the node died has failed.
 const SETTLED: Duration = Duration::from_secs(1);
-/// The leader has three links to it and tries each up to ten times a second; the other node asks now and then.
+/// The leader has three links to it and tries each up to ten times per second; the other node tries occasionally.
 const DIALS_PER_SECOND_MAX: f64 = 40.0;
-/// Percent of one core that both survivors take together, in a dev build. Whoever spins takes a whole one.
+/// Percent of one core for both survivors together, in a dev build. A busy loop would take a whole core.
 const CORE_PERCENT_MAX: u32 = 30;
 const LINES_PER_SECOND_MAX: f64 = 2.0;
 /// A write every so often while it is watched under load.
 const PACE: Duration = Duration::from_millis(50);
-/// The time from the first answer of a node that is back until it has what it missed.
+/// The time from a restarted node's first response until it has caught up.
 const CAUGHT_UP_WITHIN: Duration = wait::LONG;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -106,7 +106,7 @@ impl Door {
                 match listener.accept() {
                     Ok((mut stream, _)) => {
                         count.fetch_add(1, Ordering::Relaxed);
-                        // Read first, so that its end is an end and not a reset. What is in it is no matter.
+                        // Read first, so that closing doesn't send a reset. The content is irrelevant.
                         let _ = stream.set_nonblocking(false);
                         let _ = stream.set_read_timeout(Some(ANSWER_WITHIN));
                         let _ = stream.read(&mut [0; 1024]);

@@ -61,7 +61,7 @@ fn assert_reads(cluster: &Cluster, id: u64, key: &str) {
 }
 
 #[test]
-fn a_node_without_room_refuses_commands_answers_reads_and_goes_on_by_itself() {
+fn a_node_without_disk_space_rejects_writes_serves_reads_and_recovers() {
     let cluster = Cluster::start_with(1, with_quota());
     put_until_done(&cluster, 1, "before");
     let ballast = ballast(&cluster, 1);
@@ -81,7 +81,7 @@ fn a_node_without_room_refuses_commands_answers_reads_and_goes_on_by_itself() {
 }
 
 #[test]
-fn a_leader_without_room_hands_over_and_the_others_go_on() {
+fn a_leader_without_disk_space_transfers_leadership() {
     let cluster = Cluster::start_with(3, with_quota());
     let full = cluster.leader();
     put_until_done(&cluster, full, "before");
@@ -94,7 +94,7 @@ fn a_leader_without_room_hands_over_and_the_others_go_on() {
     assert_disk_full(&put(&cluster, full, "refused"));
     let stale = cluster.client(full).get("/kv/before?consistency=stale").unwrap();
     assert!(stale.is_success(), "{stale}");
-    // The full one takes no entry, and its refusals cost little.
+    // The full node accepts no entry, and its rejections are cheap.
     let before = cluster.usage(other).cpu;
     wait::never("the full node has the entry", Duration::from_secs(3), || {
         let status = cluster.status(full)?;
@@ -111,9 +111,9 @@ fn a_leader_without_room_hands_over_and_the_others_go_on() {
 }
 
 #[test]
-fn a_majority_without_room_is_told_by_a_leader_that_has_some() {
+fn a_leader_reports_that_a_majority_has_no_disk_space() {
     let mut options = with_quota();
-    // Who has waited so long is told why.
+    // A request that waits this long gets the reason.
     options.args.extend(CALM.into_iter().chain(["--request-timeout=10s"]).map(Into::into));
     let cluster = Cluster::start_with(3, options);
     let leader = cluster.leader();
@@ -174,7 +174,7 @@ impl Single {
         self.child.as_mut().unwrap().try_wait().unwrap()
     }
 
-    /// None: it ended.
+    /// None if the node has exited.
     #[track_caller]
     fn ready(&mut self) -> bool {
         wait::until("the node is ready or has ended", START_WITHIN, || {
@@ -232,7 +232,7 @@ impl Drop for Single {
 }
 
 #[test]
-fn a_failed_sync_ends_the_node_and_loses_nothing_acknowledged() {
+fn a_failed_sync_stops_the_node_and_loses_no_acknowledged_write() {
     let _slot = slots::take();
     for how in ["log.before-sync=40*off->return(eio)", "log.before-write=40*off->return(enospc)"] {
         let temporary = tempfile::tempdir().unwrap();
@@ -249,7 +249,7 @@ fn a_failed_sync_ends_the_node_and_loses_nothing_acknowledged() {
     }
 }
 
-/// A small file system of its own; unmounted when dropped. None where that needs rights that the tests don't have.
+/// A small private file system, unmounted on drop. None if the test isn't permitted to mount one.
 struct Small(PathBuf);
 
 impl Small {
@@ -273,7 +273,7 @@ impl Drop for Small {
 }
 
 #[test]
-fn a_disk_that_is_full_to_the_last_byte_ends_the_node_and_loses_nothing_acknowledged() {
+fn a_completely_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
     let _slot = slots::take();
     let temporary = tempfile::tempdir().unwrap();
     let Some(disk) = Small::mount(&temporary.path().join("disk")) else {
@@ -298,7 +298,7 @@ fn a_disk_that_is_full_to_the_last_byte_ends_the_node_and_loses_nothing_acknowle
 }
 
 #[test]
-fn with_a_reserve_a_small_disk_never_ends_the_node() {
+fn with_a_reserve_a_small_disk_never_stops_the_node() {
     let _slot = slots::take();
     let temporary = tempfile::tempdir().unwrap();
     let Some(disk) = Small::mount(&temporary.path().join("disk")) else {
@@ -328,7 +328,7 @@ fn with_a_reserve_a_small_disk_never_ends_the_node() {
 }
 
 #[test]
-fn flipped_bits_in_a_nodes_directory_are_refused_by_name_or_do_no_harm() {
+fn flipped_bits_in_a_data_directory_are_reported_or_harmless() {
     const FLIPS: usize = 8;
     let _slot = slots::take();
     let mut rng = raftlet_tests::seed::rng("flipped_bits_in_a_nodes_directory");
@@ -369,7 +369,7 @@ fn flipped_bits_in_a_nodes_directory_are_refused_by_name_or_do_no_harm() {
 }
 
 #[test]
-fn the_log_of_a_stopped_node_can_be_looked_into() {
+fn the_log_of_a_stopped_node_can_be_inspected() {
     let mut cluster = Cluster::start(1);
     for key in ["a", "b", "c"] {
         put_until_done(&cluster, 1, key);

@@ -14,12 +14,12 @@ use serde_json::Value;
 const FOUND_WITHIN: Duration = wait::LONG;
 /// How long some snapshots may take to be made and fetched.
 const PURGED_WITHIN: Duration = wait::LONG;
-/// How long a node may take for a refusal that it has to give.
+/// The timeout for an expected rejection.
 const REFUSED_WITHIN: Duration = wait::LONG;
-/// How long an answer is waited for that doesn't matter.
+/// How long to wait for a response that doesn't matter.
 const CALLED_WITHIN: Duration = Duration::from_secs(15);
 
-/// Three nodes, with faults that can be called for on some of them; all ready.
+/// Starts three ready nodes, some of them with faults that a command can trigger.
 fn cluster(faults: &[(u64, &str)], options: Options) -> Cluster {
     let args = ["--audit-interval", "200ms"].map(Into::into).into_iter().chain(options.args);
     let options = Options { args: args.collect(), ..options };
@@ -39,13 +39,13 @@ fn status(cluster: &Cluster, id: u64) -> Value {
 #[track_caller]
 fn wait_for(cluster: &Cluster, id: u64, what: &str, member: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     wait::until(&format!("node {id} is {what}"), FOUND_WITHIN, || {
-        // A node that is starting doesn't answer yet.
+        // A node that is starting doesn't respond yet.
         let status = cluster.client(id).answer_within(REFUSED_WITHIN).get("/_/status").ok()?.json();
         is_so(&status[member]).then(|| status[member].clone())
     })
 }
 
-/// Waits until the node is in quarantine; what its status says of it.
+/// Waits until the node is in quarantine, and returns that part of its status.
 #[track_caller]
 fn wait_quarantined(cluster: &Cluster, id: u64) -> Value {
     wait_for(cluster, id, "in quarantine", "quarantine", Value::is_object)
@@ -63,13 +63,13 @@ fn put(cluster: &Cluster, id: u64, path: &str, value: &[u8]) {
     });
 }
 
-/// Says the fault's name in a command, without caring for the answer: the node may be refused meanwhile.
+/// Sends a command that triggers the fault. Ignores the response, because the node may be quarantined meanwhile.
 fn call_for(cluster: &Cluster, id: u64, fault: &str) {
     let path = format!("/kv/fault/{fault}");
     let _ = cluster.client(id).answer_within(CALLED_WITHIN).put(&path, format!("failpoint:{fault}").as_bytes());
 }
 
-/// Nothing is given out by a node that may be wrong.
+/// A node that may have diverged serves no data.
 #[track_caller]
 fn refuses_all(cluster: &Cluster, id: u64, kind: &str) {
     let client = || cluster.client(id).answer_within(REFUSED_WITHIN);
@@ -94,7 +94,7 @@ fn metric(cluster: &Cluster, id: u64, name: &str) -> u64 {
     value.and_then(|v| v.parse().ok()).unwrap_or_else(|| panic!("no {name} in\n{text}"))
 }
 
-/// What a node in quarantine says everywhere, and that the two digests differ.
+/// Checks everything that a quarantined node reports, and that the two digests differ.
 #[track_caller]
 fn says_why(cluster: &Cluster, id: u64, quarantine: &Value, what: &str) {
     assert_eq!(quarantine["what"], what);
@@ -113,7 +113,7 @@ fn says_why(cluster: &Cluster, id: u64, quarantine: &Value, what: &str) {
     });
 }
 
-/// The nodes answer, agree, and none of them is held.
+/// The nodes respond and agree, and none of them is held.
 #[track_caller]
 fn go_on(cluster: &Cluster, ids: &[u64]) {
     for id in ids {
@@ -146,7 +146,7 @@ fn let_lead(cluster: &mut Cluster, id: u64, should: bool, faults: &[(u64, &str)]
 }
 
 #[test]
-fn a_follower_that_differs_is_quarantined_and_stays_so() {
+fn a_diverged_follower_is_quarantined_across_restarts() {
     const FAULT: &str = "apply.corrupt-write=return";
     let mut cluster = cluster(&[(3, FAULT)], Options::default());
     let_lead(&mut cluster, 3, false, &[(3, FAULT)]);
@@ -158,7 +158,7 @@ fn a_follower_that_differs_is_quarantined_and_stays_so() {
     refuses_all(&cluster, 3, "quarantined");
     go_on(&cluster, &[1, 2]);
 
-    // A restart, now without the fault, must not give it a chance.
+    // A restart, even without the fault, must not end the quarantine.
     let stands_at = status(&cluster, 3)["applied_index"].clone();
     assert!(cluster.terminate(3).success(), "a node in quarantine stops when it is asked to");
     assert!(cluster.data(3).join("quarantine.json").exists());
@@ -196,7 +196,7 @@ fn the_log_of_a_node_in_quarantine_is_purged_too() {
         for _ in 0..2 {
             let before = purged(cluster, 3);
             wait::until("its log is purged", PURGED_WITHIN, || {
-                // The same keys again and again: a state that grows puts off the next snapshot.
+                // Reuse the keys: a growing state would postpone the next snapshot.
                 write(cluster, 1, count % 40..count % 40 + 10);
                 count += 10;
                 (purged(cluster, 3) > before).then_some(())
@@ -216,10 +216,10 @@ fn the_log_of_a_node_in_quarantine_is_purged_too() {
 }
 
 #[test]
-fn a_follower_that_differs_is_found_by_its_leaders_stamps_under_load() {
+fn a_diverged_follower_is_detected_under_load_by_the_digests_in_entries() {
     const FAULT: &str = "apply.corrupt-write=return";
     let mut options = Options::calm();
-    // Audits on suspicion only.
+    // Divergence checks run only after a digest mismatch.
     options.args.push("--audit-interval=1h".into());
     let mut cluster = Cluster::prepare(3, options, Some(slots::take()));
     cluster.set_variable(3, "FAILPOINTS", FAULT);
@@ -233,14 +233,14 @@ fn a_follower_that_differs_is_found_by_its_leaders_stamps_under_load() {
         let _ = cluster.client(1 + number % 2).put(&format!("/kv/load/{number}"), b"x");
         status(&cluster, 3)["quarantine"].is_object().then_some(())
     });
-    // It was the stamp that found it.
+    // The leader's digest in a log entry revealed the divergence.
     cluster.wait_said(3, 0, "waiting for the divergence check");
     refuses_all(&cluster, 3, "quarantined");
     go_on(&cluster, &[1, 2]);
 }
 
 #[test]
-fn a_leader_that_differs_hands_over_and_is_quarantined() {
+fn a_diverged_leader_transfers_leadership_and_is_quarantined() {
     const FAULT: &str = "apply.corrupt-write=return";
     let mut cluster = cluster(&[(1, FAULT)], Options::calm());
     let_lead(&mut cluster, 1, true, &[(1, FAULT)]);
@@ -252,7 +252,7 @@ fn a_leader_that_differs_hands_over_and_is_quarantined() {
     cluster.wait_said(1, 0, "transferring leadership");
     go_on(&cluster, &[2, 3]);
     assert_ne!(cluster.leader(), 1);
-    // Alone with one sound node it must be that one that leads, even after an election.
+    // With only one healthy node left, that one must be the leader, even after an election.
     let leader = cluster.leader();
     cluster.kill(leader);
     let survivor = [2, 3].into_iter().find(|id| *id != leader).expect("two are sound");
@@ -275,8 +275,8 @@ fn a_flipped_bit_in_a_value_nobody_reads_is_found_at_a_checkpoint() {
 }
 
 #[test]
-fn a_module_that_sees_its_nodes_clock_is_found_on_the_node_that_differs() {
-    // No module can see a clock of its node's: here one node's host breaks that rule.
+fn nondeterminism_on_one_node_quarantines_that_node() {
+    // Modules can't see a node's own clock. Here a fault exposes it on one node.
     let hostile = || Options { module: Some(paths::guest("hostile")), ..Options::default() };
     let mut cluster = cluster(&[(3, "apply.own-clock=return")], hostile());
     let_lead(&mut cluster, 3, false, &[(3, "apply.own-clock=return")]);
@@ -289,7 +289,7 @@ fn a_module_that_sees_its_nodes_clock_is_found_on_the_node_that_differs() {
 }
 
 #[test]
-fn a_module_that_sees_every_nodes_clock_stops_all() {
+fn nondeterminism_on_every_node_suspends_all_nodes() {
     const FAULT: &str = "apply.own-clock=return";
     let hostile = Options { module: Some(paths::guest("hostile")), ..Options::default() };
     let cluster = cluster(&[(1, FAULT), (2, FAULT), (3, FAULT)], hostile);
@@ -301,7 +301,7 @@ fn a_module_that_sees_every_nodes_clock_stops_all() {
 }
 
 #[test]
-fn two_that_differ_stop_until_the_third_decides() {
+fn two_nodes_that_disagree_are_suspended_until_the_third_decides() {
     const FAULT: &str = "apply.corrupt-write=return";
     let mut cluster = cluster(&[(2, FAULT)], Options::default());
     let_lead(&mut cluster, 1, true, &[(2, FAULT)]);
@@ -324,14 +324,14 @@ fn two_that_differ_stop_until_the_third_decides() {
 }
 
 #[test]
-fn an_entry_that_kills_is_held_and_can_be_skipped() {
+fn a_poison_entry_is_held_and_can_be_skipped() {
     const FAULT: &str = "apply.poison=return";
     let mut cluster = cluster(&[(1, FAULT), (2, FAULT), (3, FAULT)], Options::default());
     put(&cluster, 1, "/kv/before", b"here");
     call_for(&cluster, 1, "poison");
     let skip = wait_all_held(&mut cluster, FAULT);
 
-    // The log and the votes go on.
+    // Replication and voting continue.
     let leader = cluster.leader();
     cluster.kill(leader);
     let before = cluster.statuses().iter().filter_map(|s| s.last_log_index).max();
@@ -361,16 +361,16 @@ fn an_entry_that_kills_is_held_and_can_be_skipped() {
         restart_with(&mut cluster, id, FAULT, Some(&skip));
     }
     skipped_everywhere(&mut cluster, "one");
-    // Remembered: the log is applied anew, the fault is still there, and nobody gives the flag.
+    // The skip is persistent: the log is replayed with the fault still there, and without the flag.
     for id in cluster.ids() {
         restart_with(&mut cluster, id, FAULT, None);
     }
     skipped_everywhere(&mut cluster, "two");
 }
 
-/// Several entries are being applied when a process dies, and only one of them kills.
+/// Several entries are being applied when a process dies, and only one of them is the poison entry.
 #[test]
-fn an_entry_that_kills_is_found_beside_a_slow_module() {
+fn a_poison_entry_is_identified_while_another_module_is_slow() {
     const FAULT: &str = "apply.poison=return;apply.slow=return";
     let args = ["--admin-listen", "127.0.0.1:0"].map(Into::into).into();
     let mut cluster = cluster(&[(1, FAULT), (2, FAULT), (3, FAULT)], Options { args, ..Options::default() });
@@ -390,7 +390,7 @@ fn an_entry_that_kills_is_found_beside_a_slow_module() {
     skipped_everywhere(&mut cluster, "one");
 }
 
-/// Starts whatever dies again, until no node dies any more; what `--skip-entry` takes.
+/// Restarts crashed nodes until none crashes any more. Returns the value for `--skip-entry`.
 fn wait_all_held(cluster: &mut Cluster, fault: &str) -> String {
     let mut deaths = [0; 4];
     let skips = wait::until("all nodes hold the entry", FOUND_WITHIN, || {

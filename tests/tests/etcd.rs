@@ -22,15 +22,15 @@ fn compare(cluster: &Cluster, args: &[&str]) {
 }
 
 #[test]
-fn random_requests_are_answered_as_by_etcd() {
+fn random_requests_get_the_same_responses_as_from_etcd() {
     let requests = settings::number("RAFTLET_ETCD_REQUESTS", 3_000).to_string();
-    let seed = seed::rng("random_requests_are_answered_as_by_etcd").u32(..).to_string();
+    let seed = seed::rng("random_requests_get_the_same_responses_as_from_etcd").u32(..).to_string();
     compare(&start(3, Options::calm()), &["random", "-requests", &requests, "-seed", &seed]);
 }
 
-/// The one that it watches, the one that it writes to, and the leader: each is ended once.
+/// The node that it watches, the one that it writes to, and the leader are each killed once.
 #[test]
-fn a_client_of_etcd_loses_nothing_when_nodes_end() {
+fn an_etcd_client_loses_nothing_when_nodes_are_killed() {
     let mut cluster = start(3, Options::default());
     let nodes: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let mut client = Command::new(programs().join("compare"))
@@ -61,7 +61,7 @@ fn every_command_of_etcdctl_prints_what_it_prints_on_etcd() {
 
 /// As etcd's members do.
 #[test]
-fn a_node_without_a_leader_answers_what_needs_none() {
+fn a_node_without_a_leader_serves_requests_that_need_none() {
     let mut cluster = start(3, Options::default());
     let left = cluster.follower();
     let mut client = cluster.client(left);
@@ -96,10 +96,10 @@ fn a_node_without_a_leader_answers_what_needs_none() {
     assert!(told.any(|line| line.contains(r#""value":"YmFy""#)), "a watch is told of what was written before");
 }
 
-/// As etcd's watches do: a client that requires a leader gives up a watch which is refused for want of one.
+/// A client that requires a leader abandons a watch that is rejected for lack of one, so the request must wait.
 #[test]
-fn who_requires_a_leader_waits_for_an_election() {
-    // Longer than a node waits before it answers what needs no leader.
+fn a_request_that_requires_a_leader_waits_for_the_election() {
+    // Longer than a node waits before it serves requests that need no leader.
     let args = ["--election-min=3s", "--election-max=4s", "--request-timeout=5m"];
     let mut cluster = start(3, Options { args: args.map(Into::into).into(), ..Options::default() });
     let (leader, follower) = cluster.leader_and_follower();

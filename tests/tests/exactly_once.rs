@@ -20,7 +20,7 @@ fn with_module(name: &str) -> Cluster {
 }
 
 #[test]
-fn a_repetition_is_answered_as_the_first_time_through_faults_and_on_every_node() {
+fn a_retry_gets_the_original_response_on_every_node_despite_faults() {
     let mut cluster = Cluster::start(3);
     let nodes = cluster.addresses();
     let leader = cluster.leader();
@@ -66,7 +66,7 @@ fn a_repetition_is_answered_as_the_first_time_through_faults_and_on_every_node()
 }
 
 #[test]
-fn one_clock_that_is_stepped_ahead_forgets_no_key() {
+fn one_clock_that_jumps_ahead_expires_no_key() {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = Cluster::start_with(3, Options { clocks: true, ..Options::default() });
     let nodes = cluster.addresses();
@@ -89,7 +89,7 @@ fn one_clock_that_is_stepped_ahead_forgets_no_key() {
 }
 
 #[test]
-fn concurrent_repetitions_through_a_killed_leader_count_once() {
+fn concurrent_retries_are_applied_once_when_the_leader_is_killed() {
     const COMMANDS: u64 = 60;
     const REPEATERS: usize = 5;
     let mut rng = seed::rng("concurrent_repetitions");
@@ -165,7 +165,7 @@ fn a_key_is_for_one_request_and_must_be_well_formed() {
 }
 
 #[test]
-fn the_failure_of_a_command_is_its_reply() {
+fn a_failed_commands_response_is_recorded_too() {
     let cluster = with_module("hostile");
     let nodes = cluster.addresses();
     for name in ["trap", "panic", "loop"] {

@@ -26,7 +26,7 @@ fn example(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file)
 }
 
-/// Sends a command to one node after the other until one answers it.
+/// Sends a command to each node in turn until one responds.
 fn send(cluster: &Cluster, first: usize, key: &str, method: &str, path: &str, body: &Value) -> Response {
     insist_json(&cluster.addresses(), first, method, path, key, body)
 }
@@ -132,7 +132,7 @@ fn the_second_version_of_seats_keeps_those_of_the_first() {
     }
 }
 
-/// Hono's router, an engine for JavaScript, and the same promises.
+/// A JavaScript module with Hono's router has the same guarantees.
 #[test]
 fn a_service_in_javascript_works_like_any_other() {
     needs::require(&[needs::NODE]);
@@ -156,9 +156,9 @@ fn a_service_in_javascript_works_like_any_other() {
     }
 }
 
-/// Names that no node has would show nothing, for ever.
+/// A metric that no node exports would never show any data.
 #[test]
-fn the_dashboard_and_the_alerts_ask_for_figures_that_exist() {
+fn the_dashboard_and_the_alerts_use_metrics_that_exist() {
     let cluster = Cluster::start(1);
     assert!(cluster.client(1).put("/kv/a", b"x").expect("an answer").is_success());
     let metrics = cluster.client(1).get("/_/metrics").expect("an answer");
@@ -176,7 +176,7 @@ fn the_dashboard_and_the_alerts_ask_for_figures_that_exist() {
 }
 
 #[test]
-fn the_alerts_say_what_is_wrong_and_nothing_else() {
+fn the_alerts_fire_only_when_they_should() {
     needs::require(&[needs::PROMETHEUS]);
     let test = example("monitoring/alerts-test.yml");
     let command = ["test", "rules", test.to_str().expect("text")];
@@ -204,7 +204,7 @@ fn module_test_compares_with_what_was_recorded() {
 }
 
 #[test]
-fn module_test_finds_what_a_module_remembers_outside_its_store() {
+fn module_test_detects_state_outside_the_store() {
     let directory = tempfile::tempdir().expect("a directory");
     let script = directory.path().join("requests.http");
     fs::write(&script, "POST /static\n###\nPOST /static\n").expect("written");

@@ -30,7 +30,7 @@ const LARGE_BYTES: usize = 250_000;
 /// How long two nodes may take to make three snapshots each.
 const PURGED_WITHIN: Duration = wait::LONG;
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
-/// How long a leader without a quorum may take to log a write: later it refuses everything, because its lease is over.
+/// How long a leader without a quorum may take to log a write. Later its lease has expired, and it rejects all writes.
 const LOGGED_WITHIN: Duration = Duration::from_secs(5);
 
 #[test]
@@ -57,8 +57,8 @@ fn steps_of_elections() {
 }
 
 #[test]
-fn steps_of_snapshots_and_their_way() {
-    run("steps_of_snapshots_and_their_way", &[Reach::Snapshots, Reach::Fetches, Reach::Serves]);
+fn steps_of_snapshots_and_transfers() {
+    run("steps_of_snapshots_and_transfers", &[Reach::Snapshots, Reach::Fetches, Reach::Serves]);
 }
 
 fn run(name: &str, reaches: &[Reach]) {
@@ -166,7 +166,7 @@ impl Case<'_> {
         log.get(self.log_from..).unwrap_or(&log).to_owned()
     }
 
-    /// The failpoint has done what it can: the node is dead, or, if it goes on with errors, it has told of one.
+    /// The failpoint has fired: the node is dead or, if it tolerates errors, has logged one.
     fn reached(&mut self) -> bool {
         let ended = self.cluster.exited(self.armed).is_some();
         ended || matches!(self.how, How::Error(_, OnError::GoesOn)) && self.said().contains(self.how.trace())
@@ -312,7 +312,7 @@ impl Case<'_> {
         self.until("the node that was behind is ready", |c| ready(c, behind))
     }
 
-    /// The node ended as it should have, or goes on, and its log says why.
+    /// The node has exited or continued as expected, and has logged why.
     fn check(&mut self) {
         let said = self.said();
         if matches!(self.how, How::Error(_, OnError::GoesOn)) {

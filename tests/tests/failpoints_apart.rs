@@ -16,13 +16,13 @@ const WRITERS: usize = 8;
 const PROGRESS_WITHIN: Duration = wait::LONG;
 const REACHED_WITHIN: Duration = wait::LONG;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The host changes its state where this stands in a command, if it was started with the failpoint of this name.
+/// With the failpoint of this name, a node corrupts its state when a command contains this text.
 const CORRUPT: &str = "apply.corrupt-write=return";
 const CALL: &[u8] = b"failpoint:corrupt-write";
 
 #[test]
-fn steps_of_founding() {
-    let mut rng = seed::rng("steps_of_founding");
+fn steps_of_the_bootstrap() {
+    let mut rng = seed::rng("steps_of_the_bootstrap");
     for failpoint in failpoints::chosen(&[Reach::Founds, Reach::Joins]) {
         for how in failpoint.ways(&mut rng) {
             let cluster = found(failpoint, how, &mut rng);
@@ -84,8 +84,8 @@ fn steps_of_skipping() {
 }
 
 #[test]
-fn steps_of_a_reload() {
-    let mut rng = seed::rng("steps_of_a_reload");
+fn steps_of_a_resynchronization() {
+    let mut rng = seed::rng("steps_of_a_resynchronization");
     for failpoint in failpoints::chosen(&[Reach::Marks, Reach::Compacts, Reach::Rejoins]) {
         for how in failpoint.ways(&mut rng) {
             let cluster = reload(failpoint, how, &mut rng);
@@ -94,7 +94,7 @@ fn steps_of_a_reload() {
     }
 }
 
-/// A new cluster one of whose nodes dies while it comes into being.
+/// A node of a new cluster dies during the bootstrap.
 fn found(failpoint: &Failpoint, how: How, rng: &mut Rng) -> Cluster {
     let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
     let armed = if failpoint.reach == Reach::Founds { 1 } else { rng.u64(2..=3) };
@@ -120,7 +120,7 @@ fn diverge(failpoint: &Failpoint, how: How, rng: &mut Rng) -> Cluster {
     for id in 1..=3 {
         cluster.set_variable(id, "FAILPOINTS", &setting);
     }
-    // Node 1 founds the cluster and leads at first; the wrong one is that, or another.
+    // Node 1 bootstraps the cluster and is its first leader. Either it or another node diverges.
     let wrong = if failpoint.reach == Reach::Diverges { 1 } else { rng.u64(2..=3) };
     cluster.set_variable(wrong, "FAILPOINTS", &format!("{setting};{CORRUPT}"));
     println!("{setting}, wrong: node {wrong}");
@@ -134,7 +134,7 @@ fn diverge(failpoint: &Failpoint, how: How, rng: &mut Rng) -> Cluster {
     cluster
 }
 
-/// Starts what is dead, without failpoints. A node that is in quarantine is reloaded from the others first.
+/// Restarts the dead nodes without failpoints. A quarantined node is resynchronized first.
 fn heal(cluster: &mut Cluster, wrong: u64) {
     for id in cluster.ids() {
         if cluster.is_running(id) {
@@ -183,7 +183,7 @@ fn reload(failpoint: &Failpoint, how: How, rng: &mut Rng) -> Cluster {
     cluster
 }
 
-/// `raftlet node` with this command: how it ended and what it said.
+/// Runs `raftlet node` with this subcommand, and returns its exit status and output.
 fn on_stopped(command: &str, dir: &Path, directory: &Path, environment: &[(String, String)]) -> (ExitStatus, String) {
     let args = ["node".into(), command.into(), "--dir".into(), dir.into()];
     let mut process = Process::start_in(command, directory, &args, environment, Signal::KILL);
@@ -191,7 +191,7 @@ fn on_stopped(command: &str, dir: &Path, directory: &Path, environment: &[(Strin
     (status, process.stderr())
 }
 
-/// Until the failpoint has done what it can: the node is dead, or tells of the error, in its log from `log_from` on.
+/// Waits until the failpoint has fired: the node is dead, or its log has the error after `log_from`.
 fn wait_end(cluster: &mut Cluster, armed: u64, failpoint: &Failpoint, how: How, log_from: usize) {
     let said = |cluster: &Cluster| cluster.log(armed).split_off(log_from);
     if matches!(how, How::Error(_, OnError::GoesOn)) {

@@ -10,7 +10,7 @@ use raftlet_tests::{Client, Cluster, Fate, Load, Response, Status, seed, slots, 
 
 /// How long writes may take to be acknowledged again after a fault: an election, and clients whose requests hung.
 const PROGRESS_WITHIN: Duration = wait::LONG;
-/// How long a node may take for a refusal that it has to give.
+/// The timeout for an expected rejection.
 const REFUSED_WITHIN: Duration = wait::LONG;
 const WRITERS: usize = 10;
 
@@ -73,11 +73,11 @@ fn nodes_stopped_one_after_the_other_lose_nothing() {
     ledger.verify(&cluster);
 }
 
-/// Neither are they told so late that a client gives up, nor are they logged twice.
+/// The commands are neither delayed until the client gives up, nor logged twice.
 #[test]
-fn commands_on_a_connection_that_breaks_are_sent_again() {
+fn commands_on_a_broken_connection_are_resent() {
     const BREAKS: usize = 15;
-    // Whoever waits for a timeout waits for long.
+    // Long timeouts, so that a request that waits for one fails the test.
     let args = ["--request-timeout", "60s", "--admin-listen", "127.0.0.1:0"].map(Into::into).into();
     let cluster = Cluster::start_with(3, Options { args, proxied: true, ..Options::default() });
     let (leader, follower) = (cluster.leader(), cluster.follower());
@@ -111,7 +111,7 @@ fn commands_on_a_connection_that_breaks_are_sent_again() {
 }
 
 #[test]
-fn a_minority_refuses_until_the_others_are_back() {
+fn a_minority_rejects_requests_until_a_quorum_is_back() {
     let mut cluster = Cluster::start(3);
     write_until_acknowledged(&cluster, 1, "/kv/before", b"here");
     cluster.wait_converged();
@@ -134,7 +134,7 @@ fn a_minority_refuses_until_the_others_are_back() {
     recovers(&cluster, &refused);
 }
 
-/// What a node without a majority must answer; the refused writes.
+/// Checks the responses of a node without a quorum, and returns the rejected writes.
 fn refusals(cluster: &Cluster, node: u64, name: &str) -> Vec<(String, Fate)> {
     const WRITES: usize = 4;
     let client = || cluster.client(node).answer_within(REFUSED_WITHIN);
@@ -162,7 +162,7 @@ fn refusals(cluster: &Cluster, node: u64, name: &str) -> Vec<(String, Fate)> {
     })
 }
 
-/// All is well again, and nothing that was called rejected has happened.
+/// The cluster has recovered, and no rejected write was applied.
 fn recovers(cluster: &Cluster, refused: &[(String, Fate)]) {
     for node in cluster.ids() {
         write_until_acknowledged(cluster, node, "/kv/after", b"again");
@@ -184,7 +184,7 @@ fn write_until_acknowledged(cluster: &Cluster, node: u64, path: &str, value: &[u
 }
 
 #[test]
-fn a_paused_leader_does_not_answer_from_the_past() {
+fn a_paused_leader_serves_no_stale_read() {
     const ROUNDS: usize = 3;
     const READS: usize = 8;
     let mut cluster = Cluster::start(3);
@@ -229,7 +229,7 @@ fn a_slow_follower_catches_up() {
     ledger.verify(&cluster);
 }
 
-/// A large entry takes longer on its way than a follower that says nothing is waited for.
+/// A large entry is in flight for longer than the timeout for a silent follower.
 #[test]
 fn a_large_entry_passes_a_slow_link() {
     const BYTES: usize = 8 << 20;
@@ -265,7 +265,7 @@ fn empty_directories_never_elect_a_leader() {
 }
 
 #[test]
-fn founders_of_clusters_of_their_own_say_why_none_is_complete() {
+fn several_bootstrap_nodes_report_why_no_cluster_forms() {
     let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
     for id in cluster.ids() {
         let arguments = cluster.arguments(id, true);
@@ -291,7 +291,7 @@ fn a_wiped_directory_gives_no_vote() {
     cluster.kill_all();
     let ledger = load.stop();
     std::fs::remove_dir_all(cluster.data(3)).expect("the directory can be removed");
-    // Nodes 1 and 3 are no majority of those who know: with node 3's vote, writes would be lost.
+    // Nodes 1 and 3 both lack those writes, so node 3's vote would lose them.
     cluster.restart(1);
     cluster.restart(3);
     wait::until("node 1 answers", PROGRESS_WITHIN, || cluster.status(1));
@@ -313,7 +313,7 @@ fn a_wiped_directory_gives_no_vote() {
 }
 
 #[test]
-fn a_founder_alone_acknowledges_nothing() {
+fn a_bootstrap_node_alone_acknowledges_nothing() {
     const OBSERVED: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
     cluster.restart(1);
@@ -330,7 +330,7 @@ fn a_founder_alone_acknowledges_nothing() {
 }
 
 #[test]
-fn a_wiped_first_node_founds_no_second_cluster() {
+fn a_wiped_first_node_bootstraps_no_second_cluster() {
     const OBSERVED: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::start(3);
     write_until_acknowledged(&cluster, 2, "/kv/a", b"kept");
@@ -370,14 +370,14 @@ fn a_directory_of_another_cluster_is_refused() {
     let status = wait::until("the node ends", ELECT_WITHIN, || ours.exited(2));
     assert!(!status.success(), "{status}");
     assert!(ours.log(2).contains("cluster"), "{}", ours.log(2));
-    // The others go on and have nothing of the other cluster's.
+    // The others continue, and have no data of the other cluster.
     write_until_acknowledged(&ours, 1, "/kv/ours", b"2");
     assert_eq!(ours.client(3).get("/kv/theirs").expect("an answer").status, 404);
 }
 
 /// Node 1 led, and now reaches only node 2. Nodes 2, 3 and 4 reach each other, and nobody reaches node 5.
 #[test]
-fn a_majority_that_hears_each_other_elects_a_leader() {
+fn a_connected_quorum_elects_a_leader() {
     let cluster = Cluster::start_with(5, Options { proxied: true, ..Default::default() });
     let old = cluster.leader();
     let others: Vec<u64> = cluster.ids().filter(|id| *id != old).collect();
@@ -396,7 +396,7 @@ fn a_majority_that_hears_each_other_elects_a_leader() {
     cluster.wait_converged();
 }
 
-/// Why the node says that it isn't ready; its status says the same.
+/// The reason why the node isn't ready, which its status must report too.
 #[track_caller]
 fn wait_unready(cluster: &Cluster, node: u64) -> String {
     wait::until(&format!("node {node} isn't ready"), ELECT_WITHIN, || {
@@ -409,7 +409,7 @@ fn wait_unready(cluster: &Cluster, node: u64) -> String {
 }
 
 #[test]
-fn a_node_without_a_majority_is_not_ready_until_it_has_one() {
+fn a_node_is_not_ready_without_a_quorum() {
     let mut cluster = Cluster::start(3);
     for survives_leader in [true, false] {
         let leader = cluster.leader();

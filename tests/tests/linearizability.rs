@@ -35,7 +35,7 @@ fn five_nodes_under_faults() {
     prove("five_nodes_under_faults", 5, seconds() / 3, &kinds());
 }
 
-/// The one that is proved isn't alone, and the other one burns all the fuel that it has.
+/// The module under test runs alongside another one that exhausts its fuel.
 #[test]
 fn one_of_two_modules_under_faults() {
     prove("one_of_two_modules", 3, seconds() / 3, &kinds());
@@ -47,11 +47,11 @@ fn members_that_change_under_faults() {
     prove("members_that_change", 3, seconds() / 3, &[Member, KillLeader, Member, Cut, Member, PauseLeader]);
 }
 
-/// A leader that hears nothing for a while, and then all that was said to it meanwhile: what was said before it was
-/// replaced must not confirm its reads.
+/// A leader receives nothing for a while, and then all delayed messages. Those from before it was replaced must not
+/// confirm its reads.
 #[test]
-fn a_leader_that_hears_late() {
-    prove("a_leader_that_hears_late", 3, seconds() / 3, &[Fault::HalfIsolateLeader]);
+fn a_leader_with_delayed_messages() {
+    prove("a_leader_with_delayed_messages", 3, seconds() / 3, &[Fault::HalfIsolateLeader]);
 }
 
 fn seconds() -> Duration {
@@ -85,7 +85,7 @@ fn prove(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
     // A slow module makes snapshots due by its time, and not by the log's size. So the log may still have what a follower needs.
     let keeps_log = busy.is_some();
     drop(busy);
-    // All is healed: everybody must come back, agree, and serve.
+    // All faults are healed: every node must come back, converge and serve.
     cluster.restart_all();
     load.wait_for_more(FIRST_OPERATIONS, PROGRESS_WITHIN);
     let (history, generations) = load.stop();
@@ -105,11 +105,11 @@ fn prove(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
     }
 }
 
-/// The rig sees what it should see: reads that may be stale, recorded as if they might not, are a violation.
+/// Tests the harness: stale reads that are recorded as linearizable must be reported as a violation.
 #[test]
-fn stale_reads_are_found_out() {
+fn stale_reads_are_detected() {
     const ROUND: Duration = Duration::from_secs(3);
-    let mut rng = seed::rng("stale_reads_are_found_out");
+    let mut rng = seed::rng("stale_reads_are_detected");
     let mut cluster = start(3);
     let began = Instant::now();
     while began.elapsed() < LONG {
@@ -123,7 +123,7 @@ fn stale_reads_are_found_out() {
             println!("found after {:?}: {violation:?}", began.elapsed());
             return;
         }
-        // The keys of the next round begin anew.
+        // The next round uses new keys.
         clear(&cluster, generations);
     }
     panic!("stale reads under partitions passed as linearizable for {LONG:?}: the rig is blind");
@@ -156,7 +156,7 @@ fn kinds() -> Vec<Fault> {
     [&BASIC[..], &[Fault::ClockStep, Fault::Lag, Fault::Member]].concat()
 }
 
-/// A recorded history is judged again: `RAFTLET_LIN_HISTORY` is its file. Without it, there is nothing to do.
+/// Checks the recorded history in the file `RAFTLET_LIN_HISTORY` again. Does nothing without that variable.
 #[test]
 fn a_recorded_history() {
     let Some(path) = std::env::var_os("RAFTLET_LIN_HISTORY") else {

@@ -12,7 +12,7 @@ use raftlet_tests::{Cluster, paths, seed, wait};
 
 const SOON: Duration = wait::LONG;
 
-/// A client as a browser's EventSource is: it comes back, with the id of the last event that it has.
+/// A client that behaves like a browser's EventSource: it reconnects with the id of its last event.
 struct Source {
     address: SocketAddr,
     path: String,
@@ -64,9 +64,9 @@ impl Source {
     }
 }
 
-/// Whoever follows a module that takes long gets its changes, and asks no more often because others write.
+/// A subscriber of a slow module gets its changes, and writes to other modules cause no extra queries.
 #[test]
-fn a_slow_modules_answers_are_followed_beside_others_that_write() {
+fn a_subscription_to_a_slow_module_works_while_others_are_written() {
     let args = ["--admin-listen", "127.0.0.1:0"].map(Into::into).into();
     let mut cluster = Cluster::prepare(1, Options { args, ..Options::default() }, Some(raftlet_tests::slots::take()));
     cluster.set_variable(1, "FAILPOINTS", "apply.slow=return");
@@ -106,7 +106,7 @@ fn a_slow_modules_answers_are_followed_beside_others_that_write() {
 
 /// Nobody writes, so the replicated clock stands still.
 #[test]
-fn an_answer_changes_when_its_time_has_come() {
+fn a_subscription_is_updated_at_the_declared_time() {
     let options = Options { module: Some(paths::guest("hostile")), ..Options::default() };
     let cluster = Cluster::start_with(3, options);
     let soon = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970") + Duration::from_secs(2);
@@ -187,7 +187,7 @@ fn watched(nodes: u64) -> Cluster {
 }
 
 #[test]
-fn an_answer_says_itself_what_it_changes_with() {
+fn a_response_can_declare_the_keys_that_it_depends_on() {
     let cluster = watched(3);
     let put = |key: &str| {
         let put = cluster.client(1).put(key, b"x").expect("an answer");
@@ -205,9 +205,9 @@ fn an_answer_says_itself_what_it_changes_with() {
     }
 }
 
-/// The request is answered on one node when a write on another has made its answer.
+/// The request on one node completes when a write on another node produces its result.
 #[test]
-fn a_plain_request_waits_for_its_answer_and_a_stream_goes_on() {
+fn plain_http_supports_blocking_requests_and_streaming_responses() {
     let cluster = watched(3);
     let post = |path: &str| {
         let mut socket = TcpStream::connect(cluster.address(2)).expect("it listens");
@@ -235,7 +235,7 @@ fn a_plain_request_waits_for_its_answer_and_a_stream_goes_on() {
 }
 
 #[test]
-fn what_is_read_can_ask_for_a_command() {
+fn a_read_can_trigger_a_deferred_write() {
     let cluster = watched(3);
     let reads = |node: u64| cluster.client(node).get("/reads").expect("an answer");
     assert_eq!(reads(2).body, b"0\n");
@@ -243,7 +243,7 @@ fn what_is_read_can_ask_for_a_command() {
     assert!(reads(1).headers.iter().all(|(name, _)| name != "raftlet-then"));
     let said = cluster.client(1).request("POST", "/reads", &[("raftlet-again", "")], b"").expect("an answer");
     assert_eq!(said.status, 403, "a client says that it is the host");
-    // A module at `/` can't speak for the host to one below it.
+    // A module at `/` can't send host-initiated requests to a module below it.
     let deployed = cluster.data(1);
     let watch = paths::guest("watch");
     let args = ["module", "deploy", watch.to_str().expect("text"), "--at", "/below", "--dir"];
@@ -252,7 +252,7 @@ fn what_is_read_can_ask_for_a_command() {
     assert!(cluster.client(1).get("/reads?then=/below/reads").expect("an answer").is_success());
     let below = |node: u64| cluster.client(node).get("/below/reads?then=/none").expect("an answer").body;
     wait::never("the other module takes it", Duration::from_secs(1), || (below(1) != b"0\n").then(String::new));
-    // Whoever follows it isn't told again and again, because it was told.
+    // A subscription doesn't loop on the deferred writes that it triggers.
     let mut source = Source::new(cluster.address(3), "/reads");
     let first: u32 = source.next().expect("an event").1.parse().expect("a number");
     let second: u32 = source.next().expect("an event").1.parse().expect("a number");
@@ -267,7 +267,7 @@ fn what_is_read_can_ask_for_a_command() {
 }
 
 #[test]
-fn queries_are_told_of_the_cluster() {
+fn queries_receive_information_about_the_cluster() {
     let mut cluster = watched(3);
     let told = |cluster: &Cluster, node: u64| -> serde_json::Value {
         let reply = cluster.client(node).get("/cluster").expect("an answer");
@@ -289,7 +289,7 @@ fn queries_are_told_of_the_cluster() {
         let status: serde_json::Value = serde_json::from_slice(&status).expect("a document");
         assert_eq!(told["cluster"], status["cluster_id"], "{told}");
     }
-    // What a client says about it goes no further.
+    // A client's own header of that name is dropped.
     let said = cluster.client(1).request("POST", "/number", &[("raftlet-cluster", "mine")], b"").expect("an answer");
     assert!(said.status == 200 && said.body.len() > 2, "{said}");
     for node in cluster.ids() {
@@ -308,7 +308,7 @@ fn queries_are_told_of_the_cluster() {
 }
 
 #[test]
-fn whoever_follows_a_key_isnt_asked_about_others() {
+fn a_subscriber_gets_no_events_for_other_keys() {
     let cluster = Cluster::start_with(3, Options::calm());
     let mut sources: Vec<Source> =
         cluster.addresses().iter().map(|address| Source::new(*address, "/kv?prefix=a%2F&limit=10")).collect();

@@ -89,7 +89,7 @@ fn a_dead_node_is_replaced_with_two_commands_while_clients_write() {
 }
 
 #[test]
-fn a_place_goes_to_one_of_those_who_are_invited_to_it() {
+fn only_one_of_several_invited_nodes_replaces_a_voter() {
     let mut cluster = start(3);
     cluster.kill(3);
     let invitations: Vec<String> = (0..3).map(|_| invitation(&done(node(&cluster, 1, &["replace", "3"])))).collect();
@@ -105,7 +105,7 @@ fn a_place_goes_to_one_of_those_who_are_invited_to_it() {
     let mut third = Newcomer::start(&cluster, "third", &invitations[2]);
     assert!(!third.process().wait(PROGRESS_WITHIN).success());
     assert!(third.process().stderr().contains("has already replaced node 3"), "{}", third.process().stderr());
-    // Without a leader, who is alive is still known.
+    // Even without a leader, a node knows which peers are alive.
     cluster.kill(2);
     both[1 - late].process().kill();
     let answer = |member: &Value| member["answers"].as_bool();
@@ -116,11 +116,11 @@ fn a_place_goes_to_one_of_those_who_are_invited_to_it() {
 }
 
 #[test]
-fn who_was_removed_before_any_entry_came_learns_it() {
+fn a_node_that_was_removed_before_its_first_entry_finds_out() {
     let cluster = start(3);
     let invitation = invitation(&done(node(&cluster, 1, &["invite"])));
     let mut new = Newcomer::new(&paths::raftlet(), cluster.directory(), "new");
-    // It creates its log before it asks to be let in, and dies when it opens it afterwards.
+    // It creates its log before it requests to join, and dies when it opens the log afterwards.
     new.environment = vec![("FAILPOINTS".into(), "log.open=return".into())];
     new.run(&["--join", &invitation]);
     assert!(!new.process().wait(PROGRESS_WITHIN).success());
@@ -132,7 +132,7 @@ fn who_was_removed_before_any_entry_came_learns_it() {
 }
 
 #[test]
-fn a_stolen_directory_is_worth_nothing_when_the_key_was_replaced() {
+fn a_stolen_directory_grants_no_access_after_a_key_rotation() {
     let mut rng = seed::rng("a_stolen_directory");
     let mut cluster = start(3);
     let victim = cluster.follower();
@@ -176,7 +176,7 @@ fn a_stolen_directory_is_worth_nothing_when_the_key_was_replaced() {
 }
 
 #[test]
-fn a_node_that_comes_back_elsewhere_tells_the_others() {
+fn a_node_announces_its_new_address() {
     let cluster = start(3);
     let printed = done(node(&cluster, 1, &["invite"]));
     let mut new = Newcomer::start(&cluster, "new", &invitation(&printed));
@@ -194,7 +194,7 @@ fn a_node_that_comes_back_elsewhere_tells_the_others() {
 }
 
 #[test]
-fn a_revoked_invitation_lets_nobody_in() {
+fn a_revoked_invitation_admits_no_node() {
     let cluster = start(1);
     let invitation = invitation(&done(node(&cluster, 1, &["invite"])));
     done(node(&cluster, 1, &["invite", "--revoke", &invitation]));
@@ -204,10 +204,10 @@ fn a_revoked_invitation_lets_nobody_in() {
 }
 
 #[test]
-fn a_new_node_asks_until_there_is_a_majority() {
+fn a_joining_node_retries_until_there_is_a_quorum() {
     let mut cluster = start(3);
     let invitation = invitation(&done(node(&cluster, 1, &["invite"])));
-    // Whoever is left has nobody to ask.
+    // The remaining node has no quorum.
     let survivor = cluster.follower();
     cluster.ids().filter(|id| *id != survivor).for_each(|id| cluster.kill(id));
     let mut new = Newcomer::start(&cluster, "new", &invitation);
@@ -235,7 +235,7 @@ fn three_become_five_and_three_again() {
         .collect();
     assert_eq!(voters(&cluster, 1), [1, 2, 3, 4, 5]);
     assert_eq!(new[1].client().get("/kv/a").expect("an answer").body, b"1");
-    // Whoever leads goes too, and its id is never used again.
+    // The leader is removed too, and its id is never reused.
     let leader = cluster.leader();
     let other = if leader == 1 { 2 } else { 1 };
     done(node(&cluster, other, &["demote", &leader.to_string()]));
@@ -256,7 +256,7 @@ fn three_become_five_and_three_again() {
 }
 
 #[test]
-fn a_step_that_would_stop_the_cluster_is_refused() {
+fn a_change_that_would_lose_the_quorum_is_rejected() {
     let mut cluster = start(3);
     let dead = cluster.follower();
     cluster.kill(dead);
@@ -275,7 +275,7 @@ fn a_step_that_would_stop_the_cluster_is_refused() {
 }
 
 #[test]
-fn an_invitation_is_for_one_node_and_not_for_ever() {
+fn an_invitation_is_single_use_and_expires() {
     let cluster = start(1);
     let token = invitation(&done(node(&cluster, 1, &["invite", "--learner"])));
     let mut learner = Newcomer::start(&cluster, "learner", &token);
@@ -313,7 +313,7 @@ fn the_launcher_adds_nodes_to_a_cluster_of_its_own() {
     launcher.end_by(|process| process.signal(Signal::TERM));
     launcher.start(&[]);
     assert_eq!(launcher.client(4).get("/kv/a").expect("an answer").body, b"1");
-    // What was taken out stays down, also at the next start.
+    // A removed node stays down, also at the next start.
     let dir = launcher.dir().to_string_lossy().into_owned();
     done(run(&["node", "remove", "5", "--dir", &dir], COMMAND_WITHIN));
     wait::until("the launcher says so", PROGRESS_WITHIN, || {
@@ -327,7 +327,7 @@ fn the_launcher_adds_nodes_to_a_cluster_of_its_own() {
 }
 
 #[test]
-fn a_stranger_learns_who_a_node_is_and_nothing_else() {
+fn an_unauthenticated_peer_learns_only_the_nodes_identity() {
     needs::require(&[needs::CURL]);
     let cluster = start(3);
     let status: Value = cluster.client(1).get("/_/status").expect("a status").json();
@@ -363,7 +363,7 @@ fn a_stranger_learns_who_a_node_is_and_nothing_else() {
 }
 
 #[test]
-fn one_survivor_goes_on_when_a_majority_is_lost() {
+fn one_survivor_recovers_from_quorum_loss() {
     let mut cluster = start(3);
     for n in 0..20 {
         assert!(cluster.client(1).put(&format!("/kv/{n}"), b"1").expect("an answer").is_success());
@@ -387,7 +387,7 @@ fn one_survivor_goes_on_when_a_majority_is_lost() {
     }
     assert!(cluster.client(3).put("/kv/after", b"1").expect("an answer").is_success());
     assert_eq!(voters(&cluster, 3), [3]);
-    // One that comes back all the same is told, and serves nobody.
+    // A removed node that comes back anyway is rejected, and serves no requests.
     cluster.restart(1);
     assert!(!cluster.wait_exit(1).success());
     let mut new = Newcomer::start(&cluster, "new", &invitation(&done(node(&cluster, 3, &["invite"]))));
@@ -396,9 +396,9 @@ fn one_survivor_goes_on_when_a_majority_is_lost() {
     new.assert_same(cluster.address(3));
 }
 
-/// Nothing that a node shows to the others expires while it is away.
+/// A node's peer certificate doesn't expire while it is down.
 #[test]
-fn a_node_comes_back_whatever_its_clock_says() {
+fn a_node_reconnects_with_a_wrong_clock() {
     const YEARS_MS: i64 = 3 * 365 * 24 * 3_600_000;
     let mut cluster = Cluster::prepare(3, Options { clocks: true, ..Options::default() }, Some(slots::take()));
     cluster.restart_all();

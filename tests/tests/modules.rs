@@ -113,7 +113,7 @@ fn module_check_shows_what_a_module_is() {
 const HOSTILE: [&str; 8] = ["trap", "panic", "loop", "recurse", "alloc", "count-wrong", "garbage", "begin-wrong"];
 
 #[test]
-fn hostile_commands_hurt_nobody_but_themselves() {
+fn hostile_commands_do_not_affect_other_commands() {
     const CLIENTS: u64 = 12;
     const ROUNDS: u64 = 12;
     let mut rng = seed::rng("hostile_commands");
@@ -157,7 +157,7 @@ fn hostile_commands_hurt_nobody_but_themselves() {
     assert_eq!(terms, terms_before, "hostile commands caused an election");
 }
 
-/// A command that must be answered with an error of its own.
+/// A command that must get its own error response.
 fn be_hostile(client: &mut Client, name: &str) {
     let reply = client.request("POST", &format!("/{name}"), &[], b"").expect("an answer");
     assert_eq!(reply.refusal(), Some(Outcome::Rejected), "{name}: {reply}");
@@ -165,7 +165,7 @@ fn be_hostile(client: &mut Client, name: &str) {
     assert!(matches!(reply.status, 500 | 503), "{name}: {reply}");
 }
 
-/// Writes in the same batches. Only a batch without fuel is an excuse, and then it may be sent again.
+/// Writes in the same batches. They may fail only if their batch ran out of fuel, and are then retried.
 fn write_between_the_hostile(client: &mut Client, key: &str) {
     const TRIES: usize = 200;
     for _ in 0..TRIES {
@@ -179,7 +179,7 @@ fn write_between_the_hostile(client: &mut Client, key: &str) {
 }
 
 #[test]
-fn hostile_queries_are_answered_with_errors() {
+fn hostile_queries_get_errors() {
     let cluster = with_module(3, "hostile");
     cluster.leader();
     let term = cluster.status(1).map(|s| s.term);

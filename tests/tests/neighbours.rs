@@ -15,7 +15,7 @@ use raftlet_tests::process::run;
 use raftlet_tests::{Client, Cluster, paths, released, seed, settings, wait};
 
 const TENANTS_DEFAULT: u64 = 10;
-/// Each greedy one may have so much.
+/// The quota of each greedy tenant.
 const ROOM: usize = 300_000;
 const KILLS: usize = 4;
 /// Between two requests of a tenant.
@@ -24,13 +24,13 @@ const PACE: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Habit {
     Honest,
-    /// Asks for everybody's data.
+    /// Requests the other tenants' data.
     Curious,
     /// Writes as much as it can.
     Greedy,
     /// Its commands burn all the fuel they have.
     Slow,
-    /// Its token ends on the way.
+    /// Its token is revoked during the test.
     Revoked,
 }
 
@@ -92,7 +92,7 @@ fn operate(cluster: &Cluster, command: &[&str]) -> String {
             list.status.success()
         })?;
         let done = run(&[command, &["--dir", dir.to_str().expect("text")]].concat(), wait::LONG);
-        // It may have been done without anybody being told.
+        // The command may have succeeded without a response.
         (done.status.success() || done.stderr.contains("there is no token")).then_some(done)
     });
     done.stdout.trim().to_owned()
@@ -103,12 +103,12 @@ fn limit(cluster: &Cluster, path: &str) {
 }
 
 #[test]
-fn whoever_behaves_notices_nothing_of_the_others() {
+fn well_behaved_tenants_are_unaffected_by_the_others() {
     live_together("neighbours", false);
 }
 
 #[test]
-fn nor_does_anybody_in_a_cluster_that_is_upgraded() {
+fn tenants_stay_isolated_during_an_upgrade() {
     if released::can_run() {
         live_together("neighbours_of_two_releases", true);
     }

@@ -31,7 +31,7 @@ fn done(finished: Finished) -> String {
     finished.stdout
 }
 
-/// Replaces the certificate and its key. The name in it isn't the address by which commands come.
+/// Replaces the certificate and its key. Its name differs from the address that CLI commands use.
 fn certify(certificate: &Path, key: &Path) {
     needs::require(&[needs::OPENSSL]);
     let mut openssl = Command::new("openssl");
@@ -42,7 +42,7 @@ fn certify(certificate: &Path, key: &Path) {
 }
 
 #[test]
-fn commands_trust_a_node_with_a_certificate_of_ones_own() {
+fn cli_commands_trust_a_node_with_a_custom_certificate() {
     let directory = tempfile::tempdir().expect("a directory");
     let (certificate, key) = (directory.path().join("cert.pem"), directory.path().join("key.pem"));
     certify(&certificate, &key);
@@ -84,7 +84,7 @@ fn status_finds_members_wherever_they_listen() {
 }
 
 #[test]
-fn the_first_machines_service_has_started_before_there_are_others() {
+fn the_first_nodes_service_starts_without_waiting_for_its_peers() {
     let mut cluster = Cluster::prepare(3, Options::default(), None);
     let place = cluster.directory().join("notify");
     let manager = UnixDatagram::bind(&place).expect("a socket");
@@ -152,7 +152,7 @@ fn has(directory: &Path, bytes: &[u8]) -> bool {
 }
 
 #[test]
-fn a_new_clusters_module_is_as_the_first_start_says() {
+fn the_first_start_configures_a_new_clusters_module() {
     let mut cluster =
         Cluster::prepare(1, Options { module: Some(paths::guest("counter2")), ..Options::default() }, None);
     let secret = cluster.directory().join("secret");

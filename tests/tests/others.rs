@@ -13,7 +13,7 @@ use raftlet_tests::{Client, Cluster, Process, etcd, needs, paths, slots, wait};
 
 const WITHIN: Duration = wait::LONG;
 
-/// Says what the program has said, if its test fails.
+/// Prints the program's output if its test fails.
 struct Program(Process);
 
 impl Program {
@@ -41,7 +41,7 @@ fn endpoints(cluster: &Cluster, before_each: &str) -> String {
     cluster.addresses().iter().map(|address| format!("{before_each}{address}")).collect::<Vec<_>>().join(",")
 }
 
-/// A request on its way to a node that ends fails, as with etcd. This one can be repeated.
+/// As with etcd, a request in flight to a node that is killed fails. This one is safe to retry.
 fn put(cluster: &Cluster, key: &str, value: &str) {
     wait::until("a key is written", WITHIN, || {
         let mut etcdctl = Command::new(etcd::programs().join("etcdctl"));
@@ -61,7 +61,7 @@ fn without_each(cluster: &mut Cluster, mut work: impl FnMut(&Cluster, u64)) {
 }
 
 #[test]
-fn traefik_takes_changed_routes() {
+fn traefik_receives_changed_routes() {
     let traefik = needs::program(needs::TRAEFIK, "traefik");
     let mut cluster = start();
     let held = Reserved::any().expect("a free port");
@@ -93,7 +93,7 @@ fn traefik_takes_changed_routes() {
 }
 
 #[test]
-fn coredns_answers_with_changed_records() {
+fn coredns_serves_changed_records() {
     let mut cluster = start();
     let held = Reserved::any().expect("a free port");
     let address = held.address();
@@ -142,7 +142,7 @@ fn kubernetes_loses_no_object() {
 }
 
 #[test]
-fn kubernetes_moves_from_an_etcd_and_to_another_one() {
+fn kubernetes_migrates_from_etcd_and_back() {
     kubernetes("move.sh");
 }
 

@@ -19,7 +19,7 @@ fn workspace() -> &'static Path {
 }
 
 #[test]
-fn packages_are_whole() {
+fn packages_are_complete() {
     needs::require(&[needs::PACKAGING]);
     let directory = tempfile::tempdir().expect("a directory");
     let out = directory.path().join("out");

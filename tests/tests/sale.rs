@@ -81,7 +81,7 @@ fn has(directory: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn each_seat_is_sold_once_and_no_log_has_what_lets_a_customer_in() {
+fn each_seat_is_sold_once_and_no_log_contains_a_credential() {
     let mut rng = seed::rng("a_sale");
     let args = vec!["--admin-listen=127.0.0.1:0".into()];
     let module = Some(paths::guest("tickets"));
@@ -96,7 +96,7 @@ fn each_seat_is_sold_once_and_no_log_has_what_lets_a_customer_in() {
     let (provider, end) = (charges.clone(), Arc::new(Notify::new()));
     let charge = async move |task: Task<Value>| {
         let (rng, charges) = &mut *provider.lock().expect("no code panics under this lock");
-        // It comes again after a second, then two, then four.
+        // It is retried after one second, then two, then four.
         let mut works = || task.attempt > 3 || rng.bool();
         if works() {
             charges.insert(task.id.clone(), task.data["order"].as_u64().expect("a number"));

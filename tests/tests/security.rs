@@ -39,7 +39,7 @@ impl Alone {
         let alone = Alone { directory, listen, _process: process };
         wait::until("the node is ready", WITHIN, || {
             let status = alone.raftlet(&["cluster", "status", "--json"]);
-            // The authority is written down when the cluster is founded.
+            // The CA certificate is written during the bootstrap.
             (status.stdout.contains("\"role\":\"leader\"") && alone.dir().join("ca.pem").exists()).then_some(())
         });
         alone
@@ -72,7 +72,7 @@ fn status(answer: Result<raftlet_client::Reply, Error>) -> u16 {
 }
 
 #[test]
-fn a_token_opens_what_it_is_for_until_it_is_revoked() {
+fn a_token_grants_its_role_and_path_until_it_is_revoked() {
     let node = Alone::start("127.0.0.1", &["--tls", "--tokens"]);
     let made = node.raftlet(&["token", "create", "--name", "ci", "--role", "write", "--path", "/kv/ci/"]);
     let token = made.stdout.trim().to_owned();
@@ -105,7 +105,7 @@ fn a_token_opens_what_it_is_for_until_it_is_revoked() {
         let done = run(&[&bench[..], &secured].concat(), WITHIN);
         assert!(done.status.success(), "{}", done.stderr);
     }
-    // Whoever has the new file is served by nodes with old and with new certificates.
+    // A client with the new file trusts nodes with old and with new certificates.
     let before = fs::read_to_string(&ca).expect("the authority");
     assert!(node.raftlet(&["node", "rekey"]).status.success());
     wait::until("the file has both authorities", WITHIN, || {
@@ -206,7 +206,7 @@ fn a_client_may_renew_its_certificate() {
 }
 
 #[test]
-fn beyond_loopback_a_node_is_closed_unless_it_is_told_otherwise() {
+fn a_non_loopback_address_requires_tls_and_tokens_by_default() {
     let node = Alone::start("0.0.0.0", &[]);
     let plain = raftlet_tests::Client::new(node.listen.address()).get("/kv/a").expect("an answer");
     assert!(plain.status == 400 && String::from_utf8_lossy(&plain.body).contains("HTTPS"), "{plain}");
@@ -221,7 +221,7 @@ fn beyond_loopback_a_node_is_closed_unless_it_is_told_otherwise() {
 
 /// With the files of `examples/monitoring`, of which only the addresses are other ones.
 #[test]
-fn prometheus_reads_the_figures_over_tls() {
+fn prometheus_scrapes_metrics_over_tls() {
     needs::require(&[needs::PROMETHEUS]);
     let node = Alone::start("127.0.0.1", &["--tls", "--tokens"]);
     let made = node.raftlet(&["token", "create", "--name", "prometheus", "--role", "read"]);
@@ -240,7 +240,7 @@ fn prometheus_reads_the_figures_over_tls() {
     let port = Reserved::any().expect("a free port");
     let args = [
         format!("--config.file={}", directory.join("prometheus.yml").display()),
-        format!("--storage.tsdb.path={}", directory.join("figures").display()),
+        format!("--storage.tsdb.path={}", directory.join("metrics").display()),
         format!("--web.listen-address={}", port.address()),
     ];
     let _prometheus = Process::start_program(
@@ -251,11 +251,11 @@ fn prometheus_reads_the_figures_over_tls() {
         &[],
         Signal::KILL,
     );
-    wait::until("Prometheus has the node's figures", WITHIN, || {
+    wait::until("Prometheus has the node's metrics", WITHIN, || {
         let answer = raftlet_tests::Client::new(port.address()).get("/api/v1/query?query=raftlet_ready").ok()?;
         // 503 while it starts.
-        let figures = (answer.status == 200).then(|| answer.json())?;
-        let found = &figures["data"]["result"][0];
+        let metrics = (answer.status == 200).then(|| answer.json())?;
+        let found = &metrics["data"]["result"][0];
         (found["metric"]["cluster"] == "shop" && found["value"][1] == "1").then_some(())
     });
 }

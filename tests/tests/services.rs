@@ -94,7 +94,7 @@ fn a_lock_has_one_holder_and_its_tokens_grow() {
     const TURNS: usize = 60;
     let mut cluster = start("lock");
     let clients: Vec<Caller> = (0..4).map(|number| Caller::new(&cluster, &format!("client{number}"))).collect();
-    // What the lock protects: it refuses who comes with a lower token than the last one.
+    // The protected resource, which rejects a fencing token that is lower than the last one.
     let turns = Mutex::new(Vec::<u64>::new());
     std::thread::scope(|scope| {
         for client in &clients {
@@ -125,7 +125,7 @@ fn a_lock_has_one_holder_and_its_tokens_grow() {
 }
 
 #[test]
-fn a_limit_is_exact_whichever_node_is_asked() {
+fn a_rate_limit_is_exact_across_nodes() {
     const BURST: usize = 100;
     let mut cluster = start("limits");
     let clients: Vec<Caller> = (0..4).map(|number| Caller::new(&cluster, &format!("client{number}"))).collect();
@@ -151,7 +151,7 @@ fn a_limit_is_exact_whichever_node_is_asked() {
     assert!((BURST as u64..=BURST as u64 + added).contains(&granted), "{granted} were granted");
 }
 
-/// A site that is called, and remembers by which keys.
+/// The called site, which records the idempotency keys.
 fn site(keys: Arc<Mutex<Vec<String>>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("it is bound");
@@ -220,6 +220,6 @@ fn cron_makes_each_call_while_leaders_and_workers_are_killed() {
     drop(worker);
     let keys = keys.lock().unwrap();
     let different: BTreeSet<&String> = keys.iter().collect();
-    // Only a call in a worker's hand when it was killed may be made again.
+    // Only a call that was in flight when its worker was killed may be repeated.
     assert!(keys.len() - different.len() <= 3, "{keys:?}");
 }

@@ -127,7 +127,7 @@ fn a_node_without_a_usable_snapshot_refuses_to_start_and_names_the_files() {
         assert!(log.contains(&format!("damaged-{name}")), "{name} isn't named");
     }
     assert!(log.contains("the log begins after entry"), "the reason isn't told");
-    // It stays refused: nothing was changed that would let it begin anew.
+    // It still refuses to start: the failed start has changed nothing.
     cluster.restart(1);
     assert!(!cluster.wait_exit(1).success());
     // With one of them repaired it starts.

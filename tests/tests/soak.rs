@@ -21,7 +21,7 @@ const SECONDS_DEFAULT: u64 = 30;
 const NODES: u64 = 3;
 const CLIENTS: usize = 32;
 const VALUE_BYTES: usize = 256;
-/// A run of this length or more is a long one: a restart each minute, and figures good enough to be judged.
+/// A run of at least this length restarts a node every minute, and has enough samples to be evaluated.
 const LONG: Duration = Duration::from_secs(300);
 /// Memory, disk and latency are judged in runs of at least this length.
 const JUDGED: Duration = Duration::from_secs(600);
@@ -64,7 +64,7 @@ fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
     let period = Duration::from_secs(if length < LONG { 10 } else { 60 });
     let mut rng = seed::rng("soak");
     let mut args = settings::frequent_snapshots(if length < LONG { "2MiB" } else { "64MiB" });
-    // What a busy machine answers late is no trouble.
+    // Slow responses on a busy machine are not failures.
     args.push("--request-timeout=5m".into());
     let mut cluster = Cluster::start_with(NODES, Options { args, ..Options::default() });
     let shared = Shared {
@@ -111,8 +111,8 @@ fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Du
     let began = Instant::now();
     for turn in 1.. {
         let due = period * turn;
-        // The last restart has a whole period of peace after it. A long run has no more of them in its last third: what
-        // a process gathers slowly would never show if each lived for minutes only.
+        // The last restart is followed by a whole quiet period. A long run has no restarts in its last third, because a
+        // slow leak would never show in processes that live for only minutes.
         let last = if length < LONG { length.saturating_sub(period) } else { length * 2 / 3 };
         if due > last {
             break;

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 const WITHIN: Duration = wait::LONG;
 
-/// What a client does beside talking.
+/// The client's calls other than the bidirectional stream.
 const CALLS: &str = r#"
 import sys, grpc, chat_pb2 as chat, chat_pb2_grpc
 stub = chat_pb2_grpc.ChatStub(grpc.insecure_channel(sys.argv[1]))
@@ -93,7 +93,7 @@ impl Drop for Talker {
 }
 
 #[test]
-fn stubs_made_by_protoc_call_a_module() {
+fn stubs_generated_by_protoc_call_a_module() {
     needs::require(&[needs::PYTHON_GRPC]);
     let mut cluster = Cluster::start_with(3, Options { module: Some(paths::guest("chat")), ..Options::default() });
     let stubs = stubs();

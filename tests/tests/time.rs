@@ -29,14 +29,14 @@ fn operate(cluster: &Cluster, command: &[&str]) -> String {
     done.stdout
 }
 
-/// The requests that the module has put off.
+/// The module's scheduled requests.
 fn requests(cluster: &Cluster) -> Value {
     let list: Value = serde_json::from_str(&operate(cluster, &["schedule", "list", "--json"])).expect("JSON");
     list["modules"][0].clone()
 }
 
 #[test]
-fn a_key_with_a_time_to_live_goes_by_itself() {
+fn a_key_with_a_ttl_expires_without_traffic() {
     let cluster = start("kv");
     let started = Instant::now();
     let put = cluster.client(1).put("/kv/a?ttl=2s", b"x").expect("an answer");
@@ -54,10 +54,11 @@ fn a_key_with_a_time_to_live_goes_by_itself() {
     });
 }
 
-/// Each of many requests adds one to a counter of its own. Meanwhile leaders are killed, the module is replaced, nodes come back from
-/// snapshots; and a cluster that is made of a backup goes on where that was taken. `RAFTLET_REQUESTS`: how many there are.
+/// Each of many scheduled requests increments its own counter. Meanwhile leaders are killed, the module is replaced,
+/// and nodes install snapshots. A cluster that is restored from a backup continues from that point. `RAFTLET_REQUESTS`
+/// sets the number of requests.
 #[test]
-fn each_request_that_was_put_off_takes_effect_once_whatever_happens() {
+fn each_scheduled_request_takes_effect_once_despite_faults() {
     let count: u64 = settings::number("RAFTLET_REQUESTS", 300);
     let (begin, span, kills) = if count > 1_000 { (10_000, 60_000, 5) } else { (3_000, 15_000, 2) };
     let mut rng = seed::rng("each_request_that_was_put_off");
@@ -127,7 +128,7 @@ fn assert_all_ran_once(cluster: &Cluster, count: u64) {
 }
 
 #[test]
-fn a_request_that_fails_stays_until_somebody_looks() {
+fn a_failed_scheduled_request_is_kept_for_the_operator() {
     let cluster = start("later");
     let put = cluster.client(1).request("POST", "/fail?ms=0", &[], b"").expect("an answer");
     assert_eq!(put.status, 200, "{put}");

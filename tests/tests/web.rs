@@ -32,7 +32,7 @@ fn run(command: &mut Command) -> String {
 }
 
 #[test]
-fn clients_made_of_a_modules_routes_work() {
+fn clients_generated_from_a_modules_routes_work() {
     let directory = directory();
     let tool = |name: &str| {
         let mut command = Command::new(directory.join("node_modules/.bin").join(name));

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
-/// When the provider does what it is asked for.
+/// When the provider makes the charge.
 const TROUBLES_MAX: u32 = 3;
 
 /// A provider of payments. It fails half of the time, before or after it has charged.
@@ -43,7 +43,7 @@ struct Charge {
 enum Answer {
     Charged,
     Refused,
-    /// Charged, and the answer comes when nobody waits for it any more.
+    /// Charged, but the response arrives after the worker has given up.
     Late,
 }
 
@@ -187,7 +187,7 @@ fn two_workers_share_tasks_and_each_is_reported_once() {
             let (rig, provider) = (&rig, &provider);
             scope.spawn(move || {
                 for order in (part..ORDERS).step_by(8) {
-                    // It is called by hand alone.
+                    // It is only triggered manually.
                     let job = json!({ "pattern": "0 0 29 2 *", "url": format!("http://{}/charges", provider.address), "body": order, "seconds": 2 });
                     rig.send(&format!("PUT /jobs/{order}"), &job);
                     rig.send(&format!("POST /jobs/{order}/run"), &Value::Null);
@@ -246,7 +246,7 @@ fn cron_makes_each_call_while_leaders_and_workers_are_killed() {
 }
 
 #[test]
-fn a_worker_that_stops_gives_back_what_it_has_and_a_panic_is_a_failure() {
+fn a_stopping_worker_releases_its_tasks_and_a_panic_is_a_failure() {
     let rig = Rig::start();
     for name in ["panics", "hangs"] {
         rig.send(&format!("PUT /jobs/{name}"), &json!({ "pattern": "0 0 29 2 *", "url": "http://localhost/" }));

@@ -1,4 +1,4 @@
-// A client that other people's tools make of `/_/openapi.json`.
+// A client that third-party tools generate from `/_/openapi.json`.
 import createClient from "openapi-fetch";
 import type { paths } from "./api.js";
 

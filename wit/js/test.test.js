@@ -322,7 +322,7 @@ test('a simulation is short if much is scheduled', async () => {
   assert.ok(ticks < 50_000, `${ticks}`);
 });
 
-test('a request in a simulation says who asks', async () => {
+test('a request in a simulation has a caller', async () => {
   const host = new TestHost({
     fetch(request, { context }) {
       if (request.method === 'POST') return new Response('', { headers: { 'set-cookie': 'a=b' } });

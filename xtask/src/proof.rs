@@ -159,7 +159,7 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     let tests = proof.tests.iter().flat_map(|test| ["--test", test]);
     // Those with this in their names need what only dev builds have.
     let skipped: &[&str] = if options.release { &["--skip", "failpoint"] } else { &[] };
-    // The whole workspace is named for the features of its dependencies only: else they would be built anew.
+    // `--workspace` only selects the same features as other builds, so that no dependency is compiled again.
     let mut command =
         cmd!(sh, "{cargo} test --locked --workspace {tests...} -- --nocapture --test-threads 2 {skipped...}")
             .env("RAFTLET_BIN", binary)

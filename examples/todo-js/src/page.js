@@ -1,4 +1,4 @@
-/** The page asks the same service that it comes from. Paths are relative, so that the module may be mounted anywhere. */
+/** The page calls the service that serves it. Its paths are relative, so the module can be deployed at any path. */
 export const page = `<!doctype html>
 <html lang="en">
 <meta charset="utf-8">

@@ -13,7 +13,7 @@ var roles = []string{"root", "red", "green", ""}
 
 func (g *generator) one(names []string) string { return names[g.Intn(len(names))] }
 
-// What switches users on, so that all that follows is refused or allowed by them.
+// The requests that enable authentication for all later ones.
 func prologue() (steps []step) {
 	add := func(name string, request proto.Message) { steps = append(steps, step{service + name, request, ""}) }
 	for _, user := range users[:3] {

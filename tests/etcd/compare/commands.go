@@ -17,7 +17,7 @@ const commandPatience = 10 * time.Second
 type command struct {
 	line  string
 	input string
-	// For one that goes on by itself: it is ended after so many lines.
+	// For a command that doesn't exit: it is stopped after this many lines.
 	lines int
 	// The lines come in any order.
 	anyOrder bool
@@ -123,7 +123,7 @@ var list = []command{
 	{line: "user list"},
 }
 
-// What two clusters can't have in common: ids, times, sizes and addresses.
+// Values that differ between any two clusters: ids, times, sizes and addresses.
 var replacements = []struct {
 	pattern *regexp.Regexp
 	with    string
@@ -189,7 +189,7 @@ func run(etcdctl, address, line string, command command) string {
 		panic(err)
 	}
 	process.Stdout, process.Stderr = writer, writer
-	// An interactive command goes on as long as its input.
+	// An interactive command runs until its input ends.
 	if command.lines > 0 {
 		input, keep, _ := os.Pipe()
 		keep.WriteString(command.input)

@@ -7,7 +7,7 @@ import (
 	"go.etcd.io/etcd/server/v3/embed"
 )
 
-// An etcd of one member, its address, and what ends it.
+// Starts a single-member etcd. Returns its address and a function that stops it.
 func start() (string, func()) {
 	folder, err := os.MkdirTemp("", "etcd-")
 	if err != nil {

@@ -14,8 +14,8 @@ const (
 	leaseSecs = 10
 )
 
-// Writes numbers with etcd's own client, and hears them from a watch, while somebody else ends nodes: at each line of the output that begins
-// with "written". All must come, in order, and a lease that is kept must still be there.
+// Writes numbers with etcd's own client and receives them from a watch, while the test kills a node at each output line
+// that starts with "written". All must arrive in order, and a lease that is kept alive must survive.
 func follow(nodes []string, count int) int {
 	client, err := clientv3.New(clientv3.Config{Endpoints: nodes, DialTimeout: patience, DialKeepAliveTime: time.Second, DialKeepAliveTimeout: time.Second})
 	if err != nil {
@@ -54,7 +54,7 @@ func follow(nodes []string, count int) int {
 				fmt.Println("heard", number, "at revision", event.Kv.ModRevision, "behind", next-1, "at", revision)
 				return 1
 			}
-			// One whose answer was lost was written again.
+			// A write whose response was lost has been retried.
 			next, revision = max(next, number+1), event.Kv.ModRevision
 		}
 	}

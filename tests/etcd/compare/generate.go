@@ -9,11 +9,11 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Makes requests that often meet each other: few keys, few leases, revisions near the present one.
+// Generates requests that often conflict: few keys, few leases, and revisions near the current one.
 type generator struct {
 	*rand.Rand
 	revision int64
-	// No range ends before it begins. Whether a user may read such a one depends on the shape of a tree in etcd.
+	// No range ends before it starts. In etcd, the permission to read such a range depends on the shape of a tree.
 	ordered bool
 }
 
@@ -67,7 +67,7 @@ func (g *generator) rangeRequest() *pb.RangeRequest {
 	}
 	if g.chance(30) {
 		r.SortOrder = pb.RangeRequest_SortOrder(g.Intn(3))
-		// Of the other targets, equal ones come in any order.
+		// With other sort targets, the order of equal values is unspecified.
 		if g.chance(10) && r.Limit == 0 {
 			r.SortTarget = pb.RangeRequest_SortTarget(g.Intn(5))
 		}

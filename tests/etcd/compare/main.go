@@ -1,4 +1,4 @@
-// Starts an etcd, sends the same requests to it and to the module, and compares the answers.
+// Starts an etcd, sends the same requests to it and to the module, and compares the responses.
 //
 //	compare random [-requests N] [-seed N] [-watches=false] ADDRESS,ADDRESS...    random ones, by gRPC, to the module's nodes in turn
 //	compare commands -etcdctl FILE ADDRESS                       every command of etcdctl, by what it prints

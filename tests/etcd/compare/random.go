@@ -26,7 +26,7 @@ import (
 const (
 	patience       = 30 * time.Second
 	differencesMax = 10
-	// Of the requests, the last so many hundredths have users.
+	// The percentage of requests, at the end of the run, that are sent with authentication enabled.
 	withUsers = 30
 )
 
@@ -37,7 +37,7 @@ type step struct {
 }
 
 type server struct {
-	// One for each node; they are asked in turn.
+	// One for each node, used round robin.
 	nodes []*grpc.ClientConn
 	next  int
 	// Of users, by their names.
@@ -56,7 +56,7 @@ func connect(addresses ...string) *server {
 	return s
 }
 
-// The answer, or the error as text.
+// The response, or the error as text.
 func (s *server) ask(step step) (proto.Message, string) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
@@ -88,14 +88,14 @@ func newReply(method string) proto.Message {
 	return kind.New().Interface()
 }
 
-// Takes out what two clusters can't have in common, and puts in order what has none.
+// Removes what differs between any two clusters, and sorts what has no defined order.
 func clean(message proto.Message) string {
 	switch m := message.(type) {
 	case *pb.LeaseTimeToLiveResponse:
 		m.TTL = min(m.TTL, 0)
 		slices.SortFunc(m.Keys, bytes.Compare)
 	case *pb.AuthRoleGetResponse:
-		// They stand by key; those with the same one have no order.
+		// They are sorted by key; the order of those with the same key is unspecified.
 		slices.SortFunc(m.Perm, func(a, b *authpb.Permission) int {
 			return cmp.Or(bytes.Compare(a.Key, b.Key), bytes.Compare(a.RangeEnd, b.RangeEnd))
 		})
@@ -125,7 +125,7 @@ func withoutIds(message protoreflect.Message) {
 	})
 }
 
-// The order of equal ones isn't defined. So two answers are equal if they have the same keys, in an order that is right for both.
+// The order of equal values is unspecified, so two responses match if they have the same keys and both are sorted.
 func sorted(request *pb.RangeRequest, reply proto.Message) {
 	response, ok := reply.(*pb.RangeResponse)
 	if !ok || request.SortTarget == pb.RangeRequest_KEY {
@@ -224,5 +224,5 @@ func random(etcd string, nodes []string, requests int, seed int64, watching bool
 	return differences
 }
 
-// prototext puts one or two spaces between fields, by chance.
+// prototext randomly puts one or two spaces between fields.
 func normalized(text string) string { return strings.Join(strings.Fields(text), " ") }

@@ -11,10 +11,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Between the first two questions whether all was sent: etcd doesn't answer while something is on its way. Then it takes longer and longer.
+// The initial interval between progress requests, which then grows. etcd ignores them while events are in flight.
 const askAgain = 20 * time.Millisecond
 
-// One stream with several watches, and what it was told of each.
+// One stream with several watches, and the events that each has received.
 type stream struct {
 	pb.Watch_WatchClient
 	name string
@@ -24,7 +24,7 @@ type stream struct {
 	progress int64
 	created  int
 	err      error
-	// Ended by a compaction. etcd answers no question for progress before the client has cancelled them, too.
+	// Cancelled by a compaction. etcd ignores progress requests until the client has cancelled them too.
 	lost map[int64]bool
 }
 
@@ -119,7 +119,7 @@ func (w *watches) send(request *pb.WatchRequest) {
 	}
 }
 
-// Begins one more watch, or ends one. The first goes on: etcd says nothing on a stream without any.
+// Creates or cancels a watch. The first one stays, because etcd sends nothing on a stream without watches.
 func (w *watches) change(g *generator) {
 	if w.count > 1 && g.chance(30) {
 		w.send(cancel(int64(1 + g.Intn(w.count-1))))
@@ -152,7 +152,7 @@ func (w *watches) change(g *generator) {
 	}
 }
 
-// Waits until both have sent all, as they say themselves. Then both must have said the same.
+// Waits until both report that they have sent all events, and then compares the events.
 func (w *watches) compare(g *generator) (differences int) {
 	if w.count == 0 {
 		return 0

@@ -1,5 +1,5 @@
-// Measures what grows with a store: pages of a long list, compaction under load, and writes beside many watches. The same for etcd and for
-// Raftlet:
+// Measures operations whose cost grows with the store: pagination, compaction under load, and writes with many watches.
+// It works with both etcd and Raftlet:
 //
 //	go run ./large -keys 1000000 localhost:8080,localhost:8081,localhost:8082
 package main
@@ -64,7 +64,7 @@ func fill(client *clientv3.Client, first, last int) {
 	group.Wait()
 }
 
-// write lets 50 clients write for a while. It returns how many writes a second they made, and the longest time without one.
+// write runs 50 writers for a while. It returns the writes per second, and the longest pause between writes.
 func write(client *clientv3.Client, lasts time.Duration, meanwhile func()) (float64, time.Duration) {
 	end := time.Now().Add(lasts)
 	done := make(chan time.Time, 1<<20)

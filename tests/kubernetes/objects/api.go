@@ -24,7 +24,7 @@ import (
 var (
 	server   = flag.String("server", "https://127.0.0.1:6443", "address of the API server")
 	ca       = flag.String("ca", "", "`file` with its certificate; none: any")
-	cert     = flag.String("cert", "", "`file` with the certificate of a user who may do all")
+	cert     = flag.String("cert", "", "`file` with the certificate of a user with all permissions")
 	key      = flag.String("key", "", "`file` with its key")
 	resource = flag.String("resource", "/api/v1/namespaces/default/configmaps", "path of the objects")
 	kind     = flag.String("kind", "ConfigMap", "their kind")
@@ -106,7 +106,7 @@ func (a *api) request(method, path string, query url.Values, body any) (*http.Re
 	return a.client.Do(request)
 }
 
-// call asks until the server says yes or no, and returns the status. An error of the server's may also hide a success.
+// call retries until the server gives a definite response, and returns its status. A server error may hide a success.
 func (a *api) call(method, path string, query url.Values, body, answer any) int {
 	for began := time.Now(); ; time.Sleep(pause) {
 		status, why := a.try(method, path, query, body, answer)
@@ -168,7 +168,7 @@ func newObject(name string, version int64) object {
 
 func (a *api) create(name string, version int64) {
 	status := a.call("POST", *resource, nil, newObject(name, version), nil)
-	// A conflict is with an earlier try.
+	// A conflict can only be with an earlier attempt.
 	if status != http.StatusCreated && status != http.StatusConflict {
 		fault("%s wasn't created: %d", name, status)
 	}

@@ -90,11 +90,11 @@ func write(api *api, versions []atomic.Int64, killed <-chan struct{}) {
 		})
 	}
 	fmt.Printf("a tenth deleted, and four tenths changed %d times, in %.1f s\n", round, time.Since(began).Seconds())
-	// Events come in order, so who sees this one has been sent all others.
+	// Events arrive in order, so a watch that sees this one has received all others.
 	api.create(last, 0)
 }
 
-// check compares what the server says with what it has acknowledged.
+// check compares the server's objects with the writes that it has acknowledged.
 func check(api *api, versions []atomic.Int64, watches []*watch) {
 	want := map[string]int64{last: 0}
 	for n := range versions {

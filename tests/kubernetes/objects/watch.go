@@ -17,7 +17,7 @@ type watch struct {
 	revision uint64
 	events   int
 	requests int
-	// How often the server had forgotten where we were, so that only a new list could help.
+	// How often the watch's revision had been compacted, so that it had to list again.
 	lists int
 	ended chan struct{}
 }

@@ -1,5 +1,5 @@
-//! What the stood-in functions do: the system call itself, and before and after it the record, if it is about a
-//! recorded file. Never goes through the C functions that `lib.rs` replaces. All functions: safe as the C functions are.
+//! The intercepted functions. Each makes the system call, and records it if it affects a recorded file. None calls the
+//! C functions that `lib.rs` replaces. Their safety requirements are those of the C functions.
 
 #![allow(clippy::missing_safety_doc)]
 
@@ -55,7 +55,7 @@ unsafe fn is_file(fd: c_int) -> bool {
 }
 
 pub unsafe fn close(fd: c_int) -> c_int {
-    // Before: the number may be another thread's right after.
+    // First, because another thread may reuse the descriptor as soon as it is closed.
     set_handle(fd, 0);
     unsafe { syscall(libc::SYS_close, fd) as c_int }
 }

@@ -1,13 +1,13 @@
-//! A recorder for power-cut tests: loaded below a process with `LD_PRELOAD`, it stands in for the C functions that
-//! change files and writes down, in order, what happens below `RAFTLET_RECORD_ROOT`. The record goes to
-//! `RAFTLET_RECORD_OUT`, which must be outside. `raftlet_tests::disk_replay` builds from it what a disk may hold.
+//! A recorder for power-cut tests. Loaded with `LD_PRELOAD`, it intercepts the C functions that change files, and
+//! records all operations below `RAFTLET_RECORD_ROOT` in order. The recording goes to `RAFTLET_RECORD_OUT`, which must
+//! be outside that directory. `raftlet_tests::disk_replay` derives the possible disk contents from it.
 //!
-//! Each change is written down and done under one lock, so that the record has the order of the effects. A sync is
-//! written down when it begins and again when it has returned, with no lock between: only what was written before it
-//! began is certain to be durable. `sync_file_range` is not written down: it promises nothing.
+//! Each change is recorded and executed under one lock, so the recording has the order of the effects. A sync is
+//! recorded when it starts and again when it returns, without holding the lock in between: only what was written before
+//! it started is certain to be durable. `sync_file_range` is not recorded, because it guarantees nothing.
 //!
-//! It does not see system calls that go past the C library (rustix does that): whoever uses a record compares what it
-//! leads to with the real directory. This file has the functions; `calls.rs` does the calls, `state.rs` is next.
+//! System calls that bypass the C library, as rustix's do, are not seen, so a replay is compared with the real
+//! directory. This file exports the functions, `calls.rs` implements them, and `state.rs` tracks the open files.
 
 #![cfg(target_os = "linux")]
 
@@ -64,7 +64,7 @@ stand_in! {
     pwritev64(fd: c_int, pieces: *const iovec, count: c_int, at: off_t) -> ssize_t {
         c::write_pieces(fd, pieces, count, Some(at))
     }
-    /// Refused for recorded files: every caller has a way that writes.
+    /// Rejected for recorded files. Every caller falls back to ordinary writes.
     copy_file_range(from: c_int, at: *mut off_t, to: c_int, to_at: *mut off_t, bytes: size_t, flags: u32) -> ssize_t {
         c::unless_recorded(to, || libc::syscall(libc::SYS_copy_file_range, from, at, to, to_at, bytes, flags))
     }

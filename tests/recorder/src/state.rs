@@ -1,5 +1,5 @@
-//! What the recorder knows: its settings, which descriptor is which open file, and where the record goes. Owns the
-//! lock that gives the record its order. `format.rs` has the bytes.
+//! The recorder's state: its settings, the open file behind each descriptor, and the output file. Owns the lock that
+//! orders the records. `format.rs` defines their layout.
 
 use std::ffi::CStr;
 use std::os::unix::ffi::OsStringExt;
@@ -63,7 +63,7 @@ pub fn handle(fd: c_int) -> Option<u32> {
     (handle != 0 && settings().is_some()).then_some(handle)
 }
 
-/// Says what a descriptor is from now on.
+/// Sets the handle of a descriptor.
 pub fn set_handle(fd: c_int, handle: u32) {
     match usize::try_from(fd).ok().and_then(|fd| HANDLES.get(fd)) {
         Some(place) => place.store(handle, Relaxed),
@@ -144,7 +144,7 @@ impl Record {
         self.syncs
     }
 
-    /// Says what the change before has led to; returns it.
+    /// Records the result of the preceding change, and returns it.
     pub fn done(&mut self, result: i64) -> i64 {
         // SAFETY: a pointer to this thread's own variable.
         let error = unsafe { *libc::__errno_location() };

@@ -10,7 +10,7 @@ use fastrand::Rng;
 
 use super::disk::{Change, Directory, Disk, File, Node, NodeId, Number};
 
-/// What a disk writes whole.
+/// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 /// Zeros of this length at a time are left out of a file.
 const HOLE_BYTES: usize = 64 << 10;
@@ -95,7 +95,7 @@ fn write_file(bytes: &[u8], path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// What the disk has of a file.
+/// The surviving content of a file.
 fn content(file: &File, mode: Mode, rng: &mut Rng) -> Vec<u8> {
     if file.mapped && matches!(mode, Mode::Random | Mode::Newest) {
         return (0..file.length).map(|_| rng.u8(..)).collect();

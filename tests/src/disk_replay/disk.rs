@@ -118,7 +118,7 @@ impl Disk {
     }
 
     /// # Panics
-    /// On an operation that can't have succeeded in this order: the record is not whole.
+    /// On an operation that can't have succeeded in this order, which means that the recording is incomplete.
     pub fn apply(&mut self, operation: &Operation) {
         self.next += 1;
         match operation {

@@ -66,7 +66,7 @@ fn a_synced_file_without_a_synced_name_may_be_missing() {
 }
 
 #[test]
-fn what_was_written_after_a_sync_began_is_not_covered_by_it() {
+fn a_sync_does_not_cover_later_writes() {
     let [start, end] = sync(1, Synced::File(1));
     let mut operations = vec![open(1, "a", true)];
     operations.extend(sync_root(9));
@@ -81,7 +81,7 @@ fn what_was_written_after_a_sync_began_is_not_covered_by_it() {
 }
 
 #[test]
-fn a_fdatasync_that_is_to_be_ignored_covers_nothing() {
+fn an_ignored_fdatasync_makes_nothing_durable() {
     let mut operations = vec![open(1, "a", true)];
     operations.extend([Operation::SyncStart { token: 1, what: Synced::Directory(ROOT.into()) }]);
     operations.extend([Operation::SyncEnd { token: 1, data_only: false }, write(1, 0, 1, 5)]);
@@ -121,7 +121,7 @@ fn a_sector_has_the_older_writes_to_it_too() {
 }
 
 #[test]
-fn the_newest_may_survive_alone() {
+fn the_newest_write_may_survive_without_older_ones() {
     let mut operations = vec![open(1, "a", true)];
     operations.extend(sync_root(1));
     operations.extend([write(1, 0, 1, 512), write(1, 512, 2, 512)]);
@@ -130,7 +130,7 @@ fn the_newest_may_survive_alone() {
 }
 
 #[test]
-fn a_length_may_be_there_without_its_data_and_a_cut_may_be_lost() {
+fn a_length_may_survive_without_its_data_and_a_truncation_may_be_lost() {
     let mut operations = vec![open(1, "a", true), write(1, 0, 1, 1024)];
     operations.extend(sync(1, Synced::File(1)));
     operations.extend(sync_root(2));
@@ -143,7 +143,7 @@ fn a_length_may_be_there_without_its_data_and_a_cut_may_be_lost() {
 }
 
 #[test]
-fn a_rename_is_there_or_not() {
+fn a_rename_is_atomic() {
     let mut operations = vec![open(1, "a", true), write(1, 0, 1, 5)];
     operations.extend(sync(1, Synced::File(1)));
     operations.extend(sync_root(2));
@@ -158,7 +158,7 @@ fn a_rename_is_there_or_not() {
 }
 
 #[test]
-fn a_file_in_a_directory_without_a_synced_name_goes_with_it() {
+fn a_file_is_lost_with_its_unsynced_directory() {
     let directory = Path::new(ROOT).join("f");
     let mut operations = vec![Operation::Mkdir { path: directory.clone() }, open(1, "f/a", true), write(1, 0, 1, 5)];
     operations.extend(sync(1, Synced::File(1)));
@@ -206,7 +206,7 @@ fn done(result: i64) -> Vec<u8> {
 }
 
 #[test]
-fn results_are_heeded_and_a_torn_end_is_left_out() {
+fn recorded_results_are_applied_and_a_torn_record_is_ignored() {
     let opened = raw(OPEN, CREATED, 1, 0, "/r/a", b"");
     let failed = raw(UNLINK, 0, 0, 0, "/r/b", b"");
     let written = raw(WRITE, 0, 1, 0, "", b"abcdef");
@@ -226,7 +226,7 @@ fn results_are_heeded_and_a_torn_end_is_left_out() {
 }
 
 #[test]
-fn a_record_that_a_replay_cannot_show_is_refused() {
+fn an_unsupported_operation_is_rejected() {
     let error = parse(&raw(UNSUPPORTED, 0, 0, 0, "a symbolic link", b"")).unwrap_err();
     assert!(error.contains("a symbolic link"), "{error}");
     assert!(parse(&raw(99, 0, 0, 0, "", b"")).is_err());
@@ -254,7 +254,7 @@ fn an_operation_that_was_not_recorded_is_found() {
 }
 
 #[test]
-fn names_in_a_directory_that_is_written_at_once_need_no_sync() {
+fn a_synchronous_directory_needs_no_sync() {
     let operations = [
         Operation::Mkdir { path: Path::new(ROOT).join("f") },
         Operation::Open { handle: 1, path: Path::new(ROOT).join("f/a"), created: true, truncated: false },

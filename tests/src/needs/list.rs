@@ -106,7 +106,7 @@ impl Prerequisite {
         probe.status().is_ok_and(|status| status.success())
     }
 
-    /// Says that it is missing, and how to get it.
+    /// A message that says that it is missing, and how to install it.
     pub fn advice(&self) -> String {
         let (source, packages) = match self.source {
             Source::Debian(packages) => ("Debian", packages),

@@ -42,7 +42,7 @@ fn hears_nothing(stream: &mut net::TcpStream) {
 }
 
 #[test]
-fn a_cut_is_silent_and_what_was_held_arrives_after_it() {
+fn a_cut_link_is_silent_and_delivers_its_data_when_healed() {
     let (network, listener) = pair();
     let mut dialler = dial(&network);
     let mut server = accept(&listener);
@@ -71,7 +71,7 @@ fn a_cut_is_silent_and_what_was_held_arrives_after_it() {
 }
 
 #[test]
-fn a_reset_is_one_and_new_connections_pass() {
+fn a_reset_affects_only_existing_connections() {
     let (network, listener) = pair();
     let mut dialler = dial(&network);
     let mut server = accept(&listener);

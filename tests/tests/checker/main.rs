@@ -7,7 +7,7 @@ mod simulated;
 use raftlet_tests::checker::{Verdict, check};
 use raftlet_tests::history::{self, Action, NEVER, Operation, Outcome, When};
 
-/// A history in the making. Each operation: from when to when, what, and what was answered.
+/// Builds a history. Each operation has its start and end time, its request and its response.
 #[derive(Default)]
 struct History(Vec<Operation>);
 
@@ -100,7 +100,7 @@ fn a_double_apply_is_found() {
 }
 
 #[test]
-fn a_write_that_was_visible_and_goes_again_is_found() {
+fn a_visible_write_that_disappears_is_found() {
     let seen = || History::default().add((0, 0), put(1), Outcome::Unknown).add((20, 30), get("p/a"), found(1));
     seen().passes();
     seen().add((40, 50), get("p/a"), Outcome::Missing).fails();
@@ -158,7 +158,7 @@ fn revisions_against_the_order_of_time_are_found() {
 }
 
 #[test]
-fn unknown_outcomes_may_come_late_or_never() {
+fn a_write_with_an_unknown_outcome_may_apply_late_or_never() {
     let unknown = || two_puts().add((5, 0), put(7), Outcome::Unknown);
     unknown().add((40, 50), get("p/a"), found(2)).passes();
     unknown().add((40, 50), get("p/a"), found(2)).add((60, 70), get("p/a"), found(7)).passes();
@@ -184,7 +184,7 @@ fn unknown_outcomes_may_come_late_or_never() {
 }
 
 #[test]
-fn many_unknown_outcomes_stay_small() {
+fn many_unknown_outcomes_keep_the_search_small() {
     const WRITES: u64 = 200;
     let mut history = History::default();
     for number in 0..WRITES {

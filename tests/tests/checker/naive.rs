@@ -39,7 +39,7 @@ fn try_all(left: &[&Operation], store: &Store, last: u64, etags: &HashMap<u64, u
     })
 }
 
-/// Does it; false if it would have been answered otherwise.
+/// Applies the operation. Returns false if its response would have been different.
 fn apply(o: &Operation, store: &mut Store, last: &mut u64, etags: &HashMap<u64, u64>, known: &[u64]) -> bool {
     let unknown = o.outcome == Outcome::Unknown;
     let current = store.get(o.action.key()).copied();

@@ -65,7 +65,7 @@ fn simulate(rng: &mut Rng, clients: usize, keys: usize, operations: usize, delet
                 simulation.clients[client] = Some((at, true));
             }
             Some((at, true)) => {
-                // Its answer may be lost on the way.
+                // Its response may be lost.
                 if simulation.gives_up(at) {
                     simulation.history[at].outcome = Outcome::Unknown;
                 } else {
@@ -159,7 +159,7 @@ fn keys(count: usize) -> Vec<String> {
     ["a", "b", "c"][..count].iter().map(|key| format!("{PREFIX}{key}")).collect()
 }
 
-/// Changes one answer, or one operation's times, into another one of the same kind. It may still be linearizable.
+/// Mutates one response, or one operation's times. The result may still be linearizable.
 fn mutate(rng: &mut Rng, history: &mut [Operation]) {
     let shown: Vec<(u64, u64)> = history
         .iter()
@@ -208,9 +208,9 @@ fn mutate(rng: &mut Rng, history: &mut [Operation]) {
 }
 
 #[test]
-fn small_histories_are_judged_as_by_trying_all_orders() {
+fn the_checker_agrees_with_brute_force_on_small_histories() {
     const HISTORIES: usize = 20_000;
-    let mut rng = seed::rng("small_histories_are_judged_as_by_trying_all_orders");
+    let mut rng = seed::rng("the_checker_agrees_with_brute_force_on_small_histories");
     let (mut right, mut wrong) = (0, 0);
     for number in 0..HISTORIES {
         let count = rng.usize(1..=2);

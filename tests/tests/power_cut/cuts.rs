@@ -19,7 +19,7 @@ use crate::recorded::Recorded;
 const READY_WITHIN: Duration = wait::LONG;
 const STATUS_WITHIN: Duration = Duration::from_secs(2);
 
-/// What a number of cuts led to.
+/// The results of several cuts.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub cuts: usize,
@@ -111,7 +111,7 @@ fn choose(recorded: &Recorded, count: usize, rng: &mut Rng) -> Vec<Cut> {
 /// What is wrong after the cut.
 fn try_cut(recorded: &Recorded, cut: &Cut, directory: &Path, refused: &mut usize) -> Vec<String> {
     let acknowledged = recorded.journal.acknowledged_before(cut.time_ns);
-    // Whoever was told something must not have to found the cluster again.
+    // Once a write was acknowledged, the cluster must not need another bootstrap.
     let founding = acknowledged == 0;
     match boot(recorded, cut, directory, founding) {
         Boot::Ready(nodes) => {

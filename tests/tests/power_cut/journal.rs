@@ -10,7 +10,7 @@ use fastrand::Rng;
 use raftlet_tests::clock::monotonic_ns;
 use raftlet_tests::{Client, Fate};
 
-/// A writer that was told nothing for so long tries another node.
+/// The response timeout, after which a writer tries another node.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(20);
 
@@ -149,7 +149,7 @@ impl Journal {
         self.acknowledgements().filter(|(_, at)| *at < time_ns).count()
     }
 
-    /// Reads all keys; what is wrong if the power was cut at this time.
+    /// Reads all keys, and returns the violations for a power cut at this time.
     pub fn check(&self, address: SocketAddr, time_ns: u64) -> Vec<String> {
         const READERS: usize = 4;
         let share = self.keys.len().div_ceil(READERS).max(1);

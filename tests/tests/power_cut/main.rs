@@ -55,28 +55,28 @@ fn survives(test: &str, share: usize, rng: &mut Rng, mut recorded: Recorded) {
 }
 
 #[test]
-fn founding_alone() {
-    let mut rng = seed::rng("founding_alone");
+fn bootstrap_of_one_node() {
+    let mut rng = seed::rng("bootstrap_of_one_node");
     let mut recorded = Recorded::start(1, &[]);
     recorded.load(Profile { writes: 5, ..SMALL }, "founding", &mut rng);
-    survives("founding_alone", 6, &mut rng, recorded);
+    survives("bootstrap_of_one_node", 6, &mut rng, recorded);
 }
 
 /// As at the very first start, when nobody made a directory.
 #[test]
-fn founding_in_a_directory_of_its_own() {
-    let mut rng = seed::rng("founding_in_a_directory_of_its_own");
+fn bootstrap_in_a_directory_that_the_node_creates() {
+    let mut rng = seed::rng("bootstrap_in_a_directory_that_the_node_creates");
     let mut recorded = Recorded::start_without_directories(1);
     recorded.load(Profile { writes: 50, ..SMALL }, "founding", &mut rng);
-    survives("founding_in_a_directory_of_its_own", 4, &mut rng, recorded);
+    survives("bootstrap_in_a_directory_that_the_node_creates", 4, &mut rng, recorded);
 }
 
 #[test]
-fn founding_of_three() {
-    let mut rng = seed::rng("founding_of_three");
+fn bootstrap_of_three_nodes() {
+    let mut rng = seed::rng("bootstrap_of_three_nodes");
     let mut recorded = Recorded::start_without_directories(3);
     recorded.load(Profile { writes: 5, ..SMALL }, "founding", &mut rng);
-    survives("founding_of_three", 5, &mut rng, recorded);
+    survives("bootstrap_of_three_nodes", 5, &mut rng, recorded);
 }
 
 #[test]
@@ -105,12 +105,12 @@ fn fifty_clients() {
 
 /// Commits that are small enough for the log's journal, and so many bytes of them that its halves change some times.
 #[test]
-fn a_journal_that_is_written_anew() {
-    let mut rng = seed::rng("a_journal_that_is_written_anew");
+fn a_journal_that_is_overwritten() {
+    let mut rng = seed::rng("a_journal_that_is_overwritten");
     let mut recorded = Recorded::start(1, &[]);
     let profile = Profile { clients: 8, keys: 10, writes: 60, value_bytes_max: 40_000, deletes: 5 };
     recorded.load(profile, "journal", &mut rng);
-    survives("a_journal_that_is_written_anew", 10, &mut rng, recorded);
+    survives("a_journal_that_is_overwritten", 10, &mut rng, recorded);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn values_of_a_segment() {
     survives("values_of_a_segment", 7, &mut rng, recorded);
 }
 
-/// The method finds what it is there for: sled's own flush doesn't survive a power cut.
+/// Tests the simulation: it must detect that sled's own flush doesn't survive a power cut.
 #[test]
 fn a_log_without_its_fdatasync_is_caught() {
     const CUTS: usize = 12;
@@ -146,7 +146,7 @@ fn a_log_without_its_fdatasync_is_caught() {
     assert!(!outcome.failures.is_empty());
 }
 
-/// What a recovery writes is cut too, and the next one stands on what the cut left of both.
+/// Power is also cut during recovery, and the next recovery starts from the result.
 #[test]
 fn many_restarts() {
     let mut rng = seed::rng("many_restarts");
@@ -172,8 +172,8 @@ fn many_restarts() {
 }
 
 #[test]
-fn a_log_whose_file_is_written_anew() {
-    let mut rng = seed::rng("a_log_whose_file_is_written_anew");
+fn a_log_whose_file_is_rewritten() {
+    let mut rng = seed::rng("a_log_whose_file_is_rewritten");
     let mut recorded = Recorded::start(1, &[]);
     for round in 0..2 {
         let profile = Profile { clients: 4, keys: 5, writes: 15, value_bytes_max: 40_000, deletes: 20 };
@@ -182,7 +182,7 @@ fn a_log_whose_file_is_written_anew() {
         recorded.compact(1);
         recorded.restart(1);
     }
-    survives("a_log_whose_file_is_written_anew", 10, &mut rng, recorded);
+    survives("a_log_whose_file_is_rewritten", 10, &mut rng, recorded);
 }
 
 #[test]

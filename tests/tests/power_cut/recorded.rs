@@ -121,7 +121,7 @@ impl Recorded {
         self.cluster.wait_ready(id);
     }
 
-    /// Runs clients to their end, and watches who leads.
+    /// Runs clients until they finish, and records the leaders.
     pub fn load(&mut self, profile: Profile, name: &str, rng: &mut Rng) {
         self.load_while(profile, name, rng, |_| {});
     }

@@ -66,14 +66,14 @@ fn holds(directory: &Path, way: &str, expected: u64) -> bool {
 }
 
 #[test]
-fn right_programs_lose_nothing() {
+fn correct_programs_lose_nothing() {
     for way in ["append", "replace"] {
         assert_eq!(losses(way).0, 0, "{way}");
     }
 }
 
 #[test]
-fn each_mistake_is_found() {
+fn each_known_bug_is_found() {
     let ways = ["append-acknowledged-early", "append-without-directory-sync"];
     let more = ["replace-without-file-sync", "replace-without-directory-sync"];
     for way in ways.into_iter().chain(more) {

@@ -34,7 +34,7 @@ fn help(program: &Path, words: &[String]) -> String {
     ask(program, words, &[]).unwrap_or_else(|said| panic!("raftlet {}: {said}", words.join(" ")))
 }
 
-/// The help of a command. clap first reads these arguments of it, and refuses what it doesn't know: then the error is what it says.
+/// The help of a command. clap parses the arguments first, so this returns its error if one is unknown.
 pub fn ask(program: &Path, words: &[String], args: &[String]) -> Result<String, String> {
     // In lines that aren't broken.
     let done = process::Command::new(program).args(words).args(args).arg("--help").env("COLUMNS", "1000").output();

@@ -28,7 +28,7 @@ struct Project {
 }
 
 impl Project {
-    /// The released program makes it, the present one runs it.
+    /// The released binary creates it, and the current one runs it.
     fn start(directory: &Path, name: &str, language: &str, prepare: impl FnOnce(&Path)) -> Project {
         Self::start_made_by(&released::program(), directory, &[name, "--lang", language], prepare)
     }
@@ -127,7 +127,7 @@ fn build() -> PathBuf {
 }
 
 #[test]
-fn a_project_in_rust_goes_on() {
+fn a_released_rust_project_still_works() {
     if !released::can_run() {
         return;
     }
@@ -157,7 +157,7 @@ fn a_project_in_rust_goes_on() {
 }
 
 #[test]
-fn a_project_in_javascript_goes_on() {
+fn a_released_javascript_project_still_works() {
     if !released::can_run() {
         return;
     }

@@ -91,15 +91,15 @@ const OPERATORS: [&str; 38] = [
     "PUT /_/modules < x",
     "GET /kv/a",
 ];
-/// An answer that comes late is the same answer.
+/// A slow response is still the same response.
 const ARGS: [&str; 2] = ["--admin-listen=127.0.0.1:0", "--request-timeout=5min"];
-/// What a client of the host's errors goes by.
+/// The fields of the host's errors that clients rely on.
 const EXACT: [&str; 3] = ["type", "status", "outcome"];
-/// What only says something about the connection, or the moment.
+/// Headers that describe only the connection or the time.
 const PASSING: [&str; 4] = ["date", "raftlet-index", "raftlet-term", "content-length"];
 
 #[test]
-fn requests_are_answered_as_before() {
+fn requests_get_the_same_responses_as_from_the_last_release() {
     if !released::can_run() {
         return;
     }
@@ -133,7 +133,7 @@ fn send(address: std::net::SocketAddr, request: &str) -> Response {
         Some(module) => fs::read(paths::guest(module)).expect("the module can be read"),
         None => body.into(),
     };
-    // A busy machine may keep a node from its disk for a while. What it refuses then had no effect.
+    // On a busy machine a node's disk may stall. Requests that it rejects meanwhile have no effect.
     wait::until(&format!("{request} is answered"), START_WITHIN, || {
         // The admin listener takes one request for each connection.
         let answer = Client::new(address).answer_within(START_WITHIN).request(method, path, &headers, &body);
@@ -141,7 +141,7 @@ fn send(address: std::net::SocketAddr, request: &str) -> Response {
     })
 }
 
-/// Why a client of the old one could be wrong about the new one.
+/// Describes a difference that could break a client of the old release.
 fn difference(request: &str, old: &Response, new: &Response) -> Option<String> {
     if old.status != new.status {
         return Some("another status".into());
@@ -155,7 +155,7 @@ fn difference(request: &str, old: &Response, new: &Response) -> Option<String> {
     }
     if request.contains("/_/metrics") {
         let missing = names(old).difference(&names(new)).cloned().collect::<Vec<_>>();
-        return (!missing.is_empty()).then(|| format!("no figures {missing:?}"));
+        return (!missing.is_empty()).then(|| format!("no metrics {missing:?}"));
     }
     match (serde_json::from_slice::<Value>(&old.body), serde_json::from_slice::<Value>(&new.body)) {
         (Ok(old), Ok(new)) => lacking(&old, &new),
@@ -165,15 +165,15 @@ fn difference(request: &str, old: &Response, new: &Response) -> Option<String> {
     }
 }
 
-/// The names of all figures.
+/// The names of all metrics.
 fn names(metrics: &Response) -> BTreeSet<String> {
     let text = String::from_utf8_lossy(&metrics.body);
     let lines = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     lines.map(str::to_owned).collect()
 }
 
-/// What a program that reads the old JSON would miss in the new one. Values may differ, as times and digests do, but not what a
-/// problem is.
+/// What a client of the old JSON would miss in the new one. Values such as times and digests may differ, but a
+/// problem's type may not.
 fn lacking(old: &Value, new: &Value) -> Option<String> {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => old.iter().find_map(|(name, old)| match new.get(name) {

@@ -59,7 +59,7 @@ fn commands_flags_variables_and_keys_are_understood() {
     assert!(commands.len() > 40 && wrong.is_empty(), "of {} commands:\n{}", commands.len(), wrong.join("\n"));
 }
 
-/// What the present program doesn't understand of a command.
+/// The parts of a command that the current binary doesn't accept.
 fn wrong(Command { words, flags }: &Command) -> Vec<String> {
     let program = paths::raftlet();
     let name = words.join(" ");
@@ -72,7 +72,7 @@ fn wrong(Command { words, flags }: &Command) -> Vec<String> {
         let value = value(flag, number).map(|value| format!("={value}"));
         format!("{}{}", flag.name, value.unwrap_or_default())
     };
-    // So often that each value that is allowed has its turn.
+    // Often enough to try every allowed value.
     for number in 0..flags.iter().map(|flag| flag.choices.len()).max().unwrap_or(0).max(1) {
         ask(flags.iter().map(|flag| with_value(flag, number)).collect(), "");
     }

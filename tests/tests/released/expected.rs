@@ -2,7 +2,7 @@
 //! marks a response that `BLESS=1` will record. Recorded responses never change, because they are the released
 //! behaviour. A file has some of these sections:
 //!
-//! | section | a request | its answer |
+//! | section | a request | its response |
 //! |---|---|---|
 //! | `alone` | a node that is started while the others are down | the last entry that it applies, and the digest of its state then |
 //! | `queries` | a line for `POST /_/batch` | the line that every node gives back |
@@ -39,7 +39,7 @@ const SECTIONS: &[&str] = &[
     "restored",
     "module",
 ];
-/// What lasts of the host's pages that also say who leads, when a token was used, or how a module describes itself.
+/// The stable part of a built-in endpoint's response: without the leader, tokens' last use and modules' descriptions.
 const LASTING: [(&str, &[&str]); 3] = [
     ("GET /_/modules ", &["path", "name", "version", "schema", "digest", "previous_digest", "limits", "migration"]),
     ("GET /_/nodes ", &["id"]),
@@ -62,7 +62,7 @@ impl Expected {
         Expected { path, lines, wrong: Vec::new() }
     }
 
-    /// The requests of a section, each with the number of its answer's line. None, if the file hasn't this section.
+    /// The requests of a section, each with the line number of its response. None if the file has no such section.
     pub fn requests(&self, section: &str) -> Vec<(usize, String)> {
         let is_title = |line: &String| line.strip_prefix(SECTION) == Some(section);
         let Some(title) = self.lines.iter().position(is_title) else { return Vec::new() };
@@ -71,7 +71,7 @@ impl Expected {
         requests.map(|(number, request)| (title + 2 + 2 * number, request.clone())).collect()
     }
 
-    /// `who` answered this to the request above that line.
+    /// Checks the response that `who` returned to the request above that line.
     pub fn check(&mut self, line: usize, who: &str, answer: &str) {
         self.check_by(is_same, line, who, answer);
     }
@@ -96,7 +96,7 @@ impl Expected {
     }
 
     /// # Panics
-    /// If an answer was wrong.
+    /// If a response was wrong.
     #[track_caller]
     pub fn finish(self) {
         assert!(self.wrong.is_empty(), "{} answers are wrong:\n{}", self.wrong.len(), self.wrong.join("\n\n"));
@@ -106,7 +106,8 @@ impl Expected {
     }
 }
 
-/// Later versions may say more on the pages of the host, and in its errors all but the type may change. What modules say stays.
+/// Later versions may add to built-in endpoints, and change all of an error but its type. Modules' responses must be
+/// equal.
 fn is_same(request: &str, expected: &str, found: &str) -> bool {
     if request.contains(" /") && !request.contains(" /_/") && !is_problem(found) {
         return expected == found;
@@ -139,7 +140,7 @@ fn includes(found: &Value, expected: &Value) -> bool {
     }
 }
 
-/// An answer of etcd's API, as it stands in the file: who leads in which term doesn't last, nor does the token of a login.
+/// A response of etcd's API as it is stored in the file, without the leader, the term and auth tokens.
 pub fn without_header(answer: &str) -> String {
     let (status, mut said) = halves(answer);
     if let Some(header) = said.get_mut("header") {
@@ -151,7 +152,7 @@ pub fn without_header(answer: &str) -> String {
     format!("{status} {said}")
 }
 
-/// What is written down of an answer.
+/// The recorded part of a response.
 fn lasting(request: &str, answer: &str) -> String {
     let (status, mut said) = halves(answer);
     let keep = |value: &mut Value, names: &[&str]| {

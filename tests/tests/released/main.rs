@@ -19,7 +19,7 @@ mod nodes;
 const WITHIN: Duration = raftlet_tests::wait::LONG;
 
 #[test]
-fn directories_open_and_answer_as_before() {
+fn directories_open_and_return_the_recorded_responses() {
     for cluster in released::clusters() {
         let mut expected = Expected::read(&cluster);
         let mut nodes = Nodes::new(&cluster, &[1, 2, 4]);
@@ -47,9 +47,9 @@ fn directories_open_and_answer_as_before() {
     }
 }
 
-/// Raises the cluster to the feature level of the present program.
+/// Raises the cluster to the feature level of the current binary.
 fn upgrade(nodes: &mut Nodes) {
-    // Refused while a member is slow to answer.
+    // Rejected while a member is slow to respond.
     nodes.wait(1, "it has raised the level", |nodes| {
         nodes.insist(1, "POST", "/_/upgrade", "operator", b"").is_success().then_some(())
     });
@@ -98,8 +98,8 @@ fn start_all(nodes: &mut Nodes) {
     }
 }
 
-/// The old program runs in a directory, and dies there: its native code, and all else that it has for itself, is there when the present one
-/// starts.
+/// Runs the old binary in a directory and kills it, so that the current one starts with its compiled code and other
+/// leftovers.
 fn leave_native_code(nodes: &mut Nodes) {
     if released::can_run() {
         nodes.start(1, &released::program());
@@ -146,7 +146,7 @@ fn compare(nodes: &Nodes, expected: &mut Expected, section: &str) {
 }
 
 #[test]
-fn a_backup_is_whole_and_answers_as_before() {
+fn a_backup_is_intact_and_returns_the_recorded_responses() {
     for version in released::versions() {
         let directory = released::directory(&version);
         let (cluster, backup) = (directory.join("nodes"), directory.join("backup.snapshot"));
@@ -175,7 +175,7 @@ fn a_backup_is_whole_and_answers_as_before() {
 }
 
 #[test]
-fn a_module_backup_answers_as_before_in_a_new_cluster() {
+fn a_module_backup_returns_the_recorded_responses_in_a_new_cluster() {
     let directories = released::versions().into_iter().map(|version| released::directory(&version));
     for directory in directories {
         let cluster = directory.join("nodes");

@@ -122,7 +122,7 @@ impl Nodes {
         })
     }
 
-    /// Waits for something that a node is to tell.
+    /// Waits for a value from a node.
     #[track_caller]
     pub fn wait<T>(&mut self, id: u64, what: &str, mut probe: impl FnMut(&Nodes) -> Option<T>) -> T {
         wait::until(&format!("node {id}: {what}"), START_WITHIN, || {
@@ -145,7 +145,8 @@ impl Nodes {
         self.node(id).process = None;
     }
 
-    /// Sends `METHOD PATH TOKEN BODY`, and gives the status and the answer's text. The host's own pages are on the port for operators.
+    /// Sends `METHOD PATH TOKEN BODY`, and returns the status and the body. Built-in endpoints are requested on the
+    /// admin port.
     #[track_caller]
     pub fn send(&self, id: u64, request: &str) -> String {
         let mut parts = request.splitn(4, ' ');
@@ -183,7 +184,7 @@ impl Nodes {
         String::from_utf8(answer.body).expect("text").lines().map(str::to_owned).collect()
     }
 
-    /// Sends it until the node has taken it: on a busy machine a leader may be lost at any time.
+    /// Retries until the node accepts it, because a busy machine can lose its leader at any time.
     #[track_caller]
     pub fn insist(&self, id: u64, method: &str, path: &str, token: &str, body: &[u8]) -> Response {
         static SENT: AtomicU64 = AtomicU64::new(0);
@@ -195,7 +196,7 @@ impl Nodes {
         })
     }
 
-    /// None while the node doesn't answer.
+    /// None while the node doesn't respond.
     fn request(
         &self,
         id: u64,

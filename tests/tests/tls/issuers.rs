@@ -40,7 +40,7 @@ impl Node<'_> {
 }
 
 #[test]
-fn a_name_counts_only_under_its_issuer() {
+fn a_name_is_accepted_only_from_its_issuer() {
     let pki = Pki::new();
     ["a", "b", "untrusted"].into_iter().for_each(|root| pki.root(root));
     pki.intermediate("a1", "a");

@@ -10,7 +10,7 @@ use raftlet_tests::{Cluster, Fate, wait};
 use super::{SEEN_WITHIN, start, status};
 
 const QUOTA: u64 = 96 << 20;
-/// A write that has to wait until the disk has room again.
+/// A write that has to wait until the disk has free space again.
 const WRITTEN_WITHIN: Duration = wait::LONG;
 
 #[track_caller]
@@ -21,7 +21,7 @@ fn wait_low(cluster: &Cluster, id: u64, low: bool) {
 }
 
 #[test]
-fn a_quota_with_room_for_the_state_is_never_used_up() {
+fn a_quota_that_fits_the_state_is_never_exhausted() {
     const KEYS: usize = 4;
     const BYTES: usize = 900_000;
     let args = vec![format!("--disk-quota={QUOTA}").into()];
@@ -45,7 +45,7 @@ fn a_quota_with_room_for_the_state_is_never_used_up() {
 }
 
 #[test]
-fn a_follower_without_room_fetches_nothing_until_there_is_some() {
+fn a_follower_fetches_no_snapshot_until_it_has_disk_space() {
     let quota = format!("--disk-quota={QUOTA}");
     let cluster = start(&[&CALM[..], &[&quota]].concat());
     let (leader, full) = cluster.leader_and_follower();
@@ -57,7 +57,7 @@ fn a_follower_without_room_fetches_nothing_until_there_is_some() {
     let log = cluster.log(leader);
     assert!(log.matches("did not install the snapshot").count() < 4, "each reason is told once");
     assert!(files(&cluster.data(full), |name| name.ends_with(".partial")).is_empty());
-    // It still has a voice and answers what it can.
+    // It still votes, and serves the requests that it can.
     assert_eq!(cluster.client(full).get("/_/health").expect("an answer").status, 200);
     fs::remove_file(ballast).expect("it is there");
     wait_low(&cluster, full, false);

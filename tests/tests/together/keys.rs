@@ -24,7 +24,7 @@ fn repeat(nodes: &[SocketAddr], first: &Response, when: &str) {
 }
 
 #[test]
-fn a_key_is_known_wherever_the_state_goes() {
+fn idempotency_keys_survive_snapshots_transfers_and_restores() {
     let mut cluster = start(&[]);
     let nodes = cluster.addresses();
     let first = insist(&nodes, 0, "PUT", "/kv/once", "the-key", b"first");
@@ -34,7 +34,7 @@ fn a_key_is_known_wherever_the_state_goes() {
     let (up, down) = cluster.leader_and_follower();
     cluster.kill(down);
     leave_behind(&cluster, down, up, 0);
-    // Now it is only in snapshots that the key is.
+    // Now the key exists only in snapshots.
     let entry = first.number("raftlet-index");
     for id in cluster.ids().filter(|id| *id != down) {
         assert!(purged(&cluster, id) >= entry, "node {id} has the entry in its log");
@@ -61,7 +61,7 @@ fn a_key_is_known_wherever_the_state_goes() {
     repeat(&restored, &first, "in a new cluster");
 }
 
-/// What one client was told of its own counter, to which it adds one again and again.
+/// The responses that one client got while it repeatedly incremented its own counter.
 #[derive(Default)]
 struct Told {
     done: u64,
@@ -90,7 +90,7 @@ fn add(client: &mut Client, path: &str, told: &mut Told) {
 }
 
 #[test]
-fn clients_of_a_follower_whose_state_is_replaced_are_told_so() {
+fn clients_get_a_correct_outcome_while_their_follower_installs_a_snapshot() {
     const CLIENTS: usize = 6;
     // The pause must not use up what a request may take.
     let args = options(&["--request-timeout", "5m"]).args;

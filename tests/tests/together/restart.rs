@@ -10,9 +10,9 @@ use raftlet_tests::{Cluster, Fate, wait};
 
 use super::{SEEN_WITHIN, start};
 
-/// Bytes a second: some seconds for the states of these tests.
+/// Bytes per second. A transfer in these tests takes a few seconds.
 const SLOW: &str = "512KiB";
-/// What a transfer asks for at once (`raft/src/snapshots/serving.rs`).
+/// The chunk size of a transfer (`raft/src/snapshots/serving.rs`).
 const PIECE_BYTES: u64 = 256 << 10;
 
 #[test]
@@ -59,7 +59,7 @@ fn a_cluster_without_any_usable_snapshot_serves_nobody_until_one_is_repaired() {
     cluster.ids().for_each(|id| cluster.restart(id));
     for id in cluster.ids() {
         cluster.wait_said(id, 0, "there is no usable snapshot in");
-        // Who has none anywhere must be told what is left to do.
+        // If no node has a usable snapshot, the message must name the remedy.
         cluster.wait_said(id, 0, "raftlet snapshot restore");
         for path in damaged.iter().filter(|path| path.starts_with(cluster.data(id))) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -17,7 +17,7 @@ const POISON: &str = "apply.poison=return";
 /// openraft gives entries to the state machine through a channel of this length.
 const CHANNEL: usize = 1024;
 
-/// Three nodes that are ready, the third with a fault that a command calls for.
+/// Three ready nodes, the third with a fault that a command can trigger.
 fn with_fault(fault: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, options(&[]), Some(slots::take()));
     cluster.set_variable(3, "FAILPOINTS", fault);
@@ -25,7 +25,7 @@ fn with_fault(fault: &str) -> Cluster {
     cluster
 }
 
-/// Says the fault's name in a command. Who answers, and what, doesn't matter: the node may be gone then.
+/// Sends a command that triggers the fault. Ignores the response, because the node may crash.
 fn call_for(cluster: &Cluster, fault: &str) {
     let client = cluster.client(1).answer_within(Duration::from_secs(5));
     let _ = { client }.put(&format!("/kv/fault/{fault}"), format!("failpoint:{fault}").as_bytes());
@@ -39,7 +39,7 @@ fn wait_member(cluster: &Cluster, id: u64, member: &str, is_so: impl Fn(&Value) 
 }
 
 #[test]
-fn a_quarantined_node_gives_nothing_away_and_comes_back_by_rejoining() {
+fn a_quarantined_node_serves_no_snapshot_and_recovers_by_rejoining() {
     let mut cluster = with_fault(WRONG);
     write(&cluster, 1, 0..30);
     call_for(&cluster, "corrupt-write");
@@ -85,7 +85,7 @@ fn a_state_from_the_leader_does_not_end_a_quarantine() {
     assert!(cluster.terminate(3).success());
     let leader = cluster.leader();
     let count = leave_behind(&cluster, 3, leader, 30);
-    // It is sent the leader's state, which is right; that it was wrong once isn't forgotten for it.
+    // It receives the leader's correct state, but stays in quarantine.
     let from = cluster.log(3).len();
     cluster.restart(3);
     cluster.wait_said(3, from, "is installed");
@@ -121,7 +121,7 @@ fn held(count: usize) -> Cluster {
 }
 
 #[test]
-fn what_came_during_a_long_hold_is_caught_up_from_the_log() {
+fn a_node_catches_up_from_the_log_after_a_long_hold() {
     let mut cluster = held(5);
     let held_at = status(&cluster, 3)["applied_index"].clone();
     let leader = wait::until("a sound node leads", SEEN_WITHIN, || Some(cluster.leader()).filter(|id| *id != 3));
@@ -149,7 +149,7 @@ fn a_snapshot_that_is_past_a_held_entry_ends_the_hold() {
     let leader = cluster.leader();
     let count = leave_behind(&cluster, 3, leader, 5);
     let from = cluster.log(3).len();
-    // With the fault: whoever applied the entry would die.
+    // With the fault, so that applying the entry would crash the node.
     cluster.set_variable(3, "FAILPOINTS", POISON);
     cluster.restart(3);
     cluster.wait_ready(3);

@@ -20,7 +20,7 @@ const BETWEEN: usize = 500;
 const LAST_REQUEST: Duration = Duration::from_millis(300);
 const PROGRESS_WITHIN: Duration = raftlet_tests::wait::LONG;
 
-/// What the clients were told during some rounds.
+/// The responses that clients got during some rounds.
 #[derive(Debug, Default)]
 struct Told {
     acknowledged: usize,
@@ -28,7 +28,7 @@ struct Told {
     unknown: usize,
     reads: usize,
     slowest: Duration,
-    /// What the unknown ones were told whose clients hadn't been silent.
+    /// The errors with an unknown outcome whose clients hadn't been idle.
     what: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ fn clients_notice_an_upgrade_no_more_than_a_restart() {
         return;
     }
     let mut rng = seed::rng("the_cost_of_an_upgrade");
-    // Forth, back and forth; and restarts with either program.
+    // Upgrade, downgrade and upgrade again; and restarts with either binary.
     let steps = [(Old, Old), (Old, New), (New, New), (New, Old), (Old, New)];
     let steps = if length().is_some() { &steps[..] } else { &steps[1..4] };
     let (clients, times) = match length() {

@@ -13,7 +13,7 @@ use super::Release;
 
 const WITHIN: Duration = raftlet_tests::wait::LONG;
 
-/// The version and the level of a program, as it says itself.
+/// The version and the feature level that a binary reports.
 fn version(of: Release) -> (String, String) {
     let said = run_program(&of.program(), &["--version"], WITHIN).stdout;
     let after =
@@ -21,7 +21,7 @@ fn version(of: Release) -> (String, String) {
     (after("raftlet"), after("level"))
 }
 
-/// Whether both programs are here, and an upgrade from one to the other has anything to do. If not, it says so.
+/// Whether both binaries are available and have different feature levels. If not, reports the test as skipped.
 fn is_raised() -> bool {
     if !released::can_run() {
         return false;
@@ -44,7 +44,7 @@ fn raftlet(cluster: &Cluster, asked: u64, command: &[&str]) -> Finished {
     run(&[command, &["--admin", &admin]].concat(), WITHIN)
 }
 
-/// Nothing happens, and the reason has these words.
+/// The upgrade is rejected with these words, and changes nothing.
 #[track_caller]
 fn refused(cluster: &Cluster, words: &str) {
     let refusal = raftlet(cluster, 1, &["cluster", "upgrade"]);
@@ -59,7 +59,7 @@ fn replace(cluster: &mut Cluster, id: u64, by: Release) {
     cluster.wait_ready(id);
 }
 
-/// A node with the old program ends by itself, and says this.
+/// A node with the old binary exits with this message.
 #[track_caller]
 fn ends(cluster: &mut Cluster, id: u64, words: &str) {
     let said = cluster.log(id).len();
@@ -71,7 +71,7 @@ fn ends(cluster: &mut Cluster, id: u64, words: &str) {
 }
 
 #[test]
-fn an_upgrade_waits_for_all_members_and_ends_the_way_back() {
+fn an_upgrade_needs_all_members_and_prevents_a_downgrade() {
     if !is_raised() {
         return;
     }
@@ -83,7 +83,7 @@ fn an_upgrade_waits_for_all_members_and_ends_the_way_back() {
     replace(&mut cluster, 3, Release::New);
     cluster.kill(2);
     refused(&cluster, "node 2 is unreachable");
-    // Up to here everybody can go back, also one that was away.
+    // Until here, every node can be downgraded, including one that was down.
     cluster.set_program(2, &Release::Old.program());
     cluster.restart(2);
     cluster.wait_ready(2);
@@ -116,7 +116,7 @@ fn an_upgrade_waits_for_all_members_and_ends_the_way_back() {
 
 /// The nodes start on empty directories, with `--peers`.
 #[test]
-fn a_new_cluster_waits_for_a_node_with_the_old_program() {
+fn a_new_cluster_waits_for_a_node_with_the_old_binary() {
     if !is_raised() {
         return;
     }

@@ -15,7 +15,7 @@ mod level;
 mod operator;
 mod orders;
 
-/// One of the two programs.
+/// One of the two binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Release {
     Old,

@@ -23,25 +23,25 @@ use super::Release;
 const COMMAND_WITHIN: Duration = raftlet_tests::wait::LONG;
 const DONE_WITHIN: Duration = raftlet_tests::wait::LONG;
 const STATUS_WITHIN: Duration = Duration::from_secs(2);
-/// A key is kept for ten minutes. The first answers of the last five are looked at in the end.
+/// A key is kept for ten minutes. At the end, the original responses of the last five minutes are checked.
 const KEPT: Duration = Duration::from_secs(300);
-/// Paths of `tests/guests/hostile`. Their replies are the host's own words, which are kept with the keys and count in the digest.
+/// Paths of `tests/guests/hostile`. The host words their responses, which are recorded and count in the digest.
 const FAILURES: [&str; 8] = ["trap", "panic", "loop", "recurse", "alloc", "bad-header", "count-wrong", "garbage"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
-    /// A module comes, its next version migrates its data in several steps, and it goes.
+    /// A module is deployed, migrated in several steps by its next version, and removed.
     Module,
     Token,
     /// A module with a quota fills up, is saved, and is restored.
     Tenant,
-    /// Requests that a module puts off: some run, some fail and stay.
+    /// Scheduled requests: some run, and some fail and are kept.
     Later,
     /// Commands with keys that the module fails at.
     Failures,
-    /// A node joins with one program, goes on with the other, and is removed.
+    /// A node joins with one binary, switches to the other, and is removed.
     Member,
-    /// The cluster gets another key.
+    /// The cluster key is rotated.
     Rekey,
     /// A backup is verified by both programs and restored.
     Backup,
@@ -58,9 +58,9 @@ pub struct Operator {
 
 pub struct Done {
     pub count: BTreeMap<Work, u32>,
-    /// When what was done, for the report.
+    /// The timeline of operations, for the report.
     pub diary: Vec<(u64, String)>,
-    /// Paths of commands, which are their keys too, and what they were answered.
+    /// The paths of commands, which are also their idempotency keys, and their responses.
     kept: Vec<(Instant, String, Essence)>,
     put_off: u64,
 }
@@ -261,7 +261,8 @@ impl Worker {
         self.order(&["module", "deploy", file, "--at", at, "--set", "colour=green"], None);
     }
 
-    /// Has a node run a command, until it is done. `already` is in the refusal if an earlier attempt has done it without saying so.
+    /// Retries a CLI command until it succeeds. `already` is in the error if an earlier attempt succeeded without a
+    /// response.
     #[track_caller]
     fn order(&mut self, command: &[&str], already: Option<&str>) -> String {
         let mut last = String::new();
@@ -279,7 +280,7 @@ impl Worker {
         done.unwrap_or_else(|| panic!("{command:?} is never done; at last: {last}"))
     }
 
-    /// Sends a command under a key of its own until it is answered; the answer's text.
+    /// Retries a command with its own idempotency key until it gets a response, and returns the body.
     fn send(&mut self, method: &str, path: &str, which: &str) -> String {
         let key = format!("{path} {which}").replace(' ', "-");
         let answer = insist(&self.nodes, self.rng.usize(..), method, path, &key, b"1");

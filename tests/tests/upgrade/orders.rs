@@ -24,11 +24,11 @@ const PROGRESS_WITHIN: Duration = raftlet_tests::wait::LONG;
 const RESTORED_WITHIN: Duration = raftlet_tests::wait::LONG;
 /// A node that is killed while it starts has run for so long, at most.
 const STARTING_MS_MAX: u64 = 1_000;
-/// The last words of a node that is stopped too early to end in good order.
+/// The last message of a node that is stopped too early for a graceful shutdown.
 const WHILE_STARTING: &str = "SIGTERM while the node was starting\n";
 
 #[test]
-fn nodes_get_the_other_program_in_any_order() {
+fn nodes_switch_binaries_in_any_order() {
     if !released::can_run() {
         return;
     }
@@ -45,7 +45,7 @@ fn nodes_get_the_other_program_in_any_order() {
 
 /// Runs in the long form only. The cluster begins with the modules, tokens and settings of the last release's backup.
 #[test]
-fn so_do_those_of_a_cluster_that_was_restored_by_either_program() {
+fn nodes_of_a_restored_cluster_switch_binaries() {
     let Some(length) = length() else {
         return raftlet_tests::needs::skip("runs only in `cargo xtask proof upgrade`");
     };
@@ -103,7 +103,7 @@ struct Upgrade<'a> {
     runs: BTreeMap<u64, Release>,
     /// How far the nodes' logs were read.
     read: BTreeMap<u64, usize>,
-    /// How often a node with one program has taken a snapshot from one with another. It may die before it has installed it.
+    /// How often a node has fetched a snapshot from one with the other binary. It may die before installing it.
     installed: BTreeMap<(Release, Release), u32>,
 }
 
@@ -128,7 +128,7 @@ impl<'a> Upgrade<'a> {
         }
     }
 
-    /// All nodes forth, and one back: without faults, but with a snapshot in each direction.
+    /// Upgrades all nodes and downgrades one, without faults but with a snapshot transfer in each direction.
     fn short(mut self) {
         let (founder, mut order) = (self.runs[&1], self.order());
         for (place, id) in order.iter().enumerate() {
@@ -203,7 +203,7 @@ impl<'a> Upgrade<'a> {
         let leader = self.cluster.leader();
         let there = self.cluster.status(leader).and_then(|status| status.last_log_index).expect("a leader has a log");
         wait::until("the others have purged their logs", PROGRESS_WITHIN, || {
-            // The same ones again: a state that grew with the log would put off the next snapshot each time.
+            // Reuse the keys: a state that grew with the log would keep postponing the next snapshot.
             snapshots::write(&self.cluster, leader, 0..AT_ONCE);
             others.iter().all(|other| snapshots::purged(&self.cluster, *other) > there).then_some(())
         });
@@ -217,7 +217,7 @@ impl<'a> Upgrade<'a> {
         let is_up = self.cluster.is_running(id) && !self.cluster.is_paused(id);
         if is_up && self.rng.bool() {
             let status = self.cluster.terminate(id);
-            // The system ends a process that hasn't come as far as to say what SIGTERM shall do.
+            // SIGTERM kills a process that hasn't installed its signal handler yet.
             let is_new = status.signal() == Some(Signal::TERM.as_raw()) && !self.cluster.has_spoken(id);
             let is_good = status.success() || is_new || self.cluster.log(id).ends_with(WHILE_STARTING);
             assert!(is_good, "SIGTERM ended node {id} with {status}");
@@ -228,7 +228,7 @@ impl<'a> Upgrade<'a> {
         }
     }
 
-    /// Starts the node with this program; sometimes it dies while it starts, and begins again.
+    /// Starts the node with this binary. Sometimes it is killed during startup, and started again.
     fn begin(&mut self, id: u64, to: Release) {
         self.cluster.set_program(id, &to.program());
         self.runs.insert(id, to);
@@ -247,7 +247,7 @@ impl<'a> Upgrade<'a> {
         self.count_installed();
     }
 
-    /// Counts installed snapshots. Must be called before a program changes: a log doesn't say which one its neighbours ran.
+    /// Counts installed snapshots. Call it before a binary changes, because a log doesn't show which one the peers ran.
     fn count_installed(&mut self) {
         for (id, to) in &self.runs {
             let log = self.cluster.log(*id);
@@ -283,7 +283,7 @@ impl<'a> Upgrade<'a> {
     }
 }
 
-/// Nothing was written that the old program can't read.
+/// The old binary can read everything that was written.
 fn all_go_back(mut cluster: Cluster) {
     cluster.kill_all();
     for id in cluster.ids() {

@@ -1,4 +1,4 @@
-//! A module for the tests of workers: it has a task (`worker.mjs`) for each time that cron patterns name.
+//! A module for the tests of workers: it adds a task (see `worker.mjs`) for each occurrence of a cron pattern.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ struct Job {
     /// How long a call may take.
     #[serde(default = "half_a_minute")]
     seconds: u32,
-    /// How many calls were answered.
+    /// The number of completed calls.
     #[serde(default)]
     calls: u64,
-    /// What the last one was answered with.
+    /// The status of the last call.
     #[serde(default)]
     status: Option<u16>,
 }
@@ -92,7 +92,7 @@ async fn jobs(store: Store, paging: Query<Paging>) -> Result<Json<Page<Job>>, Pr
     store.list().page(&paging).map(Json)
 }
 
-/// The schedule sends this request, or somebody does by hand for a call out of turn.
+/// The scheduler sends this request. A client can also send it to run the job immediately.
 async fn run(
     (mut store, mut schedule, ctx): (Store, Schedule, Context),
     Path(name): Path<String>,
@@ -104,7 +104,7 @@ async fn run(
     Ok(())
 }
 
-/// A worker has the answer to a call: its status.
+/// A worker reports the status of a call.
 async fn called(mut store: Store, Task { data: call, .. }: Task<Call>, Json(status): Json<u16>) -> Result<(), Problem> {
     // The job may have been removed.
     let Some(job) = store.load::<Job>(call.job) else { return Ok(()) };
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_called_once_for_each_time() {
+    fn a_job_is_called_once_per_occurrence() {
         let mut host = TestHost::<Service>::default();
         let job = json!({ "pattern": "*/5 * * * *", "url": "http://localhost/report" });
         assert_eq!(host.call("PUT /jobs/report", job).status(), 200);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_is_none_is_refused() {
+    fn an_invalid_pattern_is_rejected() {
         let mut host = TestHost::<Service>::default();
         let refused = host.call("PUT /jobs/report", json!({ "pattern": "often", "url": "http://localhost/" }));
         assert_eq!(refused.status(), 400, "{}", refused.text());

@@ -1,5 +1,5 @@
 //! `examples/counter` in a later version: it stores totals as text, migrates them in steps, and reads both forms until that
-//! is done. `GET /setting/NAME` shows what no real module should, and `GET /caller` and `GET /groups` who asks. A counter whose name is `refuse`, `panic` or `forever` makes its step end in that way.
+//! is done. `GET /setting/NAME` reveals a setting; `GET /caller` and `GET /groups` return the caller's identity. A counter named `refuse`, `panic` or `forever` makes its migration step fail in that way.
 
 use raftlet_machine::guest::{Context, Entry, KeyRange, Machine, Store, StoreView};
 use raftlet_machine::{ArchivedRequest, Reply};

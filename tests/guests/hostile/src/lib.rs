@@ -23,7 +23,7 @@
 //! | `/bad-header` | replies with a header that HTTP can't carry |
 //! | `/float-nan` | replies with the bits of a NaN that arithmetic made |
 //! | `/context` | replies with all of the context |
-//! | `/own` | replies with chance, a key and the seed, as the module's own; written as `own` in a command |
+//! | `/own` | replies with random bytes, a derived key and the seed; a command also writes them as `own` |
 //! | `/log` | logs the body |
 //! | `/write` | writes `write`, in a query too |
 //! | `/count-wrong` | its batch gets one reply too many |

@@ -1,9 +1,9 @@
-//! Puts requests off, and counts how often each is run.
+//! Schedules requests, and counts how often each one runs.
 //!
 //! | request | what it does |
 //! |---|---|
-//! | `POST /later/{n}?ms=` | puts off a request that adds one to the counter `n` |
-//! | `POST /fail?ms=` | puts off one that is answered with 409 |
+//! | `POST /later/{n}?ms=` | schedules a request that increments the counter `n` |
+//! | `POST /fail?ms=` | schedules a request that fails with 409 |
 //! | `GET /total` | how many counters there are, and the highest of them |
 //! | `GET /late` | by how many ms the requests were late: the median, the 99th percentile, the most. Time without a leader doesn't count |
 

@@ -1,11 +1,11 @@
-//! Counts its keys, and reads the heads of their values. A cluster of level 1 doesn't take it.
+//! Counts its keys, and reads truncated values. Requires feature level 2.
 //!
 //! | request | what it does |
 //! |---|---|
-//! | `PUT /{key}` | keeps the body; answers how many keys there are then |
-//! | `DELETE /{prefix}` | deletes all that begin so; answers how many keys there are then |
-//! | `GET /count/{prefix}` | how many keys begin so |
-//! | `GET /heads/{prefix}` | `key=head` for each of the first three keys that begin so, with three bytes of its value |
+//! | `PUT /{key}` | stores the body; returns the number of keys |
+//! | `DELETE /{prefix}` | deletes all keys with this prefix; returns the number of remaining keys |
+//! | `GET /count/{prefix}` | the number of keys with this prefix |
+//! | `GET /heads/{prefix}` | `key=head` for the first three keys with this prefix, with three bytes of each value |
 
 use raftlet_machine::guest::{Context, KeyRange, Machine, Store, StoreView};
 use raftlet_machine::{ArchivedRequest, Method, Reply};

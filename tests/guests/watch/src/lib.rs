@@ -1,13 +1,13 @@
-//! What clients can follow, and what queries are told.
+//! A module for the tests of subscriptions, and of the headers that the host passes to queries.
 //!
 //! | request | what it does |
 //! |---|---|
 //! | `PUT /{key}` | writes the key |
 //! | `GET /count/{key}` | how many keys there are; changes with this one only |
-//! | `POST /wait/{key}` | is answered with the value, once the key is written |
+//! | `POST /wait/{key}` | returns the value once the key is written |
 //! | `POST /hear/` | each value, as it is written |
-//! | `GET /reads`, `GET /reads?then={path}` | how often it was read before; asks for a command there |
-//! | `GET /cluster` | the cluster, as the host tells it |
+//! | `GET /reads`, `GET /reads?then={path}` | the number of earlier reads; triggers a deferred write to the path |
+//! | `GET /cluster` | the header `raftlet-cluster` |
 //! | `GET /number`, `POST /number` | the cluster's number. The POST fails if it is told more |
 
 use raftlet_machine::guest::{Context, KeyRange, Machine, Store, StoreView, changes_with};
