@@ -178,7 +178,15 @@ mod tests {
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
     }
 
-    /// The list must not rot: whoever changes such a line sees it here.
+    /// The names of the top-level functions of a system test, which is a file or a directory.
+    fn functions_of(test: &str) -> Vec<String> {
+        let path = root().join("tests/tests").join(test);
+        let files = fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path());
+        let sources: String = files.chain([path.with_extension("rs")]).flat_map(fs::read_to_string).collect();
+        sources.lines().filter_map(|line| Some(line.strip_prefix("fn ")?.split_once('(')?.0.to_owned())).collect()
+    }
+
+    /// Fails as soon as a line that a bug replaces has changed.
     #[test]
     fn every_planted_bug_fits_the_source() {
         let bugs = read(&root()).unwrap();
@@ -202,8 +210,10 @@ mod tests {
         for bug in read(&root()).unwrap() {
             assert!(!bug.caught_by.is_empty(), "{}", bug.name);
             for check in bug.caught_by {
-                if let Check::System { test, .. } = &check {
+                if let Check::System { test, filter, .. } = &check {
                     assert!(proof::has_test(&root(), test), "{}: there is no {test} in tests/tests", bug.name);
+                    let matches = |filter: &String| functions_of(test).iter().any(|name| name.contains(filter));
+                    assert!(filter.iter().all(matches), "{}: `{check}` matches no test", bug.name);
                 }
             }
         }
