@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes the folder of a new release: clusters with everything in them that later builds must be able to open. README.md says when.
+# Creates the directory of a new release: clusters with everything in them that later builds must be able to open. README.md says when.
 #
 #     RAFTLET=/path/to/raftlet ./make.sh VERSION
 #

@@ -274,7 +274,7 @@ impl Nemesis {
     }
 
     fn lag(&mut self, cluster: &mut Cluster, load: &Workload, leader: u64, ids: &[u64]) -> String {
-        // The others must be a majority that goes on.
+        // The others must still have a quorum.
         self.heal(cluster, load);
         let follower = self.other(ids, leader);
         let others: Vec<u64> = ids.iter().copied().filter(|id| *id != follower).collect();

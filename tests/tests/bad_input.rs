@@ -190,7 +190,7 @@ fn malformed_requests_get_a_client_error() {
     ];
     for bytes in cases {
         let mut client = cluster.client(1);
-        // The node may answer and close before it has read all.
+        // The node may respond and close before it has read everything.
         let _ = client.send(&bytes);
         let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
         let reply = client.receive(false).unwrap_or_else(|e| panic!("{shown:?}: {e:?}"));

@@ -182,7 +182,7 @@ fn a_diverged_follower_is_quarantined_across_restarts() {
     go_on(&cluster, &[1, 2]);
 }
 
-/// Otherwise the node's log would grow for ever, because it makes no snapshots.
+/// Otherwise the node's log would grow without bound, because it takes no snapshots.
 #[test]
 fn the_log_of_a_node_in_quarantine_is_purged_too() {
     const FAULT: &str = "apply.corrupt-write=return";

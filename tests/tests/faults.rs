@@ -298,7 +298,7 @@ fn a_wiped_directory_gives_no_vote() {
     never_a_leader(&cluster, OBSERVED);
     let write = cluster.client(1).answer_within(REFUSED_WITHIN).put("/kv/a", b"1");
     assert_ne!(Fate::of(&write), Fate::Acknowledged, "{write:?}");
-    // With node 2 there is a majority again; the wiped node may be refused for good.
+    // With node 2 there is a quorum again; the wiped node may be rejected permanently.
     cluster.restart(2);
     cluster.wait_ready(2);
     write_until_acknowledged(&cluster, 2, "/kv/b", b"2");

@@ -115,7 +115,7 @@ fn a_restore_takes_no_other_clusters_backup() {
     };
     let verify = |more: &[&str]| run(&[&["snapshot", "verify", text(&backups), "--json"], more].concat(), WITHIN);
 
-    // As after a lost disk: a new cluster goes on with the backups.
+    // As after a lost disk: a new cluster continues from the backups.
     let other = Cluster::start_beside_with(&cluster, 1, options());
     save(&other);
     let refused = verify(&[]);

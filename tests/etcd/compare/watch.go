@@ -137,7 +137,7 @@ func (w *watches) change(g *generator) {
 		create.WatchId = int64(g.Intn(10))
 	}
 	if w.count == 0 {
-		// Others may be refused, as one whose range is empty.
+		// Others may be rejected, for example one with an empty range.
 		create = &pb.WatchCreateRequest{Key: []byte("a"), RangeEnd: []byte{0}}
 	}
 	w.count++

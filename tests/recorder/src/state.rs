@@ -149,7 +149,7 @@ impl Record {
         // SAFETY: a pointer to this thread's own variable.
         let error = unsafe { *libc::__errno_location() };
         self.add(&Entry { kind: DONE, a: result as u64, ..Entry::default() });
-        // SAFETY: as above. Whoever called sees the error of the change.
+        // SAFETY: as above. The caller sees the error of the change.
         unsafe { *libc::__errno_location() = error };
         result
     }

@@ -11,7 +11,7 @@
 //! | `/until/{ms}` | `later`, and `now` from this time on |
 //! | `/alloc` | grows its memory until that fails, then traps |
 //! | `/alloc/{n}` | holds n MiB, then replies |
-//! | `/chase/{n}` | reads n MiB in an order that no cache foresees, for ever |
+//! | `/chase/{n}` | reads n MiB in an order that defeats the caches, forever |
 //! | `/static` | replies with a static counter: 1 for the first command of an instance |
 //! | `/scan/{n}` | scans the whole store n times; replies with the entries seen |
 //! | `/delete-range` | deletes the whole store; replies with how many keys |

@@ -8,7 +8,7 @@
 //! | `POST /hear/` | each value, as it is written |
 //! | `GET /reads`, `GET /reads?then={path}` | the number of earlier reads; triggers a deferred write to the path |
 //! | `GET /cluster` | the header `raftlet-cluster` |
-//! | `GET /number`, `POST /number` | the cluster's number. The POST fails if it is told more |
+//! | `GET /number`, `POST /number` | the cluster's number. The POST fails if it gets `raftlet-cluster` |
 
 use raftlet_machine::guest::{Context, KeyRange, Machine, Store, StoreView, changes_with};
 use raftlet_machine::{AGAIN, ArchivedRequest, CHANGES_WITH, CLUSTER, FOLLOW, Reply, STREAM, THEN};
