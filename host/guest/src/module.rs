@@ -51,8 +51,9 @@ pub enum ModuleError {
     TooMuchMemory { mebibytes: u64 },
     #[error("the types of the module's functions don't match the world raftlet:machine/state-machine@0.1.0: {0}")]
     Types(String),
-    #[error("the module's `describe` function failed: {0}")]
-    Describe(Failure),
+    /// `detail` is empty or begins with a separator.
+    #[error("the module's `describe` function failed: {failure}{detail}")]
+    Describe { failure: Failure, detail: String },
     #[error(
         "the module declares {routes} routes, but the limit is {ROUTES_MAX}; combine routes with path parameters, \
          such as /items/{{id}}"
@@ -235,11 +236,19 @@ fn check_size(description: &Description) -> Result<(), ModuleError> {
 
 fn describe(apply: &EntryPoint, limits: Limits) -> Result<Description, ModuleError> {
     let mut store = Store::new(apply.engine(), HostState::new(Backing::Closed, limits, Arc::default(), Vec::new(), 0));
-    let failed = |error: wasmtime::Error| match classify(&error) {
-        Ok(End::Failure(failure) | End::Unattributed(failure)) => ModuleError::Describe(failure),
-        Ok(End::Deadline) => ModuleError::Describe(Failure::OutOfFuel),
-        Err(fault) => ModuleError::Local(fault),
-    };
-    host::bound(&mut store).map_err(failed)?;
-    apply.describe(&mut store).map_err(|error| failed(apply.ended(error)))?
+    let described = host::bound(&mut store).and_then(|()| apply.describe(&mut store));
+    described.unwrap_or_else(|error| {
+        let failure = match classify(&apply.ended(error))? {
+            End::Failure(failure) | End::Unattributed(failure) => failure,
+            End::Deadline => Failure::OutOfFuel,
+        };
+        let raise = |name: &str, value: u64| format!("; {name} is {value}, so raise it with --limit");
+        let detail = match failure {
+            Failure::OutOfMemory => raise("memory_bytes_max", limits.memory_bytes_max),
+            Failure::OutOfFuel => raise("fuel_frame", limits.fuel_frame),
+            // The SDKs log the message of a panic or an exception.
+            _ => store.data().last_error.as_ref().map(|message| format!("; {message}")).unwrap_or_default(),
+        };
+        Err(ModuleError::Describe { failure, detail })
+    })
 }

@@ -41,6 +41,15 @@ fn other_types_of_the_same_shape_are_refused() {
 }
 
 #[test]
+fn a_failure_of_describe_shows_the_panic_message_or_the_limit() {
+    let panic = "(call $log (i32.const 0) (i32.const 1024) (i32.const 4)) unreachable";
+    for (describe, expected) in [(panic, "unreachable executed; test"), ("(call $forever)", "; fuel_frame is ")] {
+        let error = refusal(&Guest { describe: describe.into(), ..mark_and(&[], "") }.core());
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn a_description_is_bounded_and_utf8() {
     // Two routes, of three strings each that are all the same 3 MiB: more than twice the memory there may be.
     let routes = "(i32.store (i32.const 148) (i32.const 256)) (i32.store (i32.const 152) (i32.const 2))";
@@ -162,7 +171,9 @@ fn limits_that_no_node_can_keep_are_refused() {
 fn a_module_that_needs_more_memory_than_it_may_have_is_refused() {
     let limits = Limits { memory_bytes_max: 1 << 20, ..Limits::default() };
     let refused = Module::compile(&ENGINE, &mark_and(&[], "").core(), limits, false);
-    assert_eq!(refused.unwrap_err(), ModuleError::Describe(Failure::OutOfMemory));
+    let refused = refused.unwrap_err();
+    assert!(matches!(refused, ModuleError::Describe { failure: Failure::OutOfMemory, .. }), "{refused}");
+    assert!(refused.to_string().contains("memory_bytes_max is 1048576"), "{refused}");
     // A new one is refused before it is compiled.
     for module in [mark_and(&[], "").core(), encode(&mark_and(&[], "").core()).unwrap()] {
         let refused = Module::compile(&ENGINE, &module, limits, true).unwrap_err();
