@@ -5,15 +5,11 @@ use raftlet_machine::guest::{Context, KeyRange, changes_with};
 use raftlet_machine::{ArchivedRequest, BEFORE, CHANGES_AT, CHANGES_WITH, FOLLOW, Reply, STREAM};
 
 use crate::errors::{self, Failure};
-use crate::gateway;
 use crate::proto::{METHODS, Method};
+use crate::{gateway, settings};
 
 /// The prefix of the gateway's paths.
 pub const GATEWAY: &str = "/v3/";
-
-/// The default of etcd's `--max-request-bytes`, and the setting that overrides it.
-const REQUEST_BYTES_MAX: usize = 3 << 19;
-const REQUEST_BYTES_SETTING: &str = "MAX_REQUEST_BYTES";
 
 /// One gRPC message from a client, or one gateway request, which may contain several.
 pub struct Call<'a> {
@@ -61,15 +57,14 @@ impl<'a> Call<'a> {
     }
 
     fn read<M: Message + Default>(&self, bytes: &[u8]) -> Result<M, Failure> {
-        if bytes.len() > REQUEST_BYTES_MAX && self.is_too_large(bytes.len()) {
+        if bytes.len() > settings::REQUEST_BYTES_DEFAULT && self.is_too_large(bytes.len()) {
             return Err(errors::TOO_LARGE);
         }
         M::decode(bytes).map_err(|_| errors::UNREADABLE)
     }
 
     fn is_too_large(&self, bytes: usize) -> bool {
-        let setting = self.ctx.setting(REQUEST_BYTES_SETTING).and_then(|bytes| bytes.parse().ok());
-        self.method.starts_with("/etcdserverpb.") && bytes > setting.unwrap_or(REQUEST_BYTES_MAX)
+        self.method.starts_with("/etcdserverpb.") && bytes > settings::request_bytes_max(self.ctx)
     }
 
     /// Filters a field that only the pre-replication hook may set.

@@ -18,9 +18,6 @@ const PAGE_BYTES: u32 = 1 << 20;
 const LOOKS_MAX: usize = 50_000;
 /// A larger response is fragmented, if the client allows it.
 const FRAGMENT_BYTES: usize = 3 << 19;
-const PROGRESS_MS: u64 = 600_000;
-/// The setting that overrides `PROGRESS_MS`, in seconds.
-const PROGRESS_SETTING: &str = "WATCH_PROGRESS_NOTIFY_SECONDS";
 
 /// Returns a stream's new events and its next cursor.
 pub fn answer(view: &View, mut watches: Watches) -> Answer {
@@ -31,8 +28,7 @@ pub fn answer(view: &View, mut watches: Watches) -> Answer {
         said.extend(ended);
         goes_on
     });
-    let seconds = view.ctx.setting(PROGRESS_SETTING).and_then(|seconds| seconds.parse().ok());
-    let progress_ms = seconds.map_or(PROGRESS_MS, |seconds: u64| seconds.max(1).saturating_mul(1_000));
+    let progress_ms = crate::settings::progress_ms(view.ctx);
     let (until, versions) = news(view, &watches.watches);
     for watch in &mut watches.watches {
         let events: Vec<_> = versions.iter().filter_map(|version| event(view, watch, version)).collect();

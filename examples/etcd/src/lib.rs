@@ -28,6 +28,7 @@ mod queue;
 mod retention;
 mod rules;
 mod service;
+mod settings;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -73,13 +74,14 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let paths =
         proto::METHODS.iter().flat_map(|method| [method.path].into_iter().chain(method.gateway.iter().copied()));
     let gets = ["/version", "/metrics"].iter().chain(health::PATHS).map(|path| Route::new(Method::Get, path, ""));
-    paths.map(|path| Route::new(Method::Post, path, "")).chain(gets).collect()
+    paths.chain([settings::CHECK_PATH]).map(|path| Route::new(Method::Post, path, "")).chain(gets).collect()
 });
 
 /// The paths of the read-only methods.
 static QUERIES: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let reads = proto::METHODS.iter().filter(|method| method.reads);
-    reads.flat_map(|method| [method.path].into_iter().chain(method.gateway.iter().copied())).collect()
+    let paths = reads.flat_map(|method| [method.path].into_iter().chain(method.gateway.iter().copied()));
+    paths.chain([settings::CHECK_PATH]).collect()
 });
 
 /// The paths of the methods whose messages contain passwords, which a pre-replication hook hashes.
@@ -133,7 +135,7 @@ impl<R: Rules> Machine for Etcd<R> {
     }
 
     fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
-        service::query(ctx, request, store)
+        service::query::<R>(ctx, request, store)
     }
 }
 

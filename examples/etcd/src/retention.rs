@@ -12,12 +12,11 @@ use raftlet_machine::guest::{Context, Level, Store, StoreView, log};
 
 use crate::later;
 use crate::proto::pb;
+use crate::settings::{self, COMPACTION_MODE as MODE, COMPACTION_RETENTION as RETENTION};
 use crate::write::Kv;
 
 /// The path of the scheduled request that samples the current revision.
 pub const PATH: &str = "/retain";
-const MODE: &str = "AUTO_COMPACTION_MODE";
-const RETENTION: &str = "AUTO_COMPACTION_RETENTION";
 
 const BORN: &[u8] = b"b";
 const TABLE: &[u8] = b"o";
@@ -56,13 +55,19 @@ pub enum Kept {
 }
 
 impl Kept {
-    /// Returns the policy, and an error message if the settings are invalid and therefore ignored.
-    fn of(ctx: &Context, store: &StoreView) -> (Kept, String) {
+    /// The policy in effect. Invalid settings are ignored.
+    fn of(ctx: &Context, store: &StoreView) -> Kept {
         let usual = if store.get(BORN).is_some() { Kept::Ms(HOUR_MS) } else { Kept::All };
-        let Some(retention) = ctx.setting(RETENTION) else { return (usual, String::new()) };
-        match Kept::read(ctx.setting(MODE).as_deref(), &retention) {
-            Ok(kept) => (kept, String::new()),
-            Err(complaint) => (usual, complaint),
+        Kept::configured(ctx).ok().flatten().unwrap_or(usual)
+    }
+
+    /// The policy that the settings select, if any.
+    pub fn configured(ctx: &Context) -> Result<Option<Kept>, String> {
+        match (ctx.setting(MODE).as_deref(), ctx.setting(RETENTION)) {
+            (mode, Some(retention)) => Kept::read(mode, &retention).map(Some),
+            (Some("revision"), None) => Err(format!("{MODE}=revision needs {RETENTION}, the number of revisions")),
+            // Checks only the mode.
+            (mode, None) => Kept::read(mode, "0").map(|_| None),
         }
     }
 
@@ -74,12 +79,14 @@ impl Kept {
                 None => to_ms(retention).map(Kept::Ms),
             },
             "revision" => number.map(Kept::Revisions),
-            mode => return Err(format!("the setting {MODE} is periodic or revision, not {mode:?}")),
+            mode => return Err(format!("{MODE} must be periodic or revision, not {mode:?}")),
         };
         match kept {
             Some(Kept::Ms(0) | Kept::Revisions(0)) => Ok(Kept::All),
             Some(kept) => Ok(kept),
-            None => Err(format!("the setting {RETENTION} is a number or, as a time, 1h30m, not {retention:?}")),
+            None => Err(format!(
+                "{RETENTION} must be a number, or in periodic mode a time such as 1h30m, not {retention:?}"
+            )),
         }
     }
 
@@ -120,7 +127,7 @@ pub fn mark_new(store: &mut Store) {
 impl Kv<'_> {
     /// Schedules a check. Called when the history grows and none is scheduled.
     pub(crate) fn look_later(&mut self) {
-        let (kept, _) = Kept::of(self.ctx, self.store);
+        let kept = Kept::of(self.ctx, self.store);
         self.meta.noting = true;
         later(self.ctx, self.store, self.ctx.time_ms + kept.look_ms(), PATH);
     }
@@ -133,11 +140,11 @@ impl Kv<'_> {
         }
         let stored = self.store.get(TABLE).unwrap_or_default();
         let Notes { mut notes, complaint: said } = Notes::decode(&*stored).expect("it was written here");
-        let (kept, complaint) = Kept::of(self.ctx, self.store);
+        let complaint = settings::problems(self.ctx).join(". ");
         if !complaint.is_empty() && complaint != said {
-            log(Level::Warn, &format!("{complaint}; it counts as not set"));
+            log(Level::Warn, &complaint);
         }
-        match kept {
+        match Kept::of(self.ctx, self.store) {
             Kept::All => notes.clear(),
             Kept::Revisions(count) => {
                 notes.clear();

@@ -11,7 +11,9 @@ use crate::keys::View;
 use crate::proto::{METHODS, pb};
 use crate::rules::Rules;
 use crate::write::Kv;
-use crate::{cluster, compaction, hash, health, import, lease, lock, metrics, pages, retention, snapshot, watch};
+use crate::{
+    cluster, compaction, hash, health, import, lease, lock, metrics, pages, retention, settings, snapshot, watch,
+};
 
 /// The request header with which clients require a leader, so that they can fail over from a node without one. They wait
 /// for a short election instead of being rejected, because they don't retry a rejected watch.
@@ -125,13 +127,14 @@ pub fn is_operator(ctx: &Context, request: &ArchivedRequest) -> bool {
     request.header(OPERATOR).is_some() && ctx.has_secret()
 }
 
-pub fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
+pub fn query<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
     let leaderless = request.header(WITHOUT_LEADER);
     let has_leader = leaderless.is_none();
     match request.path() {
         "/version" => return Reply::json(cluster::version()),
         path if health::is_probe(path) => return health::answer(ctx, request, store),
         "/metrics" => return metrics::answer(ctx, request, store),
+        settings::CHECK_PATH => return settings::check::<R>(ctx, request),
         _ => {}
     }
     let (call, meta) = (Call::of(ctx, request), Meta::load(store));

@@ -6,6 +6,7 @@ mod leases;
 mod probes;
 mod ranges;
 mod retention;
+mod settings;
 mod snapshots;
 mod streams;
 mod users;

@@ -39,7 +39,7 @@ fn key(ctx: &Context, store: &StoreView) -> Option<[u8; 32]> {
 }
 
 fn set(ctx: &Context) -> Option<String> {
-    ctx.setting("TOKEN_SECRET")
+    ctx.setting(crate::settings::TOKEN_SECRET)
 }
 
 /// Logs on each node how tokens are protected, for the operator who enables authentication.

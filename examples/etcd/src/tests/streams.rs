@@ -252,8 +252,11 @@ fn a_large_request_is_refused_with_etcds_own_error() {
     };
     assert_eq!(put(&mut host, 1_500_000), Ok(()));
     assert_eq!(put(&mut host, 1_600_000), Err("etcdserver: request is too large".into()));
-    host.settings.insert("MAX_REQUEST_BYTES".into(), "2000000".into());
-    assert_eq!(put(&mut host, 1_600_000), Ok(()));
+    for (limit, is_accepted) in [("2000000", true), ("2MiB", true), ("1540KiB", false), ("1024", false), ("x", false)] {
+        host.settings.insert("MAX_REQUEST_BYTES".into(), limit.into());
+        assert_eq!(put(&mut host, 1_600_000).is_ok(), is_accepted, "{limit}");
+        assert_eq!(put(&mut host, 2_000), Ok(()), "{limit}");
+    }
 }
 
 #[test]
