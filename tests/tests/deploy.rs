@@ -91,7 +91,7 @@ fn a_new_module_takes_over_the_data_while_clients_write() {
         wait_migrated(&cluster, follower);
         stop.store(true, Relaxed);
         let said = done(&deployed);
-        // It may be over when the node answers.
+        // The migration may be finished when the node responds.
         assert!(said.contains("counter 2.0.0") && said.contains("its migration "), "{said}");
     });
     cluster.wait_converged();
@@ -105,14 +105,16 @@ fn a_new_module_takes_over_the_data_while_clients_write() {
     cluster.restart_all();
     assert_eq!(add(&cluster, 2, "c7", 1), 8);
     assert!(done(&deploy(&cluster, 1, "counter2", &[])).contains("nothing has changed"));
-    // The old one can't read the new data, and says so.
-    refused(&module(&cluster, follower, &["rollback"]), "no migration from schema 2 to 1");
+    // The old version reports that it can't read the new data.
+    let rollback = module(&cluster, follower, &["rollback"]);
+    refused(&rollback, "the previous version's migration from schema 2 failed");
+    refused(&rollback, "no migration from schema 2 to 1. Nothing has changed at /; deploy a build");
     assert_eq!(add(&cluster, 2, "c7", 1), 9);
 }
 
 /// As `raftlet dev` does.
 #[test]
-fn a_module_can_be_deployed_while_the_cluster_is_founded() {
+fn a_module_can_be_deployed_during_the_bootstrap() {
     let options =
         Options { module: Some(paths::guest("counter")), args: ADMIN.map(Into::into).into(), ..Options::default() };
     let mut cluster = Cluster::prepare(1, options, Some(slots::take()));
@@ -129,7 +131,10 @@ fn a_migration_that_fails_changes_nothing() {
     // Each comes earlier in the order of names than the one before it.
     for (name, why) in [("refuse", "called refuse"), ("panic", "trap"), ("forever", "fuel")] {
         add(&cluster, 1, name, 7);
-        refused(&deploy(&cluster, 2, "counter2", &[]), why);
+        let failed = deploy(&cluster, 2, "counter2", &[]);
+        for text in [why, "the new version's migration", "Nothing has changed at /; correct"] {
+            refused(&failed, text);
+        }
         assert_eq!((add(&cluster, 1, name, 1), version(&cluster, 3)), (8, env!("CARGO_PKG_VERSION").to_owned()));
         cluster.wait_converged();
     }
@@ -137,7 +142,7 @@ fn a_migration_that_fails_changes_nothing() {
 }
 
 #[test]
-fn nodes_that_were_away_have_the_same_modules() {
+fn nodes_that_were_down_get_the_same_modules() {
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     add(&cluster, 1, "a", 5);
     let away = cluster.follower();
@@ -158,7 +163,7 @@ fn nodes_that_were_away_have_the_same_modules() {
 }
 
 #[test]
-fn modules_at_paths_of_their_own_know_nothing_of_each_other() {
+fn modules_at_different_paths_are_isolated() {
     let mut cluster = counters(3, &[]);
     add(&cluster, 1, "a", 5);
     for path in ["/store", "/other"] {
@@ -207,7 +212,7 @@ fn modules_at_paths_of_their_own_know_nothing_of_each_other() {
     assert!(done(&module(&cluster, 1, &["remove", "--at", "/other"])).contains("and its 6 keys"));
     refused(&module(&cluster, 1, &["remove", "--at", "/other"]), "no module is deployed at /other");
     assert_eq!(get(&cluster, "/other/kv/a").0, 404);
-    // Without the one at /, paths outside of all modules are the host's to answer.
+    // Without a module at /, the host responds to paths outside of all modules.
     done(&module(&cluster, 1, &["remove", "--at", "/"]));
     let reply = cluster.client(3).get("/counter/a").expect("an answer");
     assert!(reply.status == 404 && reply.json()["type"].to_string().contains("no-module"), "{reply}");
@@ -274,7 +279,7 @@ fn is_on_disk(directory: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn settings_are_the_modules_alone() {
+fn only_the_module_can_read_its_settings() {
     const SECRET: &str = "correct-horse-battery";
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     let token = format!("token={SECRET}");
@@ -287,7 +292,7 @@ fn settings_are_the_modules_alone() {
     for node in cluster.ids() {
         assert_eq!(setting(&cluster, node, "token").as_deref(), Some(SECRET));
     }
-    // What isn't named stays.
+    // Settings that aren't named keep their values.
     assert!(done(&deploy(&cluster, 1, "counter2", &["--set", "colour="])).contains("active"));
     cluster.kill_all();
     cluster.restart_all();
@@ -299,12 +304,12 @@ fn settings_are_the_modules_alone() {
 }
 
 #[test]
-fn a_dry_run_says_what_would_happen_and_changes_nothing() {
+fn a_dry_run_reports_the_effects_and_changes_nothing() {
     let cluster = counters(3, &[]);
     for number in 0..30 {
         add(&cluster, 1 + number % 3, &format!("c{number}"), 1);
     }
-    // The new version answers an empty body otherwise.
+    // The new version responds differently to an empty body.
     let odd = cluster.client(1).request("POST", "/counter/odd", &[], b"").expect("an answer");
     assert_eq!(odd.status, 200);
     let foreseen = deploy(&cluster, 2, "counter2", &["--dry-run"]);
@@ -323,7 +328,7 @@ fn a_dry_run_says_what_would_happen_and_changes_nothing() {
 }
 
 #[test]
-fn a_module_that_burns_all_its_fuel_lets_others_work() {
+fn a_module_that_exhausts_its_fuel_does_not_block_others() {
     let cluster = counters(3, &[]);
     done(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
     let stop = AtomicBool::new(false);
@@ -336,7 +341,7 @@ fn a_module_that_burns_all_its_fuel_lets_others_work() {
                 let path = ["/h/loop", "/h/chase/4"][client as usize % 2];
                 while !stop.load(Relaxed) {
                     let burnt = cluster.client(1 + client % 3).request("POST", path, &[], b"").expect("an answer");
-                    // Out of fuel; or the module was at others all the time.
+                    // Out of fuel, or the module was busy with other commands the whole time.
                     assert!([500, 503, 504].contains(&burnt.status), "{burnt}");
                 }
             });
@@ -352,15 +357,16 @@ fn a_module_that_burns_all_its_fuel_lets_others_work() {
         took.sort_unstable();
         println!("beside it writes took {:?}, and {:?} at most", took[100], took[199]);
     });
-    // It has much left to do, and until then no node has a whole state to be compared.
+    // It has a long backlog, and until that is applied no node has a complete state to compare.
     for node in cluster.ids() {
         assert_eq!(add(&cluster, node, "a", 0), 200);
     }
 }
 
-/// Leaders die, modules come and go, and one takes long all the while: nobody else notices, and all nodes end with the same state.
+/// Leaders are killed and modules are deployed and removed while one module is slow. The others are unaffected, and all
+/// nodes converge.
 #[test]
-fn leaders_die_while_a_module_takes_long() {
+fn leader_failures_with_a_slow_module_leave_all_nodes_equal() {
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     done(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
     let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -405,10 +411,10 @@ fn leaders_die_while_a_module_takes_long() {
 }
 
 #[test]
-fn a_node_ends_and_starts_in_time_although_a_module_has_much_left_to_do() {
+fn a_node_stops_and_starts_promptly_despite_a_modules_backlog() {
     let mut cluster = counters(1, &[]);
     done(&deploy(&cluster, 1, "hostile", &["--at", "/h", "--limit", "fuel_per_batch=100000000000"]));
-    // One entry, for which the module takes a minute or more. Nobody waits for the answer.
+    // One entry that takes the module a minute or more. The client doesn't wait for the response.
     let chases = "{\"method\":\"POST\",\"path\":\"/h/chase/4\"}\n".repeat(200);
     let lines = [("content-type", "application/x-ndjson")];
     let mut impatient = cluster.client(1).answer_within(Duration::from_secs(1));
@@ -524,7 +530,7 @@ fn clients_notice_no_deployment() {
 }
 
 #[test]
-fn nodes_with_another_engine_come_one_after_the_other_by_failpoint() {
+fn a_rolling_restart_changes_the_engine_by_failpoint() {
     let mut cluster = counters(3, &[]);
     let mut total = 0;
     for node in cluster.ids() {

@@ -27,6 +27,28 @@ pub(super) struct Plan<'a> {
 impl Plan<'_> {
     /// Returns the response for the operator.
     pub async fn execute(&self, change: ModuleChange) -> Result<Value, ChangeError> {
+        let (subject, remedy) = match change {
+            ModuleChange::Rollback => {
+                ("the previous version", "deploy a build of that version whose `migrate` converts the data back")
+            }
+            ModuleChange::Restore { .. } => {
+                ("the deployed version", "first deploy a version whose `migrate` can convert the backup's data")
+            }
+            _ => ("the new version", "correct its `migrate` function and deploy it again"),
+        };
+        self.change(change).await.map_err(|error| match error {
+            // Matches the wording in `raftlet-state`; the system tests of deployments check that.
+            ChangeError::Failed(why) => ChangeError::Failed(match why.strip_prefix("its migration from ") {
+                Some(rest) => {
+                    format!("{subject}'s migration from {rest}. Nothing has changed at {}; {remedy}", self.path)
+                }
+                None => why,
+            }),
+            other => other,
+        })
+    }
+
+    async fn change(&self, change: ModuleChange) -> Result<Value, ChangeError> {
         let (deployer, path) = (&self.group.deployer, self.path);
         // A tenant's change is logged only if the state that it was planned on is unchanged. Otherwise it could undo a
         // new limit or a removal.
