@@ -81,6 +81,14 @@ impl Service {
         is_valid_without_leader(&answer).then_some(answer)
     }
 
+    /// Checks that this node may serve the read, and adds the header about the cluster if the module requests it.
+    fn prepare_read(&self, client: &Client, request: &mut Request, stale: bool) -> Result<(), Refusal> {
+        self.open(stale.then_some(&*request.path))?;
+        let header = self.cluster.told(self.process.config.id, &self.group, &request.path, client.host.as_deref());
+        request.headers.extend(header);
+        Ok(())
+    }
+
     async fn run_query(
         &self,
         client: &Client,
@@ -88,13 +96,7 @@ impl Service {
         consistency: Consistency,
     ) -> Result<Answer, Refusal> {
         let stale = consistency == Consistency::Stale;
-        self.open(stale.then_some(&*request.path))?;
-        request.headers.extend(self.cluster.told(
-            self.process.config.id,
-            &self.group,
-            &request.path,
-            client.host.as_deref(),
-        ));
+        self.prepare_read(client, &mut request, stale)?;
         if stale || !self.answers_without_leader(&request.path) {
             let place = Place::of(&request);
             let answer = self.group.reads.query(client.address, request, stale).await?;
@@ -232,13 +234,7 @@ impl Api for Service {
         consistency: Consistency,
     ) -> Result<(Answer, Changed), Refusal> {
         let stale = consistency == Consistency::Stale;
-        self.open(stale.then_some(&*request.path))?;
-        request.headers.extend(self.cluster.told(
-            self.process.config.id,
-            &self.group,
-            &request.path,
-            client.host.as_deref(),
-        ));
+        self.prepare_read(client, &mut request, stale)?;
         if !stale
             && !is_led(&self.group)
             && self.answers_without_leader(&request.path)
