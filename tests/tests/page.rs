@@ -241,6 +241,11 @@ fn the_page_shows_indexes_resources_traffic_quotas_and_lag() {
             is_active(chart).then_some(())
         });
     }
+    assert!(!is_active("errors"), "no request has failed");
+    wait::until("the chart of errors shows rejected writes", WITHIN, || {
+        assert_eq!(client.put("/kv/beyond-quota", &[b'x'; 10 << 10]).expect("a response").status, 507);
+        is_active("errors").then_some(())
+    });
     for (chart, zero) in [("reads", "0/s"), ("read-latency", "0\u{a0}ms")] {
         let labels = browser
             .run(&format!("return [...document.querySelectorAll('#{chart} text')].map((label) => label.textContent)"));
@@ -292,7 +297,7 @@ fn an_event_source_has_the_last_value() {
 
 /// The page of `examples/chat` and its WebSocket.
 #[test]
-fn pages_of_different_nodes_talk() {
+fn pages_on_different_nodes_chat_over_websocket() {
     let cluster = Cluster::start_with(3, Options { module: Some(paths::guest("chat")), ..Options::default() });
     let dir = tempfile::tempdir().expect("a directory");
     let browser = Browser::start(dir.path());

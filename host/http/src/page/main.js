@@ -5,6 +5,7 @@ const charts = {
   reads: new RateChart('reads'),
   writeLatency: new LatencyChart('write-latency'),
   readLatency: new LatencyChart('read-latency'),
+  errors: new RateChart('errors'),
 };
 let memoryUsage = { used: 0, limit: 0 };
 
@@ -83,6 +84,9 @@ async function pollMetrics() {
   charts.reads.observe(value('reads_total'));
   charts.readLatency.observe(buckets('read_seconds'));
   charts.writeLatency.observe(buckets('commit_seconds'));
+  // The class `host` includes readiness probes, whose 503 is not a failed request.
+  const errors = [...text.matchAll(/^raftlet_http_requests_total\{class="(?!host")\w+",status="5xx"\} (\d+)/gm)];
+  charts.errors.observe(errors.reduce((sum, [, count]) => sum + Number(count), 0));
   memoryUsage = { used: value('memory_bytes'), limit: value('memory_limit_bytes') };
   fill($('memory'), memoryUsage.limit ? usage(memoryUsage.used, memoryUsage.limit) : 'Unknown');
 }
