@@ -8,13 +8,16 @@ mod s3;
 mod temp_file;
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 pub use name::{Name, Position, is_file};
 pub use temp_file::TempFile;
 
 use name::Unrelated;
+
+/// The first bytes of a snapshot file, in every format version.
+const MAGIC: &[u8] = b"raftletS";
 
 /// Why a backup can't be stored, found or read.
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +40,11 @@ pub enum BackupError {
     NotOfCluster(String, u64, Unrelated),
     #[error("{0} is encrypted; pass its private key with --identity FILE")]
     Encrypted(String),
+    #[error(
+        "{} is not a Raftlet backup; `raftlet snapshot save` creates one, and `raftlet etcd import` reads etcd's snapshots",
+        .0.display()
+    )]
+    OtherFormat(PathBuf),
 }
 
 /// Identifies the backup to read.
@@ -236,7 +244,17 @@ pub async fn readable(source: &Source, temp_dir: &Path) -> Result<Readable, Back
         opened.map_err(|why| BackupError::Store { place: shown, why })?;
         backup = Readable { path: made.path(), _made: Some(made), ..backup };
     }
+    if is_other_format(&backup.path).unwrap_or(false) {
+        return Err(BackupError::OtherFormat(backup.named));
+    }
     Ok(backup)
+}
+
+/// Whether the file begins differently from a snapshot. A truncated snapshot doesn't: it is reported as damaged.
+fn is_other_format(path: &Path) -> io::Result<bool> {
+    let mut start = Vec::new();
+    File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut start)?;
+    Ok(!MAGIC.starts_with(&start))
 }
 
 #[cfg(test)]
@@ -251,7 +269,7 @@ mod tests {
 
     async fn put(directory: &mut BackupDir, name: &Name) {
         let made = directory.begin().unwrap();
-        fs::write(made.path(), "bytes").unwrap();
+        fs::write(made.path(), MAGIC).unwrap();
         directory.put(name, made).await.unwrap();
     }
 
@@ -264,19 +282,19 @@ mod tests {
         for backup in [name(10, 1), name(20, 1), name(5, 2), name(30, 1), name(40, 1)] {
             put(&mut directory, &backup).await;
         }
-        assert_eq!(directory.keep(2, &name(40, 1), 5).await.unwrap(), 2);
+        assert_eq!(directory.keep(2, &name(40, 1), MAGIC.len() as u64).await.unwrap(), 2);
         let left = |list: Vec<(Name, u64)>| list.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
         assert_eq!(left(directory.list().await.unwrap()), [name(40, 1), name(30, 1), name(5, 2)]);
         assert!(others.iter().all(|other| dir.path().join(other).exists()));
 
         // The clock was set back.
         put(&mut directory, &name(15, 1)).await;
-        assert_eq!(directory.keep(1, &name(15, 1), 5).await.unwrap(), 2);
+        assert_eq!(directory.keep(1, &name(15, 1), MAGIC.len() as u64).await.unwrap(), 2);
         assert_eq!(left(directory.list().await.unwrap()), [name(15, 1), name(5, 2)]);
 
         // It was cut off, or has been deleted.
         put(&mut directory, &name(50, 1)).await;
-        for (new, bytes) in [(name(50, 1), 6), (name(60, 1), 5)] {
+        for (new, bytes) in [(name(50, 1), MAGIC.len() as u64 + 1), (name(60, 1), MAGIC.len() as u64)] {
             assert!(matches!(directory.keep(1, &new, bytes).await, Err(BackupError::Missing(_))));
         }
         assert_eq!(directory.list().await.unwrap().len(), 3);

@@ -42,7 +42,7 @@ use service::Service;
 
 pub use deployments::{limit_names, unknown_limit};
 pub use joining::{bootstraps, complete, restore};
-pub use lines::{Lines, Logs};
+pub use lines::{Lines, Logs, is_line_of};
 pub use listening::Listening;
 pub use starting::mark_for_rejoin;
 pub use status::CLOCK_AHEAD_MAX;

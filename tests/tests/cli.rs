@@ -257,9 +257,22 @@ fn mistakes_on_a_running_cluster_are_explained() {
     assert!(table.contains(&client) && table.contains("leader"), "{table}");
     assert!(table.contains("engine wasmtime ") && !table.contains("settings-"), "{table}");
 
+    let status_with = |variable: &str, flags: &[&str]| {
+        let mut command = Command::new(paths::raftlet());
+        command.args(["cluster", "status"]).args(flags).env("RAFTLET_ADMIN", variable).current_dir(scratch);
+        command.output().expect("raftlet runs").status.success()
+    };
+    assert!(status_with(admin, &[]), "RAFTLET_ADMIN selects the node");
+    assert!(status_with(peer, &["--url", &client]), "--url takes precedence");
+    assert!(status_with(peer, &["--dir", &launcher.dir().display().to_string()]), "so does --dir");
+
     succeeds(&format!("module deploy --limit store_bytes_max=1GiB --admin {admin}"));
     let modules: Value = serde_json::from_str(&succeeds(&format!("module list --json --admin {admin}"))).expect("JSON");
     assert_eq!(modules[0]["limits"]["store_bytes_max"], 1 << 30);
+    let list = succeeds(&format!("module list --admin {admin}"));
+    assert!(list.split_whitespace().collect::<Vec<_>>().ends_with(&["0B", "1.00GiB"]), "{list}");
+    fails(&format!("module deploy --limit memory_bytes_max=64 --admin {admin}"), &["memory_bytes_max is 64"]);
+    fails(&format!("etcd cancel --admin {admin}"), &["the module at / is kv", "deploy etcd"]);
 
     succeeds(&format!("snapshot save {scratch} --keep 1 --admin {admin}"));
     let cluster_id = status["nodes"][0]["status"]["cluster_id"].as_str().expect("an ID");
@@ -275,6 +288,12 @@ fn mistakes_on_a_running_cluster_are_explained() {
     );
 
     succeeds(&format!("module deploy kv --at /tenant --admin {admin}"));
+    // Storing a value beyond this limit fails, and the failure is logged.
+    succeeds(&format!("module deploy --at /tenant --limit value_bytes_max=1 --admin {admin}"));
+    assert_eq!(launcher.client(1).put("/tenant/kv/a", b"too long").expect("a response").status, 500);
+    let logs = |at: &str| succeeds(&format!("module logs --at {at} --admin {admin}"));
+    wait::until("the failure is logged", wait::LONG, || logs("/tenant").contains("/kv/a").then_some(()));
+    assert_eq!(logs("/"), "");
     succeeds(&format!("snapshot save {scratch}/tenant.backup --at /tenant --admin {admin}"));
     let restore = format!("module restore {scratch}/tenant.backup --admin {admin}");
     fails(&restore, &["a backup of /tenant", "--at /tenant"]);
@@ -313,6 +332,7 @@ fn wrong_names_list_the_valid_ones(admin: &str, scratch: &str) {
         ("module rollback --at /shop", modules),
         ("module remove --at /shop", modules),
         ("module client --at /shop", modules),
+        ("module logs --at /shop", modules),
         ("etcd cancel --at /shop", modules),
         ("schedule run 1-1 --at /shop", modules),
         ("schedule drop 1-1", "failed requests: none"),

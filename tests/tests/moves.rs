@@ -64,7 +64,7 @@ fn ask(client: &mut Client, path: &str, request: &Value) -> Value {
     serde_json::from_slice(&reply.body).expect("JSON")
 }
 
-/// All keys as they were then, and the newest revision.
+/// All keys at that revision, and the newest revision.
 fn keys(client: &mut Client, revision: u64) -> (Value, u64) {
     let all = STANDARD.encode([0]);
     let mut answer = ask(client, "/v3/kv/range", &json!({ "key": all, "range_end": all, "revision": revision }));
@@ -94,7 +94,7 @@ fn write(client: &mut Client, until: &AtomicBool) {
 }
 
 #[test]
-fn an_etcd_moves_in_while_it_is_written_to_and_out_again() {
+fn a_live_etcd_is_migrated_and_exported_again() {
     needs::require(&[needs::GO]);
     let mut old = Old::start(None);
     let mut cluster = etcd::start(3, Options { args: vec!["--admin-listen=127.0.0.1:0".into()], ..Options::default() });
@@ -133,6 +133,10 @@ fn an_etcd_moves_in_while_it_is_written_to_and_out_again() {
     let switched = run(&[&follow[..], &["--switch"]].concat(), wait::LONG);
     succeed(&switched);
     assert!(switched.stdout.contains("Both have the same"), "{}", switched.stdout);
+    let again = run(&[&follow[..], &["--cutover"]].concat(), wait::LONG);
+    assert!(again.stderr.contains("the migration is complete") && !again.stderr.contains("delete"), "{again:?}");
+    let warned = run(&["module", "deploy", "--set=MAX_REQUEST_BYTES=2MB", "--dir", &directory], wait::LONG);
+    assert!(warned.status.success() && warned.stderr.contains("warning: MAX_REQUEST_BYTES must be"), "{warned:?}");
 
     let file = cluster.directory().join("back.db");
     let (endpoint, back) = (cluster.address(2).to_string(), file.display().to_string());

@@ -17,14 +17,14 @@ fn start(more: &[&str]) -> Cluster {
     Cluster::start_with(3, Options { args: args.into_iter().map(Into::into).collect(), ..Options::default() })
 }
 
-/// An operator's command, until it has been done: the leader may just have changed.
+/// Retries an operator's command until it succeeds, because the leader may just have changed.
 fn operate(cluster: &Cluster, command: &[&str]) -> String {
     let dir = cluster.data(1);
     let command = [command, &["--dir", dir.to_str().expect("a plain path")]].concat();
     let mut last = None;
     let done = wait::poll(wait::LONG, || {
         let done = run(&command, wait::LONG);
-        // Nobody may have told us that it was.
+        // An earlier attempt may have succeeded without a response.
         let is_done = done.status.success()
             || done.stderr.contains("there is no")
             || done.stderr.contains("no module is deployed at");
@@ -36,7 +36,7 @@ fn operate(cluster: &Cluster, command: &[&str]) -> String {
 }
 
 #[test]
-fn a_modules_lines_say_whose_they_are() {
+fn log_lines_name_their_module() {
     let cluster = start(&[]);
     let hostile = raftlet_tests::paths::guest("hostile");
     for at in ["/team-a", "/team-b"] {
@@ -51,7 +51,7 @@ fn a_modules_lines_say_whose_they_are() {
     assert!(line.contains("at=\"/team-b\""), "{line}");
 }
 
-/// What a module has of its own: chance twice, a key, and a seed.
+/// A module's private values: two random numbers, a derived key and a seed.
 fn own(cluster: &Cluster, node: u64, method: &str, path: &str) -> [String; 4] {
     let said = wait::until("the module answers", wait::LONG, || {
         let reply = cluster.client(node).request(method, path, &[], b"").ok()?;
@@ -62,7 +62,7 @@ fn own(cluster: &Cluster, node: u64, method: &str, path: &str) -> [String; 4] {
 }
 
 #[test]
-fn chance_and_keys_are_each_modules_own() {
+fn random_numbers_and_derived_keys_differ_between_modules() {
     let mut cluster = Cluster::start_with(
         3,
         Options { args: vec!["--admin-listen".into(), "127.0.0.1:0".into()], ..Options::default() },
@@ -89,7 +89,7 @@ fn chance_and_keys_are_each_modules_own() {
         );
         assert_eq!(asked[2], a[2], "node {node}");
     }
-    // The next tenant has another key, and so has everybody when the cluster's was stolen.
+    // The key differs for the next tenant, and for all modules after a rotation of the cluster key.
     operate(&cluster, &["module", "remove", "--at", "/team-b"]);
     deploy("/team-b");
     assert_ne!(own(&cluster, 2, "GET", "/team-b/own")[2], b[2]);
@@ -118,7 +118,7 @@ fn chance_and_keys_are_each_modules_own() {
 }
 
 #[test]
-fn a_tenants_operator_has_its_own_module_alone() {
+fn a_tenants_operator_can_access_only_its_own_module() {
     let cluster = start(&[]);
     let etcd = |at| operate(&cluster, &["module", "deploy", "etcd", "--at", at]);
     etcd("/team-b");
@@ -159,6 +159,9 @@ fn a_tenants_operator_has_its_own_module_alone() {
     ] {
         refused(command, why);
     }
+    refused(&["cluster", "status"], "--url");
+    let removal = ask(&["module", "remove", "--at", "/team-a/absent"]);
+    assert!(!removal.stderr.contains("modules for --at"), "no other path would help: {removal:?}");
     let writer = token("write", "/", "writer");
     put(&cluster, &writer, "/team-a/kv/a", "as it was");
     let file = cluster.data(1).with_extension("of-a").to_str().expect("text").to_owned();
@@ -317,7 +320,7 @@ impl Events {
         events
     }
 
-    /// The next line that begins so.
+    /// The next line with this prefix.
     fn until(&mut self, begin: &str) -> String {
         loop {
             let mut line = String::new();
@@ -339,7 +342,7 @@ fn put(cluster: &Cluster, token: &str, path: &str, value: &str) {
 }
 
 #[test]
-fn what_is_open_ends_on_every_node() {
+fn open_connections_close_on_every_node_when_access_ends() {
     let cluster = start(&[]);
     operate(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--public"]);
     let token =
@@ -349,7 +352,7 @@ fn what_is_open_ends_on_every_node() {
         cluster.ids().map(|node| Events::follow(cluster.client(node).address(), "/team-a/kv/a", token)).collect()
     };
     for id in cluster.ids() {
-        // Until then the public module would let its caller in as a stranger.
+        // Until then the public module would admit the caller as anonymous.
         wait::until("the node knows the new token", wait::LONG, || {
             let headers = [("authorization", &*format!("Bearer {alice}"))];
             (cluster.client(id).request("GET", "/kv", &headers, b"").ok()?.status == 200).then_some(())
@@ -381,7 +384,7 @@ fn what_is_open_ends_on_every_node() {
     }
 }
 
-/// Where the members of an etcd are, as a client is told that came by this URL.
+/// The etcd member URLs that a client gets when it connects with this URL.
 fn members(node: &mut Client, url: &str) -> Vec<String> {
     let reply = wait::until("there is an answer", wait::LONG, || {
         let reply = node.request("POST", url, &[("content-type", "application/json")], b"{}").ok()?;
@@ -393,7 +396,7 @@ fn members(node: &mut Client, url: &str) -> Vec<String> {
 }
 
 #[test]
-fn members_of_an_etcd_are_where_its_clients_came() {
+fn etcd_member_urls_match_the_url_that_the_client_used() {
     let cluster = start(&[]);
     for (path, name) in [("/team-a", "a.example"), ("/team-b", "b.example")] {
         operate(&cluster, &["module", "deploy", "etcd", "--at", path, "--public", "--host", name]);
@@ -412,7 +415,7 @@ fn members_of_an_etcd_are_where_its_clients_came() {
 }
 
 #[test]
-fn a_node_answers_to_the_name_that_it_tells() {
+fn a_node_accepts_the_host_name_of_its_client_url() {
     let cluster = start(&["--client-url", "http://node.example:8080"]);
     let status = |host: &str| cluster.client(1).get(&format!("http://{host}/_/health")).expect("an answer").status;
     assert_eq!([status("node.example"), status("node.example.:8080"), status("other.example")], [200, 200, 403]);

@@ -16,9 +16,9 @@ use serde_json::Value;
 const WITHIN: Duration = wait::LONG;
 const COMMAND_WITHIN: Duration = wait::LONG;
 const DAY_MS: i64 = 86_400_000;
-/// What a transfer asks for at once (`raft/src/snapshots/serving.rs`).
+/// The chunk size of a transfer (`raft/src/snapshots/serving.rs`).
 const PIECE_BYTES: u64 = 256 << 10;
-/// Bytes a second: some seconds for the states of these tests.
+/// Bytes per second. A transfer in these tests takes a few seconds.
 const SLOW: u64 = 512 << 10;
 
 fn start(nodes: u64, more: &[&str]) -> Cluster {
@@ -96,7 +96,7 @@ fn a_node_that_was_down_for_too_long_gets_the_snapshot() {
 
 #[cfg(debug_assertions)]
 #[test]
-fn a_transfer_that_was_cut_off_goes_on_where_it_was() {
+fn an_interrupted_transfer_resumes() {
     let mut cluster = start(3, &[]);
     let (up, down) = cluster.leader_and_follower();
     cluster.kill(down);
@@ -106,7 +106,7 @@ fn a_transfer_that_was_cut_off_goes_on_where_it_was() {
         cluster.restart(down);
         cluster.wait_exit(down);
         assert_eq!(partial_bytes(&cluster.data(down)), Some(3 * PIECE_BYTES));
-        // The leader may offer the one before first: a fetch of another snapshot begins anew, and rightly.
+        // The leader may first offer an older snapshot, whose transfer correctly starts from the beginning.
         let newest = whole(&cluster.data(up)).swap_remove(0);
         let partial = format!("{}.partial", newest.file_name().expect("a file").display());
         (!files(&cluster.data(down), |name| name == partial).is_empty()).then_some(())
@@ -123,7 +123,7 @@ fn a_transfer_that_was_cut_off_goes_on_where_it_was() {
 
 #[cfg(debug_assertions)]
 #[test]
-fn a_death_around_the_installation_loses_nothing() {
+fn a_crash_during_the_installation_loses_nothing() {
     let mut cluster = start(3, &[]);
     let mut count = 0;
     for step in ["transfer.after-adopt", "transfer.before-install", "transfer.after-install"] {
@@ -140,7 +140,7 @@ fn a_death_around_the_installation_loses_nothing() {
 }
 
 #[test]
-fn the_next_leader_goes_on_when_the_first_dies_in_a_transfer() {
+fn the_next_leader_continues_a_transfer_when_the_first_dies() {
     let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
     let (first, down) = cluster.leader_and_follower();
     cluster.kill(down);
@@ -178,7 +178,7 @@ fn a_node_whose_snapshots_are_damaged_takes_its_state_from_a_peer() {
     let damaged = whole(&cluster.data(bad));
     damaged.iter().for_each(|path| flip_a_byte(path));
     cluster.restart(bad);
-    // It is alive meanwhile, and says what it does.
+    // Meanwhile it is alive, and reports what it is doing.
     wait::until("it says how far it is", WITHIN, || {
         let answer = cluster.client(bad).get("/_/ready").ok()?;
         let body = String::from_utf8_lossy(&answer.body).into_owned();
@@ -282,7 +282,7 @@ fn a_backup_of_a_working_cluster_becomes_a_new_one() {
 
 /// As when one backup takes longer than the time until the next.
 #[test]
-fn backups_into_one_file_at_the_same_time_spoil_nothing() {
+fn concurrent_backups_to_one_file_do_not_corrupt_it() {
     let cluster = start(1, &[]);
     let mut client = cluster.client(1);
     client.put("/kv/large", &vec![7; 900_000]).unwrap();
@@ -305,7 +305,7 @@ fn days_ahead(file: &Path) -> i64 {
 }
 
 #[test]
-fn a_wrong_clock_at_the_founding_is_not_the_clusters() {
+fn a_wrong_clock_at_the_bootstrap_does_not_set_the_clusters_time() {
     let mut cluster = Cluster::prepare(3, Options { clocks: true, ..options(&[]) }, Some(slots::take()));
     clocks::set(cluster.directory(), 1, 400 * DAY_MS);
     cluster.restart_all();
@@ -325,7 +325,7 @@ fn a_restore_can_correct_the_clock() {
     assert!(kept.is_success(), "{kept}");
     let file = cluster.directory().join("ahead.snapshot");
     done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
-    // The machine's clock is put right; the cluster's can't go back, and says so.
+    // The machine's clock is corrected. The cluster's clock can't go back, which the node reports.
     clocks::set(cluster.directory(), 1, 0);
     cluster.wait_said(1, 0, "the cluster's clock is 1year");
     let shown = run(&["cluster", "status", "--url", &format!("http://{}", cluster.address(1))], COMMAND_WITHIN);
@@ -366,7 +366,7 @@ fn the_launcher_restores_a_whole_cluster() {
 }
 
 #[test]
-fn what_leaves_a_node_keeps_to_the_bandwidth() {
+fn outgoing_snapshots_respect_the_bandwidth_limit() {
     let cluster = start(1, &["--snapshot-bandwidth", &SLOW.to_string()]);
     write(&cluster, 1, 0..100);
     let mut operator = Client::new(admin(&cluster, 1).parse().expect("an address"));
@@ -377,7 +377,7 @@ fn what_leaves_a_node_keeps_to_the_bandwidth() {
     let file = cluster.directory().join("slow.snapshot");
     let began = Instant::now();
     done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
-    // All but the last piece is paid for.
+    // The bandwidth limit applies to all chunks but the last.
     let least = Duration::from_secs_f64((bytes - PIECE_BYTES) as f64 / SLOW as f64);
     assert!(began.elapsed() >= least, "{bytes} bytes in {:?}", began.elapsed());
 }
@@ -404,15 +404,15 @@ fn operators_have_a_listener_of_their_own() {
 }
 
 #[test]
-fn what_is_no_snapshot_is_refused_by_name() {
+fn a_file_that_is_not_a_snapshot_is_rejected_by_name() {
     let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a directory");
     let path = |name: &str| text(&directory.path().join(name));
     refused(&["snapshot", "verify", &path("absent")], &["absent"]);
     fs::write(path("text"), "this is no snapshot, but it is long enough to be read as the beginning of one").expect("");
-    refused(&["snapshot", "verify", &path("text")], &["text", "damaged"]);
+    refused(&["snapshot", "verify", &path("text")], &["text is not a Raftlet backup"]);
     let bad = ["snapshot", "restore", &path("text"), "--dir", &path("new"), "--id", "1"];
-    refused(&bad, &["text", "damaged"]);
+    refused(&bad, &["text is not a Raftlet backup"]);
     assert!(!Path::new(&path("new")).exists(), "nothing is left of a refused restore");
     refused(&["snapshot", "restore", &path("text"), "--dir", &path("new"), "--id", "0"], &["1 or higher"]);
     refused(
@@ -433,7 +433,7 @@ fn what_is_no_snapshot_is_refused_by_name() {
 }
 
 #[test]
-fn a_damaged_backup_is_refused_and_the_cluster_is_not_the_place_to_save_from_a_client_port() {
+fn a_damaged_backup_and_a_backup_from_a_client_port_are_rejected() {
     let cluster = start(1, &[]);
     write(&cluster, 1, 0..10);
     let file = cluster.directory().join("good.snapshot");
@@ -457,7 +457,7 @@ fn a_damaged_backup_is_refused_and_the_cluster_is_not_the_place_to_save_from_a_c
 }
 
 #[test]
-fn a_node_that_writes_outrun_says_what_helps() {
+fn a_node_that_cannot_catch_up_logs_the_remedy() {
     let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
     let (up, down) = (cluster.leader(), cluster.follower());
     let mut is_behind = false;

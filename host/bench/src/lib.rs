@@ -14,7 +14,7 @@ use raftlet_client::{Url, http};
 use tokio::task::LocalSet;
 
 use self::clients::{Client, Retry, Transport};
-use self::report::{BatchCounts, Failures, Report, Setup, grouped};
+use self::report::{BatchCounts, Failures, Report, Setup, counted};
 use self::tally::Tally;
 use self::workload::Workload;
 
@@ -173,10 +173,11 @@ pub async fn measure(args: &LoadArgs, urls: &[Url]) -> anyhow::Result<()> {
         let Setup { target, client, clients, value_bytes, read_percent, .. } = args.setup();
         let work = match args.duration {
             Some(duration) => format!("{duration} of operations"),
-            None => format!("{} operations", grouped(args.ops)),
+            None => counted(args.ops, "operation"),
         };
+        let clients = counted(clients as u64, &format!("{client} client"));
         say(format_args!(
-            "{target}: {work} ({read_percent} % reads) from {clients} {client} clients, {value_bytes}-byte values, \
+            "{target}: {work} ({read_percent} % reads) from {clients}, {value_bytes}-byte values, \
              seed {seed}"
         ));
     }

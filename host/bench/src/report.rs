@@ -119,9 +119,11 @@ impl Report {
         let ms = |us: u64| format!("{:.2} ms", us as f64 / 1000.0);
         let l = &self.latency_us;
         let Setup { target, client, clients, connections, .. } = &self.setup;
-        let shared = connections.map_or(String::new(), |n| format!(" sharing {n} connections to a node"));
+        let shared =
+            connections.map_or(String::new(), |n| format!(" sharing {} to a node", counted(n as u64, "connection")));
+        let clients = counted(*clients as u64, &format!("{client} client"));
         let mut rows = vec![
-            ["target".to_string(), format!("{target}, {clients} {client} clients{shared}")],
+            ["target".to_string(), format!("{target}, {clients}{shared}")],
             ["operations".into(), grouped(self.ops)],
             ["errors".into(), grouped(self.errors)],
             ["seconds".into(), format!("{:.2}", self.seconds)],
@@ -148,7 +150,7 @@ impl Report {
             rows.push(["mean batch".into(), format!("{mean:.1} commands")]);
         }
         if let Some(verified) = self.verified {
-            rows.push(["verified".into(), format!("{} keys", grouped(verified))]);
+            rows.push(["verified".into(), counted(verified, "key")]);
         }
         let lines: Vec<_> = rows.iter().map(|[name, value]| format!("{name:16} {value}")).collect();
         lines.join("\n")
@@ -160,8 +162,13 @@ fn rounded(number: f64) -> f64 {
     (number * 1000.0).round() / 1000.0
 }
 
+/// A number with its noun: "1 client", "2,000 clients".
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", grouped(count), if count == 1 { "" } else { "s" })
+}
+
 /// `50000` as `50,000`.
-pub fn grouped(number: u64) -> String {
+fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {

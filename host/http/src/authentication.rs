@@ -155,7 +155,7 @@ impl Failures {
         let count = self.count.fetch_add(1, Relaxed) + 1;
         let second = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         if self.logged_at.swap(second, Relaxed) != second {
-            tracing::warn!("rejected {address}: invalid token or client certificate ({count} failures so far)");
+            tracing::warn!("rejected {address}: invalid token or client certificate (failures so far: {count})");
         }
     }
 }

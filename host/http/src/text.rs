@@ -16,6 +16,11 @@ pub fn one_line(text: impl fmt::Display) -> String {
     line.0
 }
 
+/// A number with a noun whose plural ends in "s": "1 key", "2 keys".
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Applies [`one_line`] to all that is written to it.
 pub struct OneLine<W>(pub W);
 
@@ -46,5 +51,10 @@ mod tests {
         assert!(!line.contains(is_unsafe));
         assert_eq!(serde_json::from_str::<String>(&line).unwrap(), all);
         assert_eq!(one_line("é \"שלום\" \\ a\n\u{1b}[2J"), "é \"שלום\" \\ a\\n\\u001b[2J");
+    }
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|count| counted(count, "key")), ["0 keys", "1 key", "2 keys"]);
     }
 }

@@ -239,7 +239,7 @@ impl Dev {
         tokio::spawn(async move {
             loop {
                 // The stream ends when the node exits. The launcher restarts the node, so reconnect.
-                drop(logs(&node, true).await);
+                drop(logs(&node, None, true).await);
                 sleep(POLL_INTERVAL).await;
             }
         });

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use super::local::AdminArgs;
 use super::on_this_thread;
-use super::out::say;
+use super::out::{counted, say};
 use mirror::MirrorArgs;
 use target::Target;
 
@@ -98,7 +98,9 @@ impl ImportArgs {
 }
 
 fn shown(Found { changes, revision, leases, users, .. }: &Found) -> String {
-    format!("revision {revision}, {changes} key changes, {leases} leases, {users} users")
+    let (changes, leases, users) =
+        (counted(*changes, "key change"), counted(*leases, "lease"), counted(*users, "user"));
+    format!("revision {revision}, {changes}, {leases}, {users}")
 }
 
 /// Interval between progress lines.

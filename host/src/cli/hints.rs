@@ -27,8 +27,11 @@ const CHECK_CA: &str = "pass the cluster's current ca.pem with --ca; the CA chan
 
 /// A node has responded with an error, so it is reachable for further requests.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Rejected(pub String);
+#[error("{message}")]
+pub struct Rejected {
+    pub status: u16,
+    pub message: String,
+}
 
 /// What a command refers to by a name that the user has typed.
 #[derive(Debug, Clone, Copy)]
@@ -46,10 +49,11 @@ impl AdminArgs {
         self.with_valid_names(name, result).await
     }
 
-    /// Appends the valid names to a [`Rejected`] error, unless `name` is one of them.
+    /// Appends the valid names to a [`Rejected`] error, unless `name` is one of them or the caller lacks permission,
+    /// which no other name would change.
     pub async fn with_valid_names<T>(&self, name: Name<'_>, result: anyhow::Result<T>) -> anyhow::Result<T> {
         match result {
-            Err(error) if error.is::<Rejected>() => {
+            Err(error) if error.downcast_ref().is_some_and(|Rejected { status, .. }| !matches!(status, 401 | 403)) => {
                 match tokio::time::timeout(HINT_TIMEOUT, self.valid_names(name)).await {
                     Ok(Some(names)) => bail!("{error:#}\n{names}"),
                     _ => Err(error),
@@ -81,6 +85,13 @@ impl AdminArgs {
         (!names.contains(&given)).then(|| list(title, names))
     }
 
+    /// The status of the module at this path, if there is one and the caller can list it.
+    pub async fn module_at(&self, at: &str) -> Option<ModuleStatus> {
+        let modules = self.ask(Method::GET, "/_/modules", HeaderMap::new(), Vec::new());
+        let modules = tokio::time::timeout(HINT_TIMEOUT, modules).await.ok()?.ok()?;
+        serde_json::from_value::<Vec<ModuleStatus>>(modules).ok()?.into_iter().find(|module| module.path == at)
+    }
+
     /// The error for a response of the admin API that is not a success.
     pub async fn rejection(&self, status: u16, body: &[u8]) -> anyhow::Error {
         if let Err(error) = self.check_admin_port(status).await {
@@ -92,7 +103,7 @@ impl AdminArgs {
         };
         let detail = one_line(problem["detail"].as_str().unwrap_or("the node gave no reason"));
         let hint = if status == 401 && self.admin.is_some() { "\npass an admin token with --token" } else { "" };
-        Rejected(format!("{detail}{hint}")).into()
+        Rejected { status, message: format!("{detail}{hint}") }.into()
     }
 
     /// Fails if a request got this status because `--admin` is a client port. Only that port serves `/_/health`.

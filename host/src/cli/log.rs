@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use raftlet_machine::{ArchivedRequest, Batch, Method};
 use serde_json::{Value, json};
 
-use super::out::{say, time};
+use super::out::{counted, say, time};
 use raftlet_entry::{Entry, Kind, LogId, Upgrade};
 use raftlet_log::{Found, Place, Report, inspect};
 use raftlet_state::{Activation, RestoreOrder, Step};
@@ -78,7 +78,7 @@ impl LogCommand {
         if report.damage.is_empty() {
             return Ok(());
         }
-        bail!("the log is damaged in {} places; the node won't start with it", report.damage.len())
+        bail!("the log is damaged in {}; the node won't start with it", counted(report.damage.len() as u64, "place"))
     }
 }
 

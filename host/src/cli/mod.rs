@@ -40,6 +40,7 @@ mod script;
 mod signals;
 mod snapshot;
 mod sources;
+mod suggestions;
 mod token;
 
 /// Run HTTP services as WebAssembly modules on a fault-tolerant Raft cluster

@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::Method;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
+use indicatif::HumanBytes;
 use raftlet_client::http::Connection;
 use raftlet_http::ModuleStatus;
 use raftlet_http::module_client::{Language, source};
@@ -28,9 +28,11 @@ use super::hints::Name;
 use super::local::AdminArgs;
 use super::new::NewArgs;
 use super::on_this_thread;
-use super::out::{say, say_lines, table};
+use super::out::{complain, say, say_lines, table};
 use super::script::TestArgs;
+use super::sources::ValueSources;
 use crate::backup::{self, Source, readable};
+use crate::node::is_line_of;
 use raftlet_entry::LEVEL;
 use raftlet_guest::{Engine, Module, REQUIRED_EXPORTS, Worker};
 use raftlet_program::{Compiler as _, Limits, Route};
@@ -95,7 +97,7 @@ pub struct DeployArgs {
     pub node: AdminArgs,
 }
 
-/// List the modules of a cluster
+/// List the modules of a cluster, with the size and quota of their stores
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  raftlet module list")]
 pub struct ListArgs {
@@ -127,9 +129,8 @@ pub struct RollbackArgs {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  raftlet module restore team-a.snapshot --at /team-a")]
 pub struct RestoreArgs {
-    // Must come before `at`, whose parser consumes the match.
     #[command(flatten)]
-    at_source: AtSource,
+    sources: ValueSources,
     /// Backup file from `raftlet snapshot save --at`
     pub file: PathBuf,
     /// Path of the module. Required to overwrite the module at `/` with a backup from another path
@@ -143,32 +144,6 @@ pub struct RestoreArgs {
     pub revoke_tokens: bool,
     #[command(flatten)]
     pub node: AdminArgs,
-}
-
-/// Whether the user has left out `--at`, which the parsed value doesn't show.
-#[derive(Debug)]
-struct AtSource {
-    is_default: bool,
-}
-
-impl Args for AtSource {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        command
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        command
-    }
-}
-
-impl FromArgMatches for AtSource {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(AtSource { is_default: matches.value_source("at") == Some(ValueSource::DefaultValue) })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|source| *self = source)
-    }
 }
 
 /// Remove a module and all its data
@@ -191,8 +166,11 @@ pub struct RemoveArgs {
 ///
 /// Every node logs all commands, but only the queries that it served itself.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  raftlet module logs --follow")]
+#[command(after_help = "Example:\n  raftlet module logs --at /shop --follow")]
 pub struct LogsArgs {
+    /// Print only the lines of the module at this path [default: all modules]
+    #[arg(long, value_name = "PATH")]
+    pub at: Option<String>,
     /// Keep running and print new lines as they are logged
     #[arg(long, short)]
     pub follow: bool,
@@ -203,6 +181,8 @@ pub struct LogsArgs {
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
 /// How much of an error response is read.
 const ERROR_BYTES_MAX: usize = 64 << 10;
+/// The route at which the etcd module reports the settings that it ignores (`examples/etcd/src/settings.rs`).
+const SETTINGS_CHECK: &str = "/raftlet.Settings/Check";
 
 /// Validate and compile a module, and show its name, version, imports, exports and routes
 ///
@@ -257,7 +237,7 @@ impl ModuleCommand {
                 let target = format!("/_/modules?at={at}{}", revoking(revoke_tokens));
                 print_change(&on_this_thread(node.ask_about(Name::Module(&at), Method::DELETE, &target))?)
             }
-            ModuleCommand::Logs(LogsArgs { follow, node }) => on_this_thread(logs(&node, follow)),
+            ModuleCommand::Logs(LogsArgs { at, follow, node }) => on_this_thread(logs(&node, at.as_deref(), follow)),
             ModuleCommand::List(ListArgs { json, node }) => {
                 let modules = on_this_thread(ask(&node, Method::GET, ""))?;
                 if json {
@@ -302,7 +282,8 @@ impl DeployArgs {
         query.extend(limits.iter().map(|(name, value)| format!("{name}={value}")));
         query.extend(dry_run.then(|| "dry_run=true".into()));
         let target = format!("/_/modules?{}{}", query.join("&"), revoking(revoke_tokens));
-        let done = node.ask(Method::POST, &target, settings.header()?, module).await;
+        let settings = settings.read()?;
+        let done = node.ask(Method::POST, &target, settings::header(&settings)?, module).await;
         let done = match &file {
             Some(file) => done.map_err(|error| explain_occupied_path(error, file, &at))?,
             None => node.with_valid_names(Name::Module(&at), done).await?,
@@ -311,8 +292,21 @@ impl DeployArgs {
             print_dry_run(&at, &done);
             return Ok(());
         }
-        print_change(&done)
+        print_change(&done)?;
+        let names: Vec<&str> = settings.keys().map(String::as_str).collect();
+        for problem in ignored_settings(&node, &done["module"], &names).await.unwrap_or_default() {
+            complain(format_args!("warning: {problem}"));
+        }
+        Ok(())
     }
+}
+
+/// Asks a deployed module which of its settings it ignores. `names` are those that were just set. Returns `None` if the
+/// module has no such check or the request fails, since the deployment has succeeded either way.
+async fn ignored_settings(node: &AdminArgs, module: &Value, names: &[&str]) -> Option<Vec<String>> {
+    module["routes"].as_array()?.iter().find(|route| route["path"] == SETTINGS_CHECK)?;
+    let target = format!("/_/modules/ask{SETTINGS_CHECK}?at={}", module["path"].as_str()?);
+    serde_json::from_value(node.ask(Method::POST, &target, HeaderMap::new(), names.join("\n").into()).await.ok()?).ok()
 }
 
 /// Adds the possible remedies if the deployment failed because a different module owns the path, as `kv` owns `/` in a
@@ -336,7 +330,7 @@ impl RestoreArgs {
         let backup = readable(&source, &backup::temp_dir()).await?;
         let bytes = std::fs::read(&backup.path).with_context(|| format!("can't read {}", backup.named.display()))?;
         // The node reports what is wrong with an unreadable backup.
-        if self.at_source.is_default
+        if self.sources.is_default("at")
             && let Ok(header) = raftlet_state::snapshot::header(&backup.path)
             && let [saved] = &header.mounts[..]
             && saved.activation.path != self.at
@@ -362,7 +356,19 @@ async fn ask(node: &AdminArgs, method: Method, what: &str) -> anyhow::Result<Val
     node.ask(method, &format!("/_/modules{what}"), HeaderMap::new(), Vec::new()).await
 }
 
-pub(super) async fn logs(node: &AdminArgs, follow: bool) -> anyhow::Result<()> {
+/// The status of the module at this path. The error lists the valid paths.
+async fn deployed(node: &AdminArgs, at: &str) -> anyhow::Result<ModuleStatus> {
+    let modules: Vec<ModuleStatus> = serde_json::from_value(ask(node, Method::GET, "").await?)?;
+    let module = modules.iter().find(|module| module.path == at).cloned();
+    module.with_context(|| format!("there is no module at {at}\n{}", super::hints::deployed_modules(&modules)))
+}
+
+pub(super) async fn logs(node: &AdminArgs, at: Option<&str>, follow: bool) -> anyhow::Result<()> {
+    if let Some(at) = at {
+        deployed(node, at).await?;
+    }
+    // The node's own notices, such as the one about dropped lines, are in parentheses.
+    let is_shown = |line: &&[u8]| at.is_none_or(|at| line.starts_with(b"(") || is_line_of(line, at));
     let admin = node.url().await?;
     let mut connection = Connection::connect(&admin, CONNECTED_WITHIN).await.map_err(|why| node.unreachable(why))?;
     let uri = if follow { "/_/modules/logs?follow" } else { "/_/modules/logs" };
@@ -378,7 +384,9 @@ pub(super) async fn logs(node: &AdminArgs, follow: bool) -> anyhow::Result<()> {
                 frame.map_err(|e| format!("the log stream was interrupted: {e}"))?.into_data().unwrap_or_default(),
             );
             if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
-                say_lines(String::from_utf8_lossy(&pending[..end]));
+                for line in pending[..end].split(|byte| *byte == b'\n').filter(is_shown) {
+                    say(String::from_utf8_lossy(line));
+                }
                 pending.drain(..=end);
             }
         }
@@ -399,9 +407,14 @@ fn list(modules: &[ModuleStatus]) {
         };
         let digest = m.digest.chars().take(12).collect();
         let before = m.previous_digest.as_ref().map_or_else(|| "-".into(), |digest| digest.chars().take(12).collect());
-        [m.path.clone(), m.name.clone(), m.version.clone(), schema, m.keys.to_string(), digest, before]
+        // Without a space, so that each value is one field for awk.
+        let size = |bytes| HumanBytes(bytes).to_string().replace(' ', "");
+        let quota = if m.limits.store_bytes_max == 0 { "-".into() } else { size(m.limits.store_bytes_max) };
+        let ModuleStatus { path, name, version, keys, bytes, .. } = m;
+        [path.clone(), name.clone(), version.clone(), schema, keys.to_string(), digest, before, size(*bytes), quota]
     };
-    say_lines(table(["at", "name", "version", "schema", "keys", "digest", "previous"], modules.iter().map(row)));
+    let header = ["at", "name", "version", "schema", "keys", "digest", "previous", "size", "quota"];
+    say_lines(table(header, modules.iter().map(row)));
     for module in modules {
         if !module.hosts.is_empty() {
             say(format_args!("the module at {} has the host names {}", module.path, module.hosts.join(", ")));
@@ -435,12 +448,7 @@ impl ClientArgs {
             say_lines(write(&about.name, &about.version, &about.routes)?);
             return Ok(());
         }
-        let modules = on_this_thread(ask(&self.node, Method::GET, ""))?;
-        let modules = serde_json::from_value::<Vec<ModuleStatus>>(modules)?;
-        let module = modules.iter().find(|module| module.path == self.at);
-        let module = module.with_context(|| {
-            format!("there is no module at {}\n{}", self.at, super::hints::deployed_modules(&modules))
-        })?;
+        let module = on_this_thread(deployed(&self.node, &self.at))?;
         say_lines(write(&module.name, &module.version, &module.routes)?);
         Ok(())
     }

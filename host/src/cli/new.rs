@@ -163,8 +163,39 @@ pub struct NewArgs {
 pub enum Lang {
     /// Rust, with axum's router
     Rust,
-    /// JavaScript or TypeScript, with Hono or any `fetch` handler. Requests take several times more CPU time than in Rust
+    /// JavaScript, with Hono or any `fetch` handler. Requests take several times more CPU time than in Rust
+    #[value(alias = "javascript")]
     Js,
+    /// TypeScript; otherwise the same as `js`
+    #[value(alias = "typescript")]
+    Ts,
+}
+
+/// The replacements that turn the JavaScript templates into TypeScript.
+const TO_TYPESCRIPT: [(&str, &str); 6] = [
+    ("import { Hono } from 'hono';\n", "import { Hono } from 'hono';\nimport type { Env } from 'raftlet';\n"),
+    (
+        "/** @type {Hono<{ Bindings: import('raftlet').Env }>} */\nconst app = new Hono();",
+        "const app = new Hono<{ Bindings: Env }>();",
+    ),
+    ("src/index.js", "src/index.ts"),
+    ("service in JavaScript", "service in TypeScript"),
+    ("\"node --test\"", "\"tsc && node --import tsx --test\""),
+    ("\"file:./raftlet\"", "\"file:./raftlet\",\n    \"tsx\": \"^4.20.0\",\n    \"typescript\": \"^5.9.3\""),
+];
+
+impl Lang {
+    /// Adapts the path or the text of a template to this language.
+    fn adapt(self, text: &str) -> String {
+        if self != Lang::Ts {
+            return text.into();
+        }
+        let mut text = TO_TYPESCRIPT.iter().fold(text.to_owned(), |text, (js, ts)| text.replace(js, ts));
+        if let (Some(start), Some(end)) = (text.find("## Use TypeScript"), text.find("## Documentation")) {
+            text.replace_range(start..end, "");
+        }
+        text
+    }
 }
 
 impl NewArgs {
@@ -187,9 +218,9 @@ impl NewArgs {
         }
         let write_templates = |files: &Files| {
             files.iter().try_for_each(|(file, text)| {
-                let text = text.replace("NAME", &name).replace("FILE", &name.replace('-', "_"));
+                let text = lang.adapt(text).replace("NAME", &name).replace("FILE", &name.replace('-', "_"));
                 write(
-                    &dir.join(file),
+                    &dir.join(lang.adapt(file)),
                     text.replace("{ SDK", &format!("{{ {SDK_FROM}"))
                         .replace("{ CLIENT", &format!("{{ {CLIENT_FROM}"))
                         .as_bytes(),
@@ -198,7 +229,7 @@ impl NewArgs {
         };
         let (files, with_worker, worker_readme) = match lang {
             Lang::Rust => (RUST, RUST_WORKER, include_str!("project/rust/worker/README.md.txt")),
-            Lang::Js => (JS, JS_WORKER, include_str!("project/js/worker/README.md.txt")),
+            Lang::Js | Lang::Ts => (JS, JS_WORKER, include_str!("project/js/worker/README.md.txt")),
         };
         write_templates(files)?;
         if worker {
@@ -215,7 +246,7 @@ impl NewArgs {
                 }
                 "cargo test"
             }
-            Lang::Js => {
+            Lang::Js | Lang::Ts => {
                 let sdk = dir.join("raftlet");
                 JS_SDK.iter().try_for_each(|(file, text)| write(&sdk.join(file), text.as_bytes()))?;
                 "npm install && npm test"
@@ -288,4 +319,25 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 fn append(path: &Path, text: &str) -> anyhow::Result<()> {
     let before = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     write(path, (before + text).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_typescript_project_has_types_and_checks_them() {
+        for worker in [false, true] {
+            let parent = tempfile::tempdir().unwrap();
+            let dir = parent.path().join("shop");
+            NewArgs { name: "shop".into(), dir: Some(dir.clone()), lang: Lang::Ts, worker }.run().unwrap();
+            let read = |file: &str| fs::read_to_string(dir.join(file)).unwrap();
+            let package: serde_json::Value = serde_json::from_str(&read("package.json")).unwrap();
+            let source = read(package["main"].as_str().unwrap());
+            assert!(source.contains("import type { Env }") && !source.contains("@type"), "{source}");
+            assert!(package["scripts"]["test"].as_str().unwrap().starts_with("tsc "));
+            assert!(package["devDependencies"]["typescript"].is_string() && !dir.join("src/index.js").exists());
+            assert!(!read("README.md").contains("Use TypeScript"));
+        }
+    }
 }

@@ -17,7 +17,7 @@ use super::health::HealthArgs;
 use super::log_fields::EscapedFields;
 use super::module::read_module_file;
 use super::module::settings::FoundingArgs;
-use super::out::{say, time};
+use super::out::{counted, say, time};
 use super::signals::EndSignals;
 use super::snapshot::BackupArgs;
 use super::sources::cores;
@@ -194,7 +194,7 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
     if *time_ms > 0 {
         say(format_args!("  - Its newest command is from {}. Later writes will be lost.", time(*time_ms)));
     }
-    say(format_args!("  - {in_doubt} commands may not have been acknowledged. They will be applied."));
+    say(format_args!("  - {} that may not have been acknowledged will be applied.", counted(*in_doubt, "command")));
     let others = survivor.others().await;
     let named = |answering: bool| {
         let ids = others.iter().filter(|(_, answers)| **answers == answering).map(|(id, _)| id.to_string());

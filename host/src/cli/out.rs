@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::sync::mpsc;
 use std::time::Duration;
 
+pub use raftlet_http::text::counted;
 use raftlet_http::text::one_line;
 
 /// How long to wait for a write to a blocked standard error.

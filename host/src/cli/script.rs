@@ -23,7 +23,7 @@ use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, ClusterSecret, Queries, Replica};
 
 use super::module::settings::SettingsArgs;
-use super::out::say;
+use super::out::{counted, say};
 
 /// The time of all requests, in milliseconds since the Unix epoch: 2026-01-01.
 const TIME_MS: u64 = 1_767_225_600_000;
@@ -128,9 +128,10 @@ impl TestArgs {
         let mut recorded = script.into_os_string();
         recorded.push(".answers");
         let recorded = PathBuf::from(recorded);
+        let count = counted(requests.len() as u64, "request");
         if bless || !recorded.exists() {
             fs::write(&recorded, &answers).with_context(|| format!("cannot write {}", recorded.display()))?;
-            say(format_args!("Recorded the responses to {} requests in {}", requests.len(), recorded.display()));
+            say(format_args!("Recorded the responses to {count} in {}", recorded.display()));
             return Ok(());
         }
         // Git may have converted the line endings.
@@ -144,10 +145,7 @@ impl TestArgs {
                 "a response differs from {file}, line {line}:\n- {old}\n+ {new}\nIf the new response is correct, record it with --bless"
             );
         }
-        say(format_args!(
-            "The responses to all {} requests are as recorded, with and without batching",
-            requests.len()
-        ));
+        say(format_args!("The responses to {count} are as recorded, with and without batching"));
         Ok(())
     }
 }

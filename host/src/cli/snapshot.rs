@@ -9,7 +9,7 @@ use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::out::{say, say_lines, table, time};
+use super::out::{counted, say, say_lines, table, time};
 use crate::backup::{self, BackupDir, Source, readable};
 use crate::restore::{NEXT_STEPS, Restore, ca_notice};
 use raftlet_state::snapshot::{MountHead, Summary, verify};
@@ -144,7 +144,8 @@ async fn show(args: VerifyArgs) -> anyhow::Result<()> {
 
 fn describe(summary: &Summary) -> String {
     let Summary { header, keys, bytes, file_bytes, .. } = summary;
-    format!("{keys} keys with {bytes} bytes up to entry {}, in a file of {file_bytes} bytes", header.last.index)
+    let (keys, bytes) = (counted(*keys, "key"), counted(*bytes, "byte"));
+    format!("{keys} with {bytes} up to entry {}, in a file of {file_bytes} bytes", header.last.index)
 }
 
 fn to_json(file: &Path, summary: &Summary) -> serde_json::Value {

@@ -4,11 +4,13 @@
 //! A setting has the same name in each: `--batch-max-ops`, `RAFTLET_BATCH_MAX_OPS`, `batch-max-ops = 512`. clap handles all
 //! sources except the file, so the file's values are installed as the defaults of their flags.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::error::{ContextKind, ContextValue};
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use raftlet_config::{ConfigError, Settings};
@@ -21,14 +23,18 @@ pub fn parse(command: Command, arguments: impl IntoIterator<Item = OsString>) ->
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     // The first pass only finds the file's name. The second pass reports errors.
     let first_pass = command.clone().ignore_errors(true).try_get_matches_from(&arguments)?;
+    let second_pass = |command: Command| {
+        let matches = command.clone().try_get_matches_from(&arguments);
+        matches.map_err(|error| super::suggestions::improve(error, command, &arguments))
+    };
     let Some(file) = named_file(&first_pass) else {
-        return Ok(command.try_get_matches_from(arguments)?);
+        return Ok(second_pass(command)?);
     };
     let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read the --config file {file:?}"))?;
     let keys: toml::Table =
         text.parse().map_err(|e| ConfigError(format!("{}: not valid TOML: {e}", file.display())))?;
     let command = with_defaults(command, &first_pass, &file, &keys)?;
-    command.try_get_matches_from(arguments).map_err(|error| file_error(&error, &file, &keys).unwrap_or(error.into()))
+    second_pass(command).map_err(|error| file_error(&error, &file, &keys).unwrap_or(error.into()))
 }
 
 fn named_file(matches: &ArgMatches) -> Option<PathBuf> {
@@ -106,6 +112,43 @@ fn file_error(error: &clap::Error, file: &Path, keys: &toml::Table) -> Option<an
     };
     let why = std::error::Error::source(error).map_or_else(allowed, ToString::to_string);
     Some(ConfigError(format!("{}: key `{key}`: {value:?}: {why}", file.display())).into())
+}
+
+/// Where each argument's value came from, which the parsed value doesn't show. Flatten it as a command's first field,
+/// because the parsers of the other fields consume their matches.
+#[derive(Debug)]
+pub struct ValueSources(BTreeMap<String, ValueSource>);
+
+impl ValueSources {
+    /// Whether the field of this name has its default value because the user has given none.
+    pub fn is_default(&self, field: &str) -> bool {
+        self.0.get(field) == Some(&ValueSource::DefaultValue)
+    }
+
+    pub fn is_from_environment(&self, field: &str) -> bool {
+        self.0.get(field) == Some(&ValueSource::EnvVariable)
+    }
+}
+
+impl Args for ValueSources {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
+impl FromArgMatches for ValueSources {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let sources = matches.ids().filter_map(|id| Some((id.to_string(), matches.value_source(id.as_str())?)));
+        Ok(ValueSources(sources.collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|sources| *self = sources)
+    }
 }
 
 /// Node settings, together with the flags that pass the same settings to a child process.

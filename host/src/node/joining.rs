@@ -42,8 +42,8 @@ pub async fn restore(config: &NodeConfig, source: Source, reset_clock: bool) -> 
     let restore = Restore { source, dir, node, address, module, founding, reset_clock };
     let Restored { backup, summary, .. } = restore.run().await?;
     tracing::info!(
-        "restored {} keys up to entry {} from {}",
-        summary.keys,
+        "restored {} up to entry {} from {}",
+        raftlet_http::text::counted(summary.keys, "key"),
         summary.header.last.index,
         backup.display()
     );

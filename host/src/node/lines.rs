@@ -54,6 +54,12 @@ pub(super) fn path_of(line: &[u8]) -> Option<&str> {
     Some(path.split_once('"')?.0)
 }
 
+/// Whether the module at this path has logged the line.
+pub fn is_line_of(line: &[u8], path: &str) -> bool {
+    // A module that is being compiled has no path yet.
+    path_of(line).unwrap_or(raftlet_state::ROOT) == path && !origin(line).starts_with(b"describe")
+}
+
 /// When the line was logged.
 pub(super) fn time_of(line: &[u8]) -> Option<SystemTime> {
     humantime::parse_rfc3339(str::from_utf8(line.split(|byte| *byte == b' ').next()?).ok()?).ok()
@@ -119,5 +125,16 @@ mod tests {
         assert_eq!([path_of(&recent[0]), path_of(lie.as_bytes())], [Some("/b"), None]);
         let of_host = b"2026-12-23T22:00:00Z  WARN raftlet_http: a client sent module{at=\"/b\"}: module: a lie\n";
         assert_eq!(path_of(of_host), None);
+    }
+
+    #[test]
+    fn a_line_belongs_to_at_most_one_module() {
+        let owners = |spans: &str| {
+            let line = format!("2026-12-23T22:00:00Z  INFO {spans}module: module{{at=\"/a\"}}: text");
+            ["/", "/a", "/a/b"].map(|path| is_line_of(line.as_bytes(), path))
+        };
+        assert_eq!(owners(""), [true, false, false]);
+        assert_eq!(owners("module{at=\"/a/b\"}: "), [false, false, true]);
+        assert_eq!(owners("describe: "), [false; 3]);
     }
 }

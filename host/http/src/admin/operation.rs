@@ -114,8 +114,9 @@ const ROUTES: &[Route] = &[
         |_| Ok(Operation::ListModules)),
     (("POST", "/_/modules?at=&host=&host_only=&public=&dry_run=&revoke_tokens=", JSON,
         "Deploy a module. The body is the WebAssembly component, up to 64 MiB. Any other parameter sets the module \
-         limit of that name, for example `fuel_per_command=1000000`. The header `Raftlet-Settings` sets the \
-         module's settings, as a JSON object of strings. Whatever you omit keeps its current value."),
+         limit of that name, for example `fuel_per_command=1000000` or `store_bytes_max=1GiB`. The header \
+         `Raftlet-Settings` sets the module's settings, as a JSON object of strings. Whatever you omit keeps its \
+         current value."),
         deploy),
     (("DELETE", "/_/modules?at=&revoke_tokens=", JSON, "Remove a module and delete its data"),
         |input| input.target().map(|Target { at, order, .. }| Operation::Remove { at, revoke_tokens: order.revoke_tokens })),
@@ -328,6 +329,9 @@ impl Input<'_> {
                 ("host_only", value) => order.host_only = Some(value.parse().ok()?),
                 ("public", value) => order.public = Some(value.parse().ok()?),
                 ("revoke_tokens", value) => order.revoke_tokens = value.parse().ok()?,
+                (limit, value) if limit.contains("_bytes_") => {
+                    order.limits.push((limit.into(), raftlet_config::size(0..=usize::MAX)(value).ok()? as u64));
+                }
                 (limit, value) => order.limits.push((limit.into(), value.parse().ok()?)),
             }
             Some(())

@@ -20,6 +20,7 @@ use crate::live;
 use crate::page;
 use crate::problem::Problem;
 use crate::reply::{RAFTLET_INDEX, RAFTLET_TERM};
+use crate::text::counted;
 
 /// Size of one read from the snapshot file.
 const PIECE_BYTES: usize = 256 << 10;
@@ -59,7 +60,7 @@ pub(super) fn module_lines(node: &Node, operator: Operator, follow: bool) -> Res
         let line = match next {
             Ok(line) => line,
             Err(RecvError::Lagged(lines)) => {
-                format!("({lines} lines were dropped because this client read too slowly)\n").into()
+                format!("(dropped {} because this client read too slowly)\n", counted(lines, "line")).into()
             }
             Err(RecvError::Closed) => return None,
         };

@@ -145,6 +145,11 @@ async fn a_module_is_named_by_its_path_and_limits_by_their_names() {
             200,
             "/a Deploy(ModuleSpec { module: b\"\", limits: [(\"fuel_per_command\", 7)], settings: {}, hosts: None, host_only: None, public: None, revoke_tokens: false })",
         ),
+        (
+            "POST /_/modules?store_bytes_max=1KiB",
+            200,
+            "/ Deploy(ModuleSpec { module: b\"\", limits: [(\"store_bytes_max\", 1024)]",
+        ),
         ("POST /_/modules/rollback", 200, "/ Rollback"),
         ("DELETE /_/modules?at=/a", 200, "/a Remove"),
         ("DELETE /_/modules?at=/refused", 409, "it isn't wanted"),

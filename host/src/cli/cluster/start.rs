@@ -17,7 +17,7 @@ use super::watch::Watch;
 use crate::cli::local::{AccessArgs, AdminArgs};
 use crate::cli::module::read_module_file;
 use crate::cli::module::settings::FoundingArgs;
-use crate::cli::out::{complain, event, say, say_lines, table};
+use crate::cli::out::{complain, counted, event, say, say_lines, table};
 use crate::cli::signals::EndSignals;
 use crate::cli::snapshot::BackupArgs;
 use crate::cli::sources::Shared;
@@ -117,8 +117,8 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
         let restore = Restore { source, dir, node: 1, address, module, founding, reset_clock };
         let Restored { backup, summary, .. } = restore.run().await?;
         say(format_args!(
-            "Restored {} keys up to entry {} from {}",
-            summary.keys,
+            "Restored {} up to entry {} from {}",
+            counted(summary.keys, "key"),
             summary.header.last.index,
             backup.display()
         ));
@@ -129,7 +129,12 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
 
     let verb = if founded { "Continuing" } else { "Starting" };
     let members = nodes - gone.len() as u64;
-    say(format_args!("{verb} {members} nodes in {} (logs: {})", dir.display(), dir.join("node-N/log").display()));
+    say(format_args!(
+        "{verb} {} in {} (logs: {})",
+        counted(members, "node"),
+        dir.display(),
+        dir.join("node-N/log").display()
+    ));
     let executable = std::env::current_exe().context("can't find the raftlet executable")?;
     let restart = !no_restart;
     let (bootstrap, module_file) = (!founded, module.clone());

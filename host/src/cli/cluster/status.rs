@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use futures_util::future::join_all;
 use hyper::{HeaderMap, Method};
@@ -11,9 +11,11 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::start::DIR;
+use crate::cli::hints::Rejected;
 use crate::cli::local::{self, AccessArgs, AdminArgs};
 use crate::cli::node_status::status;
 use crate::cli::out::{say, say_lines, table};
+use crate::cli::sources::ValueSources;
 use crate::node::CLOCK_AHEAD_MAX;
 use crate::version::named;
 use raftlet_client::Url;
@@ -31,12 +33,14 @@ const DIGEST_DIGITS: usize = 12;
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  raftlet cluster status --url http://127.0.0.1:8081 --json")]
 pub struct StatusArgs {
+    #[command(flatten)]
+    sources: ValueSources,
     /// Client URL of any node [default: a node in --dir]
     #[arg(long, env = "RAFTLET_URL")]
     pub url: Option<Url>,
-    /// Admin address (--admin-listen) of any node, as an alternative to --url
-    // Not read from RAFTLET_ADMIN: scripts that set it for other commands rely on --dir or --url here.
-    #[arg(long, value_name = "HOST:PORT")]
+    /// Admin address (--admin-listen) of any node, as an alternative to --url. The environment variable applies only if
+    /// neither --url nor --dir is set
+    #[arg(long, env = "RAFTLET_ADMIN", value_name = "HOST:PORT")]
     pub admin: Option<Url>,
     /// Data directory of a cluster or node that is running on this machine
     #[arg(long, env = "RAFTLET_DIR", value_name = "DIR", default_value = DIR)]
@@ -60,7 +64,11 @@ async fn first_status(args: &StatusArgs) -> anyhow::Result<(Status, Url)> {
     let url = match (&args.admin, &args.url) {
         (Some(admin), _) => {
             let node = AdminArgs { admin: Some(admin.clone()), dir: args.dir.clone(), access: args.access.clone() };
-            let mut overview = node.ask(Method::GET, "/_/overview", HeaderMap::new(), Vec::new()).await?;
+            let overview = node.ask(Method::GET, "/_/overview", HeaderMap::new(), Vec::new()).await;
+            let mut overview = overview.map_err(|error| match error.downcast_ref() {
+                Some(Rejected { status: 403, .. }) => anyhow!("{error}\npass a node's client URL with --url instead"),
+                _ => error,
+            })?;
             let status = overview.get_mut("status").map(Value::take).unwrap_or_default();
             let status: Status = serde_json::from_value(status)
                 .with_context(|| format!("{admin} returned no status; use --url with the node's client URL"))?;
@@ -73,7 +81,11 @@ async fn first_status(args: &StatusArgs) -> anyhow::Result<(Status, Url)> {
     Ok((status(&url, TIMEOUT).await?, url))
 }
 
-pub async fn run(args: StatusArgs) -> anyhow::Result<()> {
+pub async fn run(mut args: StatusArgs) -> anyhow::Result<()> {
+    // Scripts that set RAFTLET_ADMIN for other commands select the node of this one with --url or --dir.
+    if args.sources.is_from_environment("admin") && (args.url.is_some() || !args.sources.is_default("dir")) {
+        args.admin = None;
+    }
     let (first, url) = first_status(&args).await?;
     // For a node found through --dir, reuse the credentials from its directory. Otherwise use --token and --ca.
     let reach = |other: Url| match (&args.admin, &args.url) {

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::source::{ALL, Source, SourceArgs};
 use super::target::{StoreFull, Target};
 use super::{ImportBatch, ModuleArgs, PROGRESS_INTERVAL, copy, shown};
-use crate::cli::out::say;
+use crate::cli::out::{counted, say};
 
 /// Continuously copy a running etcd into an empty etcd module, for a live migration
 ///
@@ -186,15 +186,13 @@ impl Mirror {
             }
             self.sync_leases(source).await?;
             self.sync_users(source).await?;
-            let keys = self.compare(source, revision).await?;
+            let keys = counted(self.compare(source, revision).await? as u64, "key");
             if source.revision().await? > revision {
                 continue;
             }
             self.target.take(&Import::of(Step::Open)).await?;
             let seconds = started.elapsed().as_secs_f64();
-            say(format_args!(
-                "Both have the same {keys} keys at revision {revision}. Clients of {url} can now use the"
-            ));
+            say(format_args!("Both have the same {keys} at revision {revision}. Clients of {url} can now use the"));
             say(format_args!("module at {at}. The cutover took {seconds:.1} s."));
             return Ok(());
         }
@@ -248,7 +246,8 @@ impl Mirror {
         let (there, here) = (there.len(), here.len());
         ensure!(
             there == here,
-            "the source has {there} keys, but the module has {here}; run `raftlet etcd cancel` and start again"
+            "the source has {}, but the module has {here}; run `raftlet etcd cancel` and start again",
+            counted(there as u64, "key")
         );
         Ok(here)
     }

@@ -1,11 +1,11 @@
 //! A gRPC client for the source cluster of `raftlet etcd mirror`.
 
 use std::fs;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use prost::Message;
 use raftlet_client::Url;
@@ -57,8 +57,25 @@ impl SourceArgs {
         };
         let (cacert, cert, key) = (read(&self.cacert)?, read(&self.cert)?, read(&self.key)?);
         let tls = self.url.is_tls().then(|| tls(cacert.as_deref(), cert.as_deref().zip(key.as_deref()))).transpose()?;
-        let channel = Channel::connect(&self.url, tls.as_ref(), CONNECTED_WITHIN).await?;
+        let address = self.url.authority();
+        let channel = Channel::connect(&self.url, tls.as_ref(), CONNECTED_WITHIN).await.map_err(|error| {
+            // A server without TLS hangs up on a TLS handshake.
+            let has_hung_up = error.downcast_ref::<io::Error>().is_some_and(|error| {
+                matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+            });
+            match tls.is_some() && has_hung_up {
+                true => anyhow!("{error:#}\nif the source cluster doesn't use TLS, pass http://{address}"),
+                false => error,
+            }
+        })?;
         let source = Source { channel };
+        // Without TLS, only a call reveals that the server expects it. Any gRPC status shows that it doesn't.
+        if tls.is_none()
+            && let Err(error) = source.revision().await
+            && matches!(error.downcast_ref(), Some(Refused { code: None, .. }))
+        {
+            bail!("{}: {error}\nif the source cluster uses TLS, pass https://{address} and --cacert", self.url);
+        }
         let (Some(name), Some(password)) = (&self.user, read(&self.password_file)?) else { return Ok(source) };
         let password = String::from_utf8(password)?.trim_end_matches(['\r', '\n']).to_owned();
         let login = Login { name: name.clone(), password };
@@ -128,5 +145,29 @@ impl Source {
         }
         ensure!(bytes > 0, "the snapshot is empty");
         Ok(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_hangs_up_suggests_the_other_scheme() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                drop(stream.readable().await);
+            }
+        });
+        for (given, other) in [("https", "http"), ("http", "https")] {
+            let url = format!("{given}://{address}").parse().unwrap();
+            let args = SourceArgs { url, cacert: None, cert: None, key: None, user: None, password_file: None };
+            let error = args.connect().await.map(drop).unwrap_err().to_string();
+            assert!(error.contains(&format!("pass {other}://{address}")), "{error}");
+        }
     }
 }

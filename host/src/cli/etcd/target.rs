@@ -3,12 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use hyper::{Request, StatusCode};
 use prost::Message;
 use raftlet_client::http::{Connection, Response};
 use raftlet_etcd::messages::{Import, Taken};
+use raftlet_http::text::one_line;
 use raftlet_machine::problems::ProblemType;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -21,6 +22,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// How long to retry. Longer than an election or the restart of a node.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY: Duration = Duration::from_millis(500);
+/// The method that receives imported data.
+const IMPORT: &str = "/raftlet.Import/Take";
+/// Part of the module's error for an import into a store that is in use.
+const NOT_EMPTY: &str = "there are keys or users already";
 
 /// The source has more data than the module's quota allows.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +49,7 @@ impl Target {
 
     pub async fn take(&mut self, import: &Import) -> anyhow::Result<Taken> {
         loop {
-            let taken: Taken = self.ask("/raftlet.Import/Take", import).await?;
+            let taken: Taken = self.ask(IMPORT, import).await?;
             if !taken.again {
                 return Ok(taken);
             }
@@ -81,7 +86,25 @@ impl Target {
     async fn explain<M>(&self, answer: &Response) -> anyhow::Result<M> {
         let ModuleArgs { at, node } = &self.module;
         node.check_admin_port(answer.status).await?;
-        let error = Rejected(format!("the module at {at}: {}", reason(answer).trim_end()));
+        if let Some(module) = node.module_at(at).await
+            && module.routes.iter().all(|route| route.path != IMPORT)
+        {
+            bail!(
+                "the module at {at} is {}, which can't import etcd data\n\
+                 select an etcd module with --at, or create one with `raftlet module deploy etcd --at PATH`",
+                one_line(&module.name)
+            );
+        }
+        let reason = reason(answer);
+        // The module's own text advises deleting its keys, which may be those of a finished migration.
+        if reason.contains(NOT_EMPTY) {
+            bail!(
+                "the module at {at} already has data and is open to clients; nothing was changed\n\
+                 if an earlier import or cutover has succeeded, the migration is complete\n\
+                 otherwise create an empty module with `raftlet module deploy etcd --at PATH`, and select it with --at"
+            );
+        }
+        let error = Rejected { status: answer.status, message: format!("the module at {at}: {}", reason.trim_end()) };
         node.with_valid_names(Name::Module(at), Err(error.into())).await
     }
 

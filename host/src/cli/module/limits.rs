@@ -1,4 +1,4 @@
-//! Parses `--limit NAME=VALUE`. The admin API takes plain numbers, so units are resolved here.
+//! Parses `--limit NAME=VALUE`. Nodes before 0.4.0 take only plain numbers, so units are resolved here.
 
 use crate::node::{limit_names, unknown_limit};
 

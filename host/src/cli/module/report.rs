@@ -5,7 +5,7 @@ use indicatif::HumanBytes;
 use raftlet_http::ModuleStatus;
 use serde_json::Value;
 
-use crate::cli::out::say;
+use crate::cli::out::{counted, say};
 
 /// Prints the admin API's response to a module change.
 pub fn print_change(done: &Value) -> anyhow::Result<()> {
@@ -57,8 +57,9 @@ fn migration(keys: u64, module: Option<&ModuleStatus>) -> Option<String> {
         return Some(format!("its migration is stuck: {why}"));
     }
     Some(format!(
-        "its migration continues in the background; the first step changed {keys} keys. It has finished when `raftlet \
+        "its migration continues in the background; the first step changed {}. It has finished when `raftlet \
          module list` no longer shows `from {}` in the schema column",
+        counted(keys, "key"),
         goes_on.from_schema
     ))
 }
@@ -71,23 +72,32 @@ pub fn print_dry_run(at: &str, report: &Value) {
     say(format_args!("writes would pause for about {} ms", number("pause_ms")));
     let keys: Vec<&str> = report["keys"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if !keys.is_empty() {
-        let rest = if report["more_steps"] == true { ", and more in later steps" } else { "" };
+        let rest = if report["more_steps"] == true { " in its first step" } else { "" };
         say(format_args!(
-            "its migration would change {} keys{rest}, such as {}",
-            number("keys_migrated"),
+            "its migration would change {}{rest}, such as {}",
+            counted(number("keys_migrated"), "key"),
             keys.join(", ")
         ));
     }
     if let Some(why) = report["no_way_back"].as_str() {
         say(format_args!("`raftlet module rollback` couldn't undo it, because the current version would fail: {why}"));
     }
-    let (commands, different) = (number("commands"), number("different"));
-    say(format_args!("{different} of the last {commands} commands would have received a different response"));
+    say(comparison(number("commands"), number("different")));
     for example in report["examples"].as_array().into_iter().flatten() {
         let text = |name: &str| example[name].as_str().unwrap_or("?").to_owned();
         say(format_args!("  {} ({})", text("request"), text("id")));
         say(format_args!("    current: {}", text("now")));
         say(format_args!("    new:     {}", text("then")));
+    }
+}
+
+/// Summarizes how the new version responded to the recent commands.
+fn comparison(commands: u64, different: u64) -> String {
+    match (commands, different) {
+        (0, _) => "no recent commands were available for replay, so no responses were compared".into(),
+        (1, 0) => "the last command would have received the same response".into(),
+        (1, _) => "the last command would have received a different response".into(),
+        _ => format!("{different} of the last {commands} commands would have received a different response"),
     }
 }
 
@@ -106,5 +116,12 @@ mod tests {
         assert!(migration(9, Some(&module(status(Some("why".into()))))).unwrap().contains("stuck: why"));
         assert!(migration(2000, Some(&module(None))).unwrap().contains("has finished"));
         assert_eq!(migration(0, Some(&module(None))), None);
+    }
+
+    #[test]
+    fn a_dry_run_without_commands_does_not_claim_a_comparison() {
+        assert!(comparison(0, 0).contains("no responses were compared"));
+        assert!(comparison(1, 0).ends_with("the same response") && comparison(1, 1).ends_with("a different response"));
+        assert!(comparison(2, 1).starts_with("1 of the last 2 commands"));
     }
 }

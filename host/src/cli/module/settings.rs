@@ -75,11 +75,6 @@ impl FoundingArgs {
 }
 
 impl SettingsArgs {
-    /// The request header that carries these settings in a deployment.
-    pub fn header(&self) -> anyhow::Result<HeaderMap> {
-        header(&self.read()?)
-    }
-
     pub fn read(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let pair = |text: &str| text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let mut settings = BTreeMap::new();
@@ -100,7 +95,7 @@ impl SettingsArgs {
     }
 }
 
-/// See [`SettingsArgs::header`].
+/// The request header that carries these settings in a deployment.
 pub fn header(settings: &BTreeMap<String, String>) -> anyhow::Result<HeaderMap> {
     let text = serde_json::to_string(settings)?;
     ensure!(
@@ -140,7 +135,7 @@ mod tests {
     fn given(texts: &[&str], files: &[String]) -> Result<BTreeMap<String, String>, String> {
         let texts = texts.iter().map(|text| (*text).to_owned()).collect();
         let args = SettingsArgs { texts, files: files.to_vec() };
-        let header = args.header().map_err(|e| format!("{e:#}"))?;
+        let header = args.read().and_then(|settings| header(&settings)).map_err(|e| format!("{e:#}"))?;
         Ok(serde_json::from_slice(header["raftlet-settings"].as_bytes()).expect("JSON"))
     }
 
