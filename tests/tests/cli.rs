@@ -18,7 +18,7 @@ const RESIDENT_BYTES_MAX: u64 = 250 << 20;
 const BENCH_WITHIN: Duration = wait::LONG;
 
 #[test]
-fn cluster_start_runs_heals_stops_and_goes_on() {
+fn cluster_start_restarts_nodes_stops_and_keeps_its_data() {
     let mut launcher = Launcher::new(3);
     launcher.start(&[]);
     shows_urls_and_commands(&launcher);
@@ -49,11 +49,11 @@ fn cluster_start_runs_heals_stops_and_goes_on() {
     assert_eq!(status.code(), Some(0), "SIGINT: {status}");
 }
 
-/// Where the shell would allow it, as containers do.
+/// Even if the resource limits allow core dumps, as they do in containers.
 #[test]
-fn no_command_dumps_its_memory() {
+fn no_command_writes_a_core_dump() {
     let directory = tempfile::tempdir().expect("a directory");
-    // Nobody writes into the pipe, so the command goes on until it is ended.
+    // Nobody writes into the pipe, so the command runs until it is killed.
     let line = "mkfifo module && ulimit -S -c $(ulimit -H -c) && exec \"$0\" module check module";
     let args = ["-ec".into(), format!("cd '{}'; {line}", directory.path().display()).into(), paths::raftlet().into()];
     let shell = Process::start_program(Path::new("/bin/sh"), "check", directory.path(), &args, &[], Signal::KILL);
@@ -112,7 +112,7 @@ fn shows_status(launcher: &Launcher) {
 }
 
 #[test]
-fn bench_verifies_every_write_in_a_cluster_of_its_own() {
+fn bench_verifies_every_write_in_a_temporary_cluster() {
     // With the batching client several commands are one batch whatever the nodes do.
     for (batching, client) in [("on", "direct"), ("off", "direct"), ("on", "batched")] {
         let _slot = slots::take();
@@ -151,7 +151,7 @@ fn bench_measures_a_running_cluster() {
     assert!(table.status.success() && table.stdout.contains("p99"), "{table:?}");
 }
 
-/// The one JSON object, with all its members, no error and an order among the quantiles.
+/// Parses the JSON result, and checks that it has all fields, no errors and ordered quantiles.
 #[track_caller]
 fn bench_result(finished: &Finished) -> Value {
     assert!(finished.status.success(), "{finished:?}");
