@@ -18,7 +18,7 @@ const RESIDENT_BYTES_MAX: u64 = 250 << 20;
 const BENCH_WITHIN: Duration = wait::LONG;
 
 #[test]
-fn cluster_start_runs_heals_stops_and_goes_on() {
+fn cluster_start_restarts_nodes_stops_and_keeps_its_data() {
     let mut launcher = Launcher::new(3);
     launcher.start(&[]);
     shows_urls_and_commands(&launcher);
@@ -49,11 +49,11 @@ fn cluster_start_runs_heals_stops_and_goes_on() {
     assert_eq!(status.code(), Some(0), "SIGINT: {status}");
 }
 
-/// Where the shell would allow it, as containers do.
+/// Even if the resource limits allow core dumps, as they do in containers.
 #[test]
-fn no_command_dumps_its_memory() {
+fn no_command_writes_a_core_dump() {
     let directory = tempfile::tempdir().expect("a directory");
-    // Nobody writes into the pipe, so the command goes on until it is ended.
+    // Nobody writes into the pipe, so the command runs until it is killed.
     let line = "mkfifo module && ulimit -S -c $(ulimit -H -c) && exec \"$0\" module check module";
     let args = ["-ec".into(), format!("cd '{}'; {line}", directory.path().display()).into(), paths::raftlet().into()];
     let shell = Process::start_program(Path::new("/bin/sh"), "check", directory.path(), &args, &[], Signal::KILL);
@@ -112,7 +112,7 @@ fn shows_status(launcher: &Launcher) {
 }
 
 #[test]
-fn bench_verifies_every_write_in_a_cluster_of_its_own() {
+fn bench_verifies_every_write_in_a_temporary_cluster() {
     // With the batching client several commands are one batch whatever the nodes do.
     for (batching, client) in [("on", "direct"), ("off", "direct"), ("on", "batched")] {
         let _slot = slots::take();
@@ -151,7 +151,7 @@ fn bench_measures_a_running_cluster() {
     assert!(table.status.success() && table.stdout.contains("p99"), "{table:?}");
 }
 
-/// The one JSON object, with all its members, no error and an order among the quantiles.
+/// Parses the JSON result, and checks that it has all fields, no errors and ordered quantiles.
 #[track_caller]
 fn bench_result(finished: &Finished) -> Value {
     assert!(finished.status.success(), "{finished:?}");
@@ -257,9 +257,22 @@ fn mistakes_on_a_running_cluster_are_explained() {
     assert!(table.contains(&client) && table.contains("leader"), "{table}");
     assert!(table.contains("engine wasmtime ") && !table.contains("settings-"), "{table}");
 
+    let status_with = |variable: &str, flags: &[&str]| {
+        let mut command = Command::new(paths::raftlet());
+        command.args(["cluster", "status"]).args(flags).env("RAFTLET_ADMIN", variable).current_dir(scratch);
+        command.output().expect("raftlet runs").status.success()
+    };
+    assert!(status_with(admin, &[]), "RAFTLET_ADMIN selects the node");
+    assert!(status_with(peer, &["--url", &client]), "--url takes precedence");
+    assert!(status_with(peer, &["--dir", &launcher.dir().display().to_string()]), "so does --dir");
+
     succeeds(&format!("module deploy --limit store_bytes_max=1GiB --admin {admin}"));
     let modules: Value = serde_json::from_str(&succeeds(&format!("module list --json --admin {admin}"))).expect("JSON");
     assert_eq!(modules[0]["limits"]["store_bytes_max"], 1 << 30);
+    let list = succeeds(&format!("module list --admin {admin}"));
+    assert!(list.split_whitespace().collect::<Vec<_>>().ends_with(&["0B", "1.00GiB"]), "{list}");
+    fails(&format!("module deploy --limit memory_bytes_max=64 --admin {admin}"), &["memory_bytes_max is 64"]);
+    fails(&format!("etcd cancel --admin {admin}"), &["the module at / is kv", "deploy etcd"]);
 
     succeeds(&format!("snapshot save {scratch} --keep 1 --admin {admin}"));
     let cluster_id = status["nodes"][0]["status"]["cluster_id"].as_str().expect("an ID");
@@ -275,6 +288,12 @@ fn mistakes_on_a_running_cluster_are_explained() {
     );
 
     succeeds(&format!("module deploy kv --at /tenant --admin {admin}"));
+    // Storing a value beyond this limit fails, and the failure is logged.
+    succeeds(&format!("module deploy --at /tenant --limit value_bytes_max=1 --admin {admin}"));
+    assert_eq!(launcher.client(1).put("/tenant/kv/a", b"too long").expect("a response").status, 500);
+    let logs = |at: &str| succeeds(&format!("module logs --at {at} --admin {admin}"));
+    wait::until("the failure is logged", wait::LONG, || logs("/tenant").contains("/kv/a").then_some(()));
+    assert_eq!(logs("/"), "");
     succeeds(&format!("snapshot save {scratch}/tenant.backup --at /tenant --admin {admin}"));
     let restore = format!("module restore {scratch}/tenant.backup --admin {admin}");
     fails(&restore, &["a backup of /tenant", "--at /tenant"]);
@@ -313,6 +332,7 @@ fn wrong_names_list_the_valid_ones(admin: &str, scratch: &str) {
         ("module rollback --at /shop", modules),
         ("module remove --at /shop", modules),
         ("module client --at /shop", modules),
+        ("module logs --at /shop", modules),
         ("etcd cancel --at /shop", modules),
         ("schedule run 1-1 --at /shop", modules),
         ("schedule drop 1-1", "failed requests: none"),

@@ -11,7 +11,7 @@
 //! | `/until/{ms}` | `later`, and `now` from this time on |
 //! | `/alloc` | grows its memory until that fails, then traps |
 //! | `/alloc/{n}` | holds n MiB, then replies |
-//! | `/chase/{n}` | reads n MiB in an order that no cache foresees, for ever |
+//! | `/chase/{n}` | reads n MiB in an order that defeats the caches, forever |
 //! | `/static` | replies with a static counter: 1 for the first command of an instance |
 //! | `/scan/{n}` | scans the whole store n times; replies with the entries seen |
 //! | `/delete-range` | deletes the whole store; replies with how many keys |
@@ -23,7 +23,7 @@
 //! | `/bad-header` | replies with a header that HTTP can't carry |
 //! | `/float-nan` | replies with the bits of a NaN that arithmetic made |
 //! | `/context` | replies with all of the context |
-//! | `/own` | replies with chance, a key and the seed, as the module's own; written as `own` in a command |
+//! | `/own` | replies with random bytes, a derived key and the seed; a command also writes them as `own` |
 //! | `/log` | logs the body |
 //! | `/write` | writes `write`, in a query too |
 //! | `/count-wrong` | its batch gets one reply too many |
