@@ -52,20 +52,20 @@ const DIFFERENT: [(&str, &[&str]); 2] = [
     (
         "they match text for people that has been reworded; their current versions check the same behavior",
         &[
-            // backups.rs
+            // backups
             "a_store_that_breaks_off_has_no_half_backup_and_gets_the_next",
             "a_refusal_names_its_cause",
             "a_folder_keeps_the_newest_backups",
-            // deploy.rs
+            // deploy
             "a_migration_that_fails_changes_nothing",
             "modules_at_paths_of_their_own_know_nothing_of_each_other",
             "a_module_has_host_names_of_its_own",
             "a_dry_run_says_what_would_happen_and_changes_nothing",
             "clients_notice_no_deployment",
             "nodes_with_another_engine_come_one_after_the_other_by_failpoint",
-            // examples.rs
+            // examples
             "module_test_compares_with_what_was_recorded",
-            // members.rs
+            // members
             "a_place_goes_to_one_of_those_who_are_invited_to_it",
             "a_stolen_folder_is_worth_nothing_when_the_key_was_replaced",
             "a_new_node_asks_until_there_is_a_majority",
@@ -73,19 +73,19 @@ const DIFFERENT: [(&str, &[&str]); 2] = [
             "the_launcher_adds_nodes_to_a_cluster_of_its_own",
             "a_stranger_learns_who_a_node_is_and_nothing_else",
             "one_survivor_goes_on_when_a_majority_is_lost",
-            // operators.rs
+            // operators
             "the_first_machines_service_has_started_before_there_are_others",
             "a_restore_takes_no_other_clusters_backup",
-            // page.rs
+            // page
             "the_page_shows_the_cluster_and_who_leads_after_the_leader_is_killed",
-            // security.rs
+            // security
             "a_token_opens_what_it_is_for_until_it_is_revoked",
-            // snapshots.rs
+            // snapshots
             "a_full_disk_stops_no_node",
-            // tenants.rs
+            // tenants
             "a_tenants_operator_has_its_own_module_alone",
             "a_module_can_have_an_origin_of_its_own",
-            // transfer.rs
+            // transfer
             "a_node_that_was_down_for_too_long_gets_the_snapshot",
             "a_transfer_that_was_cut_off_goes_on_where_it_was",
             "the_next_leader_goes_on_when_the_first_dies_in_a_transfer",

@@ -240,20 +240,25 @@ impl Metrics {
 }
 
 /// The name and description of each per-module gauge.
-const OF_MODULES: [(&str, &str); 4] = [
+const OF_MODULES: [(&str, &str); 6] = [
     ("store_keys", "Number of keys in each module's store"),
     ("store_bytes", "Bytes of keys and values in each module's store"),
     ("idempotency_keys", "Number of idempotency keys stored for each module"),
     ("idempotency_bytes", "Bytes of idempotency keys and recorded responses stored for each module"),
+    (
+        "module_lag_entries",
+        "Number of committed log entries after the last one that each module has applied on this node",
+    ),
+    ("module_queued_tasks", "Number of batches and other tasks that each module has yet to finish on this node"),
 ];
 
 impl Metrics {
     /// Encodes all metrics as OpenMetrics text. `modules` has the path of each module that the caller may see, and its
     /// values in the order of `OF_MODULES`.
-    pub fn encode<'a>(&self, modules: impl Iterator<Item = (&'a str, [u64; 4])>) -> String {
+    pub fn encode<'a>(&self, modules: impl Iterator<Item = (&'a str, [u64; 6])>) -> String {
         self.memory_bytes.set(memory::used_bytes());
         self.memory_limit_bytes.set(memory::limit_bytes());
-        let families: [Family<OfModule, Gauge<u64, AtomicU64>>; 4] = Default::default();
+        let families: [Family<OfModule, Gauge<u64, AtomicU64>>; 6] = Default::default();
         let mut paths = BTreeSet::new();
         for (path, values) in modules {
             paths.insert(path);

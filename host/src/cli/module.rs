@@ -310,7 +310,7 @@ async fn ignored_settings(node: &AdminArgs, module: &Value, names: &[&str]) -> O
 }
 
 /// Adds the possible remedies if the deployment failed because a different module owns the path, as `kv` owns `/` in a
-/// default cluster. Matches the wording in `host/state/src/mounts.rs`; a system test checks that.
+/// default cluster. Matches the wording in `host/state/src/module/deploy.rs`; a system test checks that.
 fn explain_occupied_path(error: anyhow::Error, file: &Path, at: &str) -> anyhow::Error {
     if !error.to_string().contains(&format!("the data at {at} belongs to ")) {
         return error;

@@ -111,7 +111,7 @@ fn after_hook(mut request: Request, mark: Header, reply: &ArchivedReply) -> Requ
 }
 
 impl Service {
-    /// `basis` is the log index at which the request was authorized; see `host/state/src/changes.rs`.
+    /// `basis` is the log index at which the request was authorized; see `host/state/src/cluster/changes.rs`.
     pub(super) async fn before(&self, client: SocketAddr, request: Request, basis: u64) -> Result<Prepared, Refusal> {
         let Some(screening) = screening(&self.group.view.borrow(), request.method, &request.path) else {
             return Ok(Ok(request));

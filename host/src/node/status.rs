@@ -8,7 +8,7 @@ use raftlet_entry::{Member, NodeId, Role};
 use raftlet_http::{DiskStatus, MemberRole, QuarantineStatus, Status, UnreadyStatus};
 use raftlet_program::{Compiler as _, Refusal, Scope};
 use raftlet_raft::clock::now_ms;
-use raftlet_state::Mount;
+use raftlet_state::{Mount, State};
 use sd_notify::NotifyState;
 
 use super::service::Service;
@@ -23,6 +23,12 @@ const DISK_WRITE_MAX: Duration = Duration::from_secs(3);
 pub const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(60);
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How many committed entries follow the last one that the module has applied.
+fn lag(state: &State, mount: &Mount, commit_index: u64) -> u64 {
+    let applied = mount.lag.map_or(state.applied_index(), |lag| lag.applied.log_id.index);
+    commit_index.max(state.applied_index()).saturating_sub(applied)
+}
+
 impl Service {
     /// With a `scope`, lists only the modules that serve it.
     pub(super) fn build_status(&self, scope: Option<&Scope>) -> Status {
@@ -32,10 +38,7 @@ impl Service {
         let role = |votes| if votes { MemberRole::Voter } else { MemberRole::Learner };
         // Raft's metrics were read first, so the state can be ahead of them.
         let commit_index = raft.committed_index.max(state.applied_index());
-        let lag = |mount: &Mount| {
-            let applied = state.find_context(mount.path()).map_or(0, |applied| applied.log_id.index);
-            (mount.path().to_owned(), commit_index.saturating_sub(applied))
-        };
+        let lag = |mount: &Mount| (mount.path().to_owned(), lag(&state, mount, commit_index));
         Status {
             node_id: self.process.config.id,
             role: raft.role.into(),
@@ -157,9 +160,11 @@ impl Service {
         m.ready.set(u64::from(self.check_readiness().is_ok()));
         m.snapshots.purged_index.set(raft.purged_index.unwrap_or(0));
         m.queue_bytes.set(self.group.batcher.queue_bytes() as u64);
-        let sizes =
-            |Mount { map, idempotency, .. }: &Mount| [map.len(), map.bytes(), idempotency.keys(), idempotency.bytes()];
-        let of_modules = shown(&state, scope).map(|mount| (mount.path(), sizes(mount)));
+        let values = |mount @ Mount { map, idempotency, .. }: &Mount| {
+            let (lag, tasks) = (lag(&state, mount, raft.committed_index), mount.lag.map_or(0, |lag| lag.tasks));
+            [map.len(), map.bytes(), idempotency.keys(), idempotency.bytes(), lag, tasks as u64]
+        };
+        let of_modules = shown(&state, scope).map(|mount| (mount.path(), values(mount)));
         let log = self.group.log.metrics();
         m.log.entries.set(log.entries.load(Relaxed));
         m.log.bytes.set(log.bytes.load(Relaxed));

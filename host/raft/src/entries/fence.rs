@@ -1,5 +1,5 @@
 //! Lets the leader reject, without logging it, a proposal that was prepared before the latest change to its module (see
-//! `state/src/changes.rs`). Only the leader knows all entries that precede a proposal: the node that prepared it may
+//! `state/src/cluster/changes.rs`). Only the leader knows all entries that precede a proposal: the node that prepared it may
 //! lag, and a change may not be committed yet.
 
 use std::sync::Arc;

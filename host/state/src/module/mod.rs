@@ -149,6 +149,11 @@ impl Mount {
         &self.module.active.activation.path
     }
 
+    /// The size of the store, for messages.
+    fn keys_text(&self) -> String {
+        format!("{} {}", self.map.len(), if self.map.len() == 1 { "key" } else { "keys" })
+    }
+
     /// Strips the mount's prefix from a path. Returns None if the path is outside the mount.
     pub(crate) fn below<'p>(&self, path: &'p str) -> Option<&'p str> {
         if self.path() == ROOT {

@@ -93,7 +93,7 @@ impl Mount {
             }
         }
         *self = restored;
-        let what = format!("restored the module at {} from the backup: {} keys", self.path(), self.map.len());
+        let what = format!("restored the module at {} from the backup: {}", self.path(), self.keys_text());
         Ok(Ok(Change { what, keys_migrated }))
     }
 }

@@ -178,7 +178,7 @@ impl Mount {
             Task::Reschedule(place) => self.reschedule(now, *place, false, effects),
             Task::DropFailed(place) => self.reschedule(now, *place, true, effects),
             Task::Remove { .. } => {
-                let what = format!("removed the module at {} and its {} keys", self.path(), self.map.len());
+                let what = format!("removed the module at {} and its {}", self.path(), self.keys_text());
                 Ok(Change { what, keys_migrated: 0 })
             }
         };
