@@ -26,6 +26,27 @@ fn an_endless_loop_costs_one_command() {
 }
 
 #[test]
+fn from_feature_level_4_a_command_has_the_same_fuel_at_every_position() {
+    let spin = |rounds| {
+        format!(
+            "(local $i i32) (call $mark (local.get $at)) (local.set $i (i32.const {rounds}))
+            (loop $again (br_if $again (local.tee $i (i32.sub (local.get $i) (i32.const 1))))) (i32.const 0)"
+        )
+    };
+    // A round takes about 6 units: within a command's fuel, within the frame's too, and beyond both.
+    for (rounds, at_level_3, at_level_4) in [(5_000, "...", "..."), (30_000, "FF.", "..."), (90_000, "FFF", "FFF")] {
+        let (module, batch) = (Guest::new(&spin(rounds)).module(FEW), batch_of(3));
+        for (level, expected) in [(3, at_level_3), (4, at_level_4)] {
+            let (context, store) = (Context { level, ..CONTEXT }, Box::new(Shelf::default()));
+            let Applied { replies, store } = on_stack(|| module.apply(&context, valid(&batch), &[], store)).unwrap();
+            let written = (0..3u32).map(|at| store.get(&at.to_le_bytes()).is_some());
+            assert_eq!(letters(&replies), expected, "{rounds} rounds at level {level}");
+            assert!(written.eq(expected.chars().map(|letter| letter == '.')), "only failed commands are rolled back");
+        }
+    }
+}
+
+#[test]
 fn what_is_beyond_the_batch_is_not_run() {
     // About 30,000 each, 100,000 in all.
     let work = "(local $i i32) (call $mark (local.get $at)) (local.set $i (i32.const 3500))

@@ -1,0 +1,97 @@
+//! A slow module delays only its own clients. These tests cover what the scheduler's simulation can't: admission,
+//! readiness and deployments, on real nodes.
+
+use std::thread;
+
+use raftlet_tests::cluster::Options;
+use raftlet_tests::http::encode;
+use raftlet_tests::process::run;
+use raftlet_tests::{Client, Cluster, wait};
+
+/// A batch with this body takes two seconds on the nodes that have the failpoint.
+const SLOW: &str = "failpoint:slow";
+const BEHIND: &str = "behind the other nodes";
+
+/// Three nodes, with a key-value module at `/` and another at `/slow`.
+fn cluster(slow_nodes: &[u64]) -> Cluster {
+    let mut cluster = Cluster::prepare(3, Options::default(), Some(raftlet_tests::slots::take()));
+    slow_nodes.iter().for_each(|id| cluster.set_variable(*id, "FAILPOINTS", "apply.slow=return"));
+    cluster.restart_all();
+    operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
+    cluster.wait_converged();
+    cluster
+}
+
+fn operate(cluster: &Cluster, node: u64, command: &[&str]) {
+    let done = run(&[command, &["--dir", cluster.data(node).to_str().expect("text")]].concat(), wait::LONG);
+    assert!(done.status.success(), "{done:?}");
+}
+
+fn put(cluster: &Cluster, node: u64, path: &str, body: &str) {
+    let response = cluster.client(node).put(path, body.as_bytes()).expect("a response");
+    assert!(response.is_success(), "{path}: {response:?}");
+}
+
+fn queued_tasks(cluster: &Cluster, node: u64) -> u64 {
+    let text = String::from_utf8(cluster.client(node).get("/_/metrics").expect("metrics").body).expect("text");
+    let value = text.lines().find_map(|line| line.strip_prefix("raftlet_module_queued_tasks{module=\"/slow\"} "));
+    value.expect("the metric").parse().expect("a number")
+}
+
+/// Sends a minute of work for the slow module, without waiting for the responses.
+fn burst(cluster: &Cluster, node: u64) -> Vec<Client> {
+    let line = format!("{{\"method\":\"PUT\",\"path\":\"/slow/kv/a\",\"body\":\"{SLOW}\"}}\n");
+    let request = encode("POST", "/_/batch", &[("content-type", "application/x-ndjson")], line.as_bytes());
+    let send = |mut client: Client| client.send(&request).map(|()| client).expect("it is sent");
+    (0..30).map(|_| send(cluster.client(node))).collect()
+}
+
+#[test]
+fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
+    let mut cluster = cluster(&[1, 2, 3]);
+    let (leader, follower) = cluster.leader_and_follower();
+    let _clients = burst(&cluster, follower);
+    wait::until("the slow module is busy", wait::LONG, || (queued_tasks(&cluster, follower) >= 2).then_some(()));
+    put(&cluster, follower, "/kv/before", "x");
+    // Two batches, one for a batch that has just completed, and perhaps a tick.
+    assert!(queued_tasks(&cluster, follower) <= 4, "the burst waits outside the log");
+
+    cluster.pause(leader);
+    put(&cluster, follower, "/kv/during", "x");
+    cluster.kill(leader);
+    thread::scope(|scope| {
+        scope.spawn(|| operate(&cluster, follower, &["module", "remove", "--at", "/slow"]));
+        wait::until("the slow module is removed", wait::LONG, || {
+            put(&cluster, follower, "/kv/after", "x");
+            (cluster.status(follower)?.modules.len() == 1).then_some(())
+        });
+        operate(&cluster, follower, &["module", "deploy", "kv", "--at", "/new"]);
+        put(&cluster, follower, "/new/kv/a", "x");
+    });
+    assert!(!cluster.log(follower).contains(BEHIND), "a module that is slow everywhere makes no node unready");
+    cluster.wait_converged();
+}
+
+#[test]
+fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
+    let mut cluster = cluster(&[3]);
+    (0..6).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
+    cluster.wait_said(3, 0, BEHIND);
+    put(&cluster, 3, "/kv/a", "other modules are still served");
+    cluster.wait_ready(3);
+    assert!([1, 2].into_iter().all(|id| !cluster.log(id).contains(BEHIND)));
+    cluster.wait_converged();
+}
+
+#[test]
+fn thirty_concurrent_deployments_succeed() {
+    let cluster = Cluster::start_with(3, Options::calm());
+    thread::scope(|scope| {
+        for tenant in 0..30 {
+            let (cluster, path) = (&cluster, format!("/tenant-{tenant}"));
+            scope.spawn(move || operate(cluster, 1 + tenant % 3, &["module", "deploy", "kv", "--at", &path]));
+        }
+    });
+    cluster.wait_converged();
+    assert!(cluster.statuses().iter().all(|status| status.modules.len() == 31));
+}
