@@ -12,9 +12,14 @@ use raftlet_tests::{Client, Cluster, wait};
 const SLOW: &str = "failpoint:slow";
 const BEHIND: &str = "behind the other nodes";
 
+fn with_admin(mut options: Options) -> Options {
+    options.args.extend(["--admin-listen", "127.0.0.1:0"].map(Into::into));
+    options
+}
+
 /// Three nodes, with a key-value module at `/` and another at `/slow`.
 fn cluster(slow_nodes: &[u64]) -> Cluster {
-    let mut cluster = Cluster::prepare(3, Options::default(), Some(raftlet_tests::slots::take()));
+    let mut cluster = Cluster::prepare(3, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
     slow_nodes.iter().for_each(|id| cluster.set_variable(*id, "FAILPOINTS", "apply.slow=return"));
     cluster.restart_all();
     operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
@@ -76,8 +81,13 @@ fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
 fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
     let mut cluster = cluster(&[3]);
     (0..6).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
+    operate(&cluster, 1, &["module", "deploy", "--at", "/slow", "--limit", "store_bytes_max=1000000"]);
     cluster.wait_said(3, 0, BEHIND);
     put(&cluster, 3, "/kv/a", "other modules are still served");
+    // A change through the lagging node must not undo the one that it hasn't applied yet.
+    operate(&cluster, 3, &["module", "deploy", "--at", "/slow", "--set", "colour=green"]);
+    let status = cluster.client(3).get("/_/status").expect("a status").json();
+    assert_eq!(status["modules"][1]["limits"]["store_bytes_max"], 1_000_000, "{status}");
     cluster.wait_ready(3);
     assert!([1, 2].into_iter().all(|id| !cluster.log(id).contains(BEHIND)));
     cluster.wait_converged();
@@ -85,7 +95,7 @@ fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
 
 #[test]
 fn thirty_concurrent_deployments_succeed() {
-    let cluster = Cluster::start_with(3, Options::calm());
+    let cluster = Cluster::start_with(3, with_admin(Options::calm()));
     thread::scope(|scope| {
         for tenant in 0..30 {
             let (cluster, path) = (&cluster, format!("/tenant-{tenant}"));

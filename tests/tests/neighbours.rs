@@ -134,7 +134,9 @@ fn live_together(name: &str, is_mixed: bool) {
         };
         let module = if habit == Habit::Slow { hostile.to_str().expect("text") } else { "kv" };
         let (path, name) = (format!("/team-{number}"), format!("t{number}"));
-        operate(&cluster, &["module", "deploy", module, "--at", &path]);
+        // A restarted node replays the endless loops, and must be able to catch up with them.
+        let fuel = ["--limit", "fuel_per_command=10000000", "--limit", "fuel_frame=10000000"];
+        operate(&cluster, &[&["module", "deploy", module, "--at", &path], &fuel[..]].concat());
         limit(&cluster, &path);
         let token = operate(&cluster, &["token", "create", "--name", &name, "--role", "write", "--path", &path]);
         Tenant { number, habit, token, written: BTreeMap::new() }

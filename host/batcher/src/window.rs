@@ -52,7 +52,8 @@ impl Window {
     pub(super) fn leave(&self, latency: Option<Duration>) {
         let mut state = self.lock();
         state.in_flight -= 1;
-        state.latency = latency;
+        // After a failure, only a module that is known to be slow is blamed for the delay of further requests.
+        state.latency = latency.or(state.latency.filter(|last| *last > RECENT));
         if latency.is_some() {
             if state.completed.len() == BATCHES_MAX - BATCHES_MIN {
                 state.completed.pop_front();
@@ -62,7 +63,7 @@ impl Window {
         self.freed.notify_one();
     }
 
-    /// The latency of the last batch. None if that failed, because then the module may not be the cause of a delay.
+    /// The latency of the last applied batch, if the module is the likely cause of any delay.
     pub(super) fn latency(&self) -> Option<Duration> {
         self.lock().latency
     }

@@ -62,7 +62,7 @@ pub struct NewModule {
     /// Merged into the current settings. An empty value removes a setting.
     pub set: Settings,
     pub reach: ReachChange,
-    /// Set for a tenant's operator: the change is logged only if the module at the path hasn't changed since this index
+    /// If set, the change is logged only if the module at the path hasn't changed since this index
     /// ([`Deployer::settled`]).
     pub basis: Option<u64>,
 }
@@ -294,7 +294,8 @@ impl Deployer {
         let state = self.view.borrow();
         state.mount(&wanted.path).is_some_and(|mount| {
             let active = &mount.module.active.activation;
-            reach.is_none_or(|reach| *reach == *mount.reach)
+            mount.is_compiled()
+                && reach.is_none_or(|reach| *reach == *mount.reach)
                 && active.digest == wanted.digest
                 && active.limits == wanted.limits
                 && active.settings == wanted.settings

@@ -35,6 +35,7 @@ use raftlet_state::{
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 
 use bootstrap::{other_module, plan};
 pub use built_in::{built_in_digest, read_module};
@@ -183,8 +184,14 @@ impl Group {
         let (deadline, queue_bytes_max) =
             (config.settings.limits.request_timeout, config.settings.limits.queue_bytes_max);
         let proposals = consensus.proposals.clone();
-        let port =
-            Arc::new(Port { proposals, view: view.clone(), queries, pending: pending.clone(), gate: gate.clone() });
+        let port = Arc::new(Port {
+            proposals,
+            view: view.clone(),
+            queries,
+            pending: pending.clone(),
+            gate: gate.clone(),
+            deadline,
+        });
         let batching = config.settings.batching.clone();
         let batcher = Batcher::start(batching, queue_bytes_max, deadline, port.clone(), pending, metrics.clone());
         let reads = Reads::start(port.clone(), queue_bytes_max, deadline, metrics.clone());
@@ -319,7 +326,7 @@ async fn mark(log: SledLog, mut view: View) {
     }
 }
 
-/// Background task: frees the request queues of removed modules, once the deadlines of their last requests have passed.
+/// Background task: frees the request queues of removed modules and of combinations of modules, once the deadlines of their last requests have passed.
 async fn free_queues(batcher: Batcher, reads: Reads, view: View, deadline: Duration) {
     loop {
         let mut removed = [batcher.queue_keys(), reads.queue_keys()].concat();
@@ -340,6 +347,8 @@ struct Port {
     queries: Queries,
     pending: Arc<PendingBatches>,
     gate: Arc<Gate>,
+    /// The request timeout.
+    deadline: Duration,
 }
 
 impl Propose for Port {
@@ -350,9 +359,7 @@ impl Propose for Port {
         // Backpressure: the log must not grow faster than the module applies it. Also, until the module has applied its
         // last change, commands that were prepared again would only be outdated again.
         let is_ready = |state: &Arc<State>| {
-            let is_changing =
-                || is_outdated(state, basis) && is_outdated(state, state.context_of_batch(&batch).log_id.index);
-            !is_backlogged(state, &batch) && !is_changing()
+            !(is_backlogged(state, &batch) || is_outdated(state, basis) && is_changing(state, &batch))
         };
         let mut view = self.view.clone();
         let checked =
@@ -363,9 +370,17 @@ impl Propose for Port {
     }
 
     fn refusal(&self, batch: &[u8]) -> Option<Refusal> {
-        let is_busy = || is_backlogged(&self.view.borrow(), batch);
+        let is_busy = || {
+            let state = self.view.borrow();
+            is_backlogged(&state, batch) || is_changing(&state, batch)
+        };
         self.proposals.no_room().map(Refusal::DiskFull).or_else(|| is_busy().then_some(Refusal::ModuleBusy))
     }
+}
+
+/// Whether a module of this batch has yet to apply a change, such as its deployment.
+fn is_changing(state: &State, batch: &[u8]) -> bool {
+    state.is_outdated(state.context_of_batch(batch).log_id.index, Kind::Batch, batch)
 }
 
 /// Whether a module of this batch has a long queue although each node admits only about two of its batches
@@ -395,7 +410,12 @@ impl ReadPort for Port {
     async fn run(&self, batch: Bytes, run: Run) -> Result<Ran, Refusal> {
         let mut view = self.view.clone();
         let can_run = |state: &Arc<State>| !state.any_module_of(&batch, |mount| !mount.is_compiled());
-        let state = view.wait_for(can_run).await.map_err(|_| Refusal::ShuttingDown)?.clone();
+        let waited_ms = self.deadline.as_millis() as u64;
+        let state = timeout(self.deadline, view.wait_for(can_run))
+            .await
+            .map_err(|_| Refusal::Lagging { waited_ms })?
+            .map_err(|_| Refusal::ShuttingDown)?
+            .clone();
         let LogId { leader_id, index } = state.context_of_batch(&batch).log_id;
         let (replies, read_sets) = self.queries.run(state, batch, run).await.map_err(|why| {
             tracing::error!("this node failed to run queries: {why}");

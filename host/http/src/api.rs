@@ -47,6 +47,8 @@ pub struct Admission {
     pub is_public: bool,
     /// The module is only served at its own host names, not by its path.
     pub is_by_host_only: bool,
+    /// The module is new and still being compiled on this node, so its routes and headers are unknown.
+    pub is_compiling: bool,
 }
 
 /// Which module has signed a login session.
@@ -85,6 +87,11 @@ pub trait Api: Send + Sync + 'static {
     ) -> Result<(Answer, Changed), Refusal>;
     /// Resolves, with the reason, when this node can't keep subscriptions up to date.
     async fn lost(&self) -> String;
+
+    /// Waits until the module that serves this path is compiled.
+    async fn compiled(&self, _path: &str) -> Result<(), Refusal> {
+        Ok(())
+    }
     /// Executes a batch of writes. `archive` must be a valid archive of `commands` requests that have passed the same
     /// checks as single ones. A [`Refusal`] applies to all of them.
     async fn command_batch(

@@ -103,6 +103,11 @@ async fn dispatch(
     if is_built_in {
         return built_in(app, parts, untaken(body), (method, grant)).await;
     }
+    if admission.is_some_and(|admission| admission.is_compiling)
+        && let Err(refusal) = app.api.compiled(path).await
+    {
+        return ("host", Err(Problem::query_refused(&refusal)));
+    }
     if method.is_query()
         && let Some(client) = module_client::page(app, parts, &grant, method == Method::Head)
     {

@@ -50,10 +50,12 @@ impl Plan<'_> {
 
     async fn change(&self, change: ModuleChange) -> Result<Value, ChangeError> {
         let (deployer, path) = (&self.group.deployer, self.path);
-        // A tenant's change is logged only if the state that it was planned on is unchanged. Otherwise it could undo a
-        // new limit or a removal.
+        // A change is logged only if the state that it was planned on is unchanged. Otherwise it could undo another
+        // one that this node hasn't applied yet, and so make a module public again, or lift a tenant's limit.
+        let is_planned_on_module = matches!(change, ModuleChange::Deploy(_) | ModuleChange::Rollback)
+            && self.group.view.borrow().mount(path).is_some();
         let mut basis = None;
-        if self.tenant.is_some() {
+        if self.tenant.is_some() || is_planned_on_module {
             basis = Some(deployer.settled(path).await?);
         }
         let state = self.group.view.borrow().clone();

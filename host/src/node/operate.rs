@@ -204,6 +204,7 @@ impl Admin for Operator {
     fn modules(&self, scope: Option<&Scope>) -> Vec<u8> {
         let state = self.group.view.borrow().clone();
         let shown = state.mounts.iter().filter(|mount| scope.is_none_or(|scope| scope.has_module(mount.path())));
+        let shown = shown.filter(|mount| mount.is_compiled());
         json!(shown.map(|mount| module_status(mount)).collect::<Vec<_>>()).to_string().into_bytes()
     }
 

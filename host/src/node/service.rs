@@ -13,7 +13,7 @@ use raftlet_group::Group;
 use raftlet_http::{Admission, Api, Changed, Client, Consistency, Signer, Status};
 use raftlet_machine::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOUT_LEADER};
 use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, Refusal, Scope};
-use raftlet_state::{Mount, ROOT};
+use raftlet_state::{Mount, ROOT, State};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -262,6 +262,13 @@ impl Api for Service {
         }
     }
 
+    async fn compiled(&self, path: &str) -> Result<(), Refusal> {
+        let (mut view, deadline) = (self.group.view.clone(), self.process.config.settings.limits.request_timeout);
+        let is_compiled = |state: &Arc<State>| state.route(path).is_none_or(|(at, _)| state.mounts[at].is_compiled());
+        let waited = timeout(deadline, view.wait_for(is_compiled)).await;
+        waited.map(drop).map_err(|_| Refusal::Lagging { waited_ms: deadline.as_millis() as u64 })
+    }
+
     fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>> {
         let state = self.group.view.borrow();
         // Before the first module exists, `open` rejects requests with a more helpful error.
@@ -300,7 +307,7 @@ impl Api for Service {
 
     fn admission(&self, path: &str) -> Option<Admission> {
         let state = self.group.view.borrow();
-        let Mount { module, reach, since, restored, .. } = &*state.mounts[state.route(path)?.0];
+        let mount @ Mount { module, reach, since, restored, .. } = &*state.mounts[state.route(path)?.0];
         // An open connection's session was verified with the key of that time.
         let asked = &module.program.description().request_headers;
         let has_sessions = asked.iter().any(|name| name == "cookie" || name == "authorization");
@@ -309,6 +316,7 @@ impl Api for Service {
             since: rekeyed.max(*since).max(*restored),
             is_public: reach.is_public,
             is_by_host_only: reach.is_by_host_only(),
+            is_compiling: !mount.is_compiled(),
         })
     }
 

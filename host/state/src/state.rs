@@ -136,12 +136,15 @@ impl State {
         Some(queue_key(&self.mounts[self.route(path)?.0]))
     }
 
-    /// The [`State::queue_key`] of a batch's first request.
+    /// The [`State::queue_key`] of a batch. A batch for several modules waits for the slowest of them, so each
+    /// combination of modules has a key of its own.
     pub fn queue_key_of_batch(&self, batch: &[u8]) -> Option<u64> {
         if self.mounts.len() < 2 {
             return None;
         }
-        self.queue_key(&Batch::access(batch).ok()?.commands.first()?.path)
+        let requests = Batch::access(batch).ok()?.commands.iter();
+        let positions: BTreeSet<usize> = requests.filter_map(|request| Some(self.route(&request.path)?.0)).collect();
+        positions.into_iter().map(|at| queue_key(&self.mounts[at])).reduce(u64::wrapping_add)
     }
 
     /// The queue keys of all modules.
@@ -223,6 +226,8 @@ fn queue_key(mount: &Mount) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use raftlet_machine::{Batch, Method, Request};
+
     use crate::testing::with_modules;
 
     #[test]
@@ -245,5 +250,19 @@ mod tests {
             assert_eq!(route(path), Some((module, seen)), "{path}");
         }
         assert_eq!(with_modules(&["/a"]).route("/b"), None);
+    }
+
+    #[test]
+    fn a_batch_for_several_modules_shares_the_queue_of_none() {
+        let state = with_modules(&["/a", "/b", "/c"]);
+        let key = |paths: &[&str]| {
+            let request = |path: &&str| {
+                let (query, headers, body) = Default::default();
+                Request { method: Method::Put, path: (*path).into(), query, headers, body }
+            };
+            state.queue_key_of_batch(&Batch { commands: paths.iter().map(request).collect() }.to_bytes()).unwrap()
+        };
+        assert_eq!((Some(key(&["/a/1", "/a/2"])), key(&["/a", "/b"])), (state.queue_key("/a"), key(&["/b", "/a"])));
+        assert!(!state.queue_keys().contains(&key(&["/a", "/b"])) && key(&["/a", "/b"]) != key(&["/a", "/c"]));
     }
 }

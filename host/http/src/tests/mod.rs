@@ -226,7 +226,12 @@ impl Api for Node {
 
     fn admission(&self, path: &str) -> Option<Admission> {
         let is_open = path.starts_with("/open/");
-        let others = Admission { since: 1, is_public: false, is_by_host_only: path.starts_with("/team/own/") };
+        let others = Admission {
+            since: 1,
+            is_public: false,
+            is_by_host_only: path.starts_with("/team/own/"),
+            is_compiling: false,
+        };
         Some(if is_open { *self.admission.lock().unwrap() } else { others })
     }
 
@@ -306,7 +311,7 @@ impl Rig {
             changed: Arc::default(),
             inside: AtomicUsize::new(0),
             ready: Mutex::new(Ok(())),
-            admission: Mutex::new(Admission { since: 5, is_public: true, is_by_host_only: false }),
+            admission: Mutex::new(Admission { since: 5, is_public: true, is_by_host_only: false, is_compiling: false }),
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -79,6 +79,8 @@ impl SuspendedApply {
         let file: SnapshotFile =
             source.fetch(snapshots, &offer, &watch::Sender::new(0)).await.map_err(|e| e.to_string())?;
         self.loader.install(file).await.map_err(|e| e.to_string())?;
+        // The snapshot is ignored if its entries are routed already. A module may then still need them from the log.
+        self.loader.consistent_state().await.map_err(|e| e.to_string())?;
         // openraft purges only entries that it knows to be in a snapshot. This fails only if it has stopped.
         let _ = self.raft.trigger().snapshot().await;
         tracing::info!(

@@ -27,7 +27,7 @@ use crate::{Applied, Backlog, Gate, Mount, State, Subscribers, Tools};
 
 /// A job starts no further task after this long, so that its responses go out and another module gets its turn.
 const TIME_SLICE: Duration = Duration::from_millis(5);
-/// A job that takes this long is slow. If no job has started for this long, one starts even though all CPUs are busy.
+/// A job that takes this long is slow, and no longer counts as occupying a CPU: the kernel then shares that with others.
 const SLOW: Duration = Duration::from_millis(10);
 /// Workers that modules with slow jobs can't have.
 const RESERVED_WORKERS: usize = 2;
@@ -65,9 +65,9 @@ struct Shared {
     is_stopped: bool,
     /// A bit for each worker. Its position is the number of the worker's crash marker.
     workers: u32,
-    running: usize,
-    last_start: Instant,
-    /// Whether an idle worker is waiting for [`SLOW`] to pass.
+    /// The workers that are running a job, and since when. The oldest comes first.
+    running: Vec<(usize, Instant)>,
+    /// Whether an idle worker is waiting for [`Pool::until_cpu_is_free`].
     has_standby: bool,
 }
 
@@ -89,8 +89,7 @@ impl Pool {
             is_draining: false,
             is_stopped: false,
             workers: 0,
-            running: 0,
-            last_start: Instant::now(),
+            running: Vec::new(),
             has_standby: false,
         });
         let pool = Arc::new(Pool { ports, tools, cpus, workers_max, shared, work_arrived: Condvar::new() });
@@ -147,7 +146,9 @@ impl Pool {
                     None
                 }
             };
+            // Reading a batch from the log again can fail until this thread has installed a snapshot.
             while !shared.scheduler.has_several_modules()
+                && !shared.scheduler.has_batches_in_log()
                 && let Some(job) = shared.scheduler.start_job(true, self.ports.subscribers.are_there())
             {
                 shared = self.run(shared, job, APPLY_THREAD)?;
@@ -238,17 +239,23 @@ impl Pool {
     }
 
     fn may_start_slow_job(&self, shared: &Shared) -> bool {
-        shared.running < self.workers_max.saturating_sub(RESERVED_WORKERS).max(self.cpus)
+        shared.running.len() < self.workers_max.saturating_sub(RESERVED_WORKERS).max(self.cpus)
+    }
+
+    /// The time until fewer jobs than CPUs are running that aren't slow yet, unless one ends first.
+    fn until_cpu_is_free(&self, shared: &Shared) -> Duration {
+        let oldest_of_newest = shared.running.iter().rev().nth(self.cpus - 1);
+        oldest_of_newest.map_or(Duration::ZERO, |(_, since)| SLOW.saturating_sub(since.elapsed()))
     }
 
     /// Makes sure that a worker will take the next job, if there is one.
     fn wake_worker(self: &Arc<Self>, shared: &mut Shared) {
-        let is_awaited = shared.running >= self.cpus && shared.has_standby;
+        let is_awaited = shared.has_standby && !self.until_cpu_is_free(shared).is_zero();
         if is_awaited || !shared.scheduler.has_job(self.may_start_slow_job(shared)) {
             return;
         }
         let workers = shared.workers.count_ones() as usize;
-        if workers > shared.running {
+        if workers > shared.running.len() {
             self.work_arrived.notify_one();
         } else if workers < self.workers_max {
             let thread = (1..MARKERS).find(|thread| shared.workers & 1 << thread == 0).expect("a marker is free");
@@ -265,13 +272,14 @@ impl Pool {
         while !shared.is_stopped {
             let may_be_slow = self.may_start_slow_job(&shared);
             let has_job = shared.scheduler.has_job(may_be_slow);
-            let delay = SLOW.saturating_sub(shared.last_start.elapsed());
-            if has_job && (shared.running < self.cpus || delay.is_zero()) {
+            let delay = self.until_cpu_is_free(&shared);
+            if has_job && delay.is_zero() {
                 let job = shared.scheduler.start_job(may_be_slow, self.ports.subscribers.are_there());
-                (shared.running, shared.last_start) = (shared.running + 1, Instant::now());
+                shared.running.push((thread, Instant::now()));
                 self.wake_worker(&mut shared);
                 shared = self.run(shared, job.expect("it has one"), thread)?;
-                (shared.running, idle_since) = (shared.running - 1, Instant::now());
+                shared.running.retain(|(worker, _)| *worker != thread);
+                idle_since = Instant::now();
             } else if has_job && !shared.has_standby {
                 shared.has_standby = true;
                 shared = self.work_arrived.wait_timeout(shared, delay).unwrap_or_else(PoisonError::into_inner).0;

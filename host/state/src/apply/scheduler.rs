@@ -67,13 +67,13 @@ pub(super) struct Scheduler {
     /// One for each of `state.mounts`, in the same order, followed by those of removed modules that still have tasks.
     queues: Vec<Queue>,
     /// The source of queue ids and turns.
-    counter: u64,
+    tickets: u64,
     buffer: ReorderBuffer,
     barriers: VecDeque<Barrier>,
     /// Removed modules whose last command number isn't known yet.
     removals: Vec<PendingRemoval>,
-    /// How much such removals have raised `state.first_command`.
-    raised: u64,
+    /// How much such removals have removal_excess `state.first_command`.
+    removal_excess: u64,
     announced_term: u64,
     output: Output,
 }
@@ -90,8 +90,10 @@ struct Queue {
     /// The ready queue with the lowest turn runs first.
     turn: u64,
     was_slow: bool,
-    /// [`Scheduler::counted`] when the module was created.
-    counted: u64,
+    /// The index of the last tick that was queued.
+    last_tick: u64,
+    /// [`Scheduler::base_number`] when the module was created.
+    base_number: u64,
     is_published: bool,
 }
 
@@ -100,16 +102,16 @@ struct Barrier {
     state: State,
     /// The queue of each of `state.mounts`.
     queues: Vec<u64>,
-    /// [`Scheduler::counted`] at its entry.
-    counted: u64,
+    /// [`Scheduler::base_number`] at its entry.
+    base_number: u64,
     on_reached: OnBarrier,
 }
 
 struct PendingRemoval {
     queue: u64,
     index: u64,
-    /// [`Scheduler::counted`] at its entry.
-    counted: u64,
+    /// [`Scheduler::base_number`] at its entry.
+    base_number: u64,
 }
 
 /// What has happened since the last call of [`Scheduler::actions`].
@@ -126,8 +128,9 @@ struct Output {
 
 impl Queue {
     fn lag(&self) -> Option<Lag> {
-        let waiting = || self.tasks.front().map(|next| Lag { applied: next.before, since: next.routed_at, tasks: 0 });
-        self.running.or_else(waiting).map(|lag| Lag { tasks: lag.tasks + self.tasks.len(), ..lag })
+        let waiting = || self.tasks.front().map(|next| (next.before, next.routed_at, 0));
+        let (applied, since, running) = self.running.map(|lag| (lag.applied, lag.since, lag.tasks)).or_else(waiting)?;
+        Some(Lag { applied, since, tasks: running + self.tasks.len(), has_tick: self.last_tick > applied.log_id.index })
     }
 
     fn is_idle(&self) -> bool {
@@ -143,11 +146,11 @@ impl Scheduler {
             budgets,
             state: State::default(),
             queues: Vec::new(),
-            counter: 0,
+            tickets: 0,
             buffer: ReorderBuffer::new(None, [0; 32]),
             barriers: VecDeque::new(),
             removals: Vec::new(),
-            raised: 0,
+            removal_excess: 0,
             announced_term: 0,
             output: Output::default(),
         }
@@ -181,12 +184,23 @@ impl Scheduler {
     }
 
     fn new_queue(&mut self, mount: Arc<Mount>) -> Queue {
-        let (id, tasks, counted) = (self.next_count(), VecDeque::new(), self.counted());
-        Queue { id, mount, tasks, bytes: 0, running: None, turn: 0, was_slow: false, counted, is_published: false }
+        let (id, tasks, base_number) = (self.next_ticket(), VecDeque::new(), self.base_number());
+        Queue {
+            id,
+            mount,
+            tasks,
+            bytes: 0,
+            running: None,
+            turn: 0,
+            was_slow: false,
+            last_tick: 0,
+            base_number,
+            is_published: false,
+        }
     }
 
     fn enqueue(&mut self, mut queued: QueuedTask) {
-        let (at, index, turn) = (queued.position, queued.now.log_id.index, self.next_count());
+        let (at, index, turn) = (queued.position, queued.now.log_id.index, self.next_ticket());
         let own_bytes = self.queues[at].bytes;
         let is_over_budget = own_bytes > 0
             && (own_bytes >= self.budgets.module_batches || self.queued_bytes() >= self.budgets.all_batches);
@@ -202,6 +216,9 @@ impl Scheduler {
         if queue.tasks.is_empty() {
             queue.turn = turn;
         }
+        if matches!(queued.task, Task::Tick) {
+            queue.last_tick = index;
+        }
         queue.bytes += queued.task.bytes();
         queue.tasks.push_back(queued);
         queue.is_published = false;
@@ -209,7 +226,7 @@ impl Scheduler {
             // The module still runs its earlier tasks, but nobody sees it any more.
             self.state.mounts.remove(at);
             let queue = self.queues.remove(at);
-            let removal = PendingRemoval { queue: queue.id, index, counted: self.counted() };
+            let removal = PendingRemoval { queue: queue.id, index, base_number: self.base_number() };
             self.removals.extend(reports_number.then_some(removal));
             self.queues.push(queue);
             self.output.wakes_all = true;
@@ -246,7 +263,7 @@ impl Scheduler {
 
     /// Event: a job has run some of its tasks.
     pub fn job_done(&mut self, Job { queue: id, mount, tasks, bytes, completed, effects }: Job, was_slow: bool) {
-        let (mount, turn) = (Arc::new(mount), self.next_count());
+        let (mount, turn) = (Arc::new(mount), self.next_ticket());
         let Some(at) = self.queues.iter().position(|queue| queue.id == id) else {
             // A snapshot has replaced the state since the job began.
             return self.output.discarded.push(mount);
@@ -284,23 +301,23 @@ impl Scheduler {
     /// everything after its removal must count on from there.
     fn number_after(&mut self, queue: u64, number: u64) {
         let Some(at) = self.removals.iter().position(|removal| removal.queue == queue) else { return };
-        let PendingRemoval { index, counted, .. } = self.removals.remove(at);
-        let excess = number.saturating_sub(counted);
-        let raise = |number: &mut u64, counted: u64| *number = (counted + excess).max(*number);
+        let PendingRemoval { index, base_number, .. } = self.removals.remove(at);
+        let excess = number.saturating_sub(base_number);
+        let raise = |number: &mut u64, base_number: u64| *number = (base_number + excess).max(*number);
         for queue in self.queues.iter_mut().filter(|queue| queue.mount.since > index) {
-            raise(&mut Arc::make_mut(&mut queue.mount).first_command, queue.counted);
+            raise(&mut Arc::make_mut(&mut queue.mount).first_command, queue.base_number);
         }
         for barrier in self.barriers.iter_mut().filter(|barrier| barrier.state.applied_index() >= index) {
-            raise(&mut barrier.state.cluster.first_command, barrier.counted);
+            raise(&mut barrier.state.cluster.first_command, barrier.base_number);
         }
-        let counted = self.counted();
-        raise(&mut self.state.cluster.first_command, counted);
-        self.raised = self.raised.max(excess);
+        let base_number = self.base_number();
+        raise(&mut self.state.cluster.first_command, base_number);
+        self.removal_excess = self.removal_excess.max(excess);
     }
 
     /// The cluster's command number without the increases by [`Scheduler::number_after`], whose timing varies.
-    fn counted(&self) -> u64 {
-        self.state.first_command - self.raised
+    fn base_number(&self) -> u64 {
+        self.state.first_command - self.removal_excess
     }
 
     fn report(&mut self, finished: Option<Finished>) {
@@ -323,7 +340,7 @@ impl Scheduler {
         let current = &self.queues[..self.state.mounts.len()];
         let (queues, mounts) = current.iter().map(|queue| (queue.id, queue.mount.clone())).unzip();
         let state = State { mounts, ..self.state.clone() };
-        self.barriers.push_back(Barrier { state, queues, counted: self.counted(), on_reached });
+        self.barriers.push_back(Barrier { state, queues, base_number: self.base_number(), on_reached });
     }
 
     /// Event: a snapshot was loaded. It replaces the state and all queues, unless its entries were routed already.
@@ -335,7 +352,7 @@ impl Scheduler {
         self.state = State { deployed: self.state.deployed.clone(), ..state };
         self.barriers.clear();
         self.removals.clear();
-        self.raised = 0;
+        self.removal_excess = 0;
         let queues = self.state.mounts.clone().into_iter().map(|mount| self.new_queue(mount)).collect();
         self.output.discarded.extend(std::mem::replace(&mut self.queues, queues).into_iter().map(|queue| queue.mount));
         (self.output.is_replaced, self.output.is_changed, self.output.wakes_all) = (true, true, true);
@@ -414,13 +431,18 @@ impl Scheduler {
         self.queues.len() > 1
     }
 
+    /// Whether a queued task has left its batch in the log.
+    pub fn has_batches_in_log(&self) -> bool {
+        self.queues.iter().flat_map(|queue| &queue.tasks).any(|queued| matches!(queued.task, Task::Run(None, _)))
+    }
+
     /// The size of the batches in all queues.
     pub fn queued_bytes(&self) -> usize {
         self.queues.iter().map(|queue| queue.bytes).sum()
     }
 
-    fn next_count(&mut self) -> u64 {
-        self.counter += 1;
-        self.counter
+    fn next_ticket(&mut self) -> u64 {
+        self.tickets += 1;
+        self.tickets
     }
 }

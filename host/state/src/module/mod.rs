@@ -61,6 +61,8 @@ pub struct Lag {
     pub since: Instant,
     /// The number of unfinished tasks.
     pub tasks: usize,
+    /// Whether one of them runs the scheduled requests that are due.
+    pub has_tick: bool,
 }
 
 /// A schema migration in progress. The module must read both schemas until it is complete.

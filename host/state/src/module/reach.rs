@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Runs before an activation is logged, not when it is applied, because no module's result may depend on another
-    /// module (`lanes.rs`). If two concurrent deployments claim the same name, the module whose path sorts first gets
+    /// module (`apply/mod.rs`). If two concurrent deployments claim the same name, the module whose path sorts first gets
     /// it.
     ///
     /// # Errors

@@ -41,9 +41,10 @@ impl ScheduleChange {
 }
 
 impl State {
-    /// The earliest scheduled request. Lagging modules are excluded, because they couldn't run it yet.
+    /// The earliest scheduled request. A module that has yet to run an earlier tick is excluded, so that it gets one at a
+    /// time.
     pub fn next_due(&self) -> Option<Place> {
-        let present = self.mounts.iter().filter(|mount| mount.lag.is_none());
+        let present = self.mounts.iter().filter(|mount| mount.lag.is_none_or(|lag| !lag.has_tick));
         present.filter_map(|mount| schedule::next(&mount.map)).min().filter(|_| !self.is_paused)
     }
 }

@@ -66,6 +66,21 @@ fn after_the_removal_of_a_busy_module_a_new_one_waits_only_below_feature_level_4
 }
 
 #[test]
+fn a_module_that_is_never_idle_gets_ticks_one_at_a_time() {
+    let (log, mut node) = fast_and_slow(LEVEL);
+    node.stuck.clear();
+    log.batch(&[("/slow", "later")]);
+    node.run();
+    node.stuck.insert("/slow");
+    log.batch(&[("/slow", "a")]);
+    node.run();
+    assert!(node.view.next_due().is_some());
+    log.append(Kind::Tick, Bytes::new());
+    node.run();
+    assert!(node.view.next_due().is_none());
+}
+
+#[test]
 fn modules_take_turns_and_some_threads_are_reserved_for_fast_ones() {
     let (log, mut node) = fast_and_slow(LEVEL);
     node.stuck.clear();
