@@ -64,10 +64,13 @@ pub fn build(sh: &Shell, options: &Options) -> Result<PathBuf> {
     let toolchain = Toolchain::get(sh, options.compiler)?;
     println!("building guests with {}", toolchain.identity);
     let inlined = format!("-Cllvm-args=-inline-threshold={INLINE_THRESHOLD}");
-    let mut cores = compile(sh, &toolchain, &GUESTS, Some(inlined))?;
-    cores.extend(compile(sh, &toolchain, &SERVICES, None)?);
-    cores.extend(compile(sh, &toolchain, &PUBLIC, None)?);
-    cores.extend(compile(sh, &toolchain, &HOST_CRYPTO, None)?);
+    let mut cores = compile(sh, &toolchain, &GUESTS, &[], Some(inlined))?;
+    cores.extend(compile(sh, &toolchain, &SERVICES, &[], None)?);
+    // These don't use gRPC. But without the feature, syn would have other features than above, and cargo would compile it and
+    // everything that uses a derive macro again.
+    let grpc = ["--features", "raftlet-machine/grpc"];
+    cores.extend(compile(sh, &toolchain, &PUBLIC, &grpc, None)?);
+    cores.extend(compile(sh, &toolchain, &HOST_CRYPTO, &grpc, None)?);
     let out = sh.current_dir().join(OUT_DIR);
     sh.create_dir(&out)?;
     for (name, file) in cores {
@@ -100,6 +103,7 @@ fn compile(
     sh: &Shell,
     toolchain: &Toolchain,
     guests: &[Guest],
+    features: &[&str],
     flag: Option<String>,
 ) -> Result<Vec<(&'static str, PathBuf)>> {
     // With `--remap-path-prefix`, cargo keeps only one build of a crate for all flags. In one directory, the passes would overwrite each
@@ -108,7 +112,7 @@ fn compile(
     let target_dir = sh.current_dir().join(format!("target/guests-build/{}{suffix}", toolchain.name()));
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let packages = guests.iter().flat_map(|(package, ..)| ["--package", package]);
-    let args = toolchain.cargo_args();
+    let args = [features, toolchain.cargo_args()].concat();
     // Ignore the flags in the caller's environment, which would change the output.
     let flags: Vec<_> = rustflags(sh, toolchain)?.into_iter().chain(flag).collect();
     let mut build = cmd!(
