@@ -28,6 +28,7 @@ pub fn check(sh: &Shell) -> Result<()> {
     // Semver lets a minor version before 1.0 break the API. Raftlet is stricter: a release only adds to it.
     cmd!(sh, "{program} semver-checks --baseline-rev {RELEASED} --release-type minor --all-features {packages...}")
         .env("CARGO_TARGET_DIR", target)
+        .envs(toolchain::WITHOUT_C)
         .run()
         .context("the public API is not backward compatible with the last release")
 }

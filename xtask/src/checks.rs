@@ -9,16 +9,16 @@ use crate::steps::Steps;
 use crate::tally::Tally;
 use crate::{api, guests, instructions, javascript, macs, references, suite};
 
-/// The lints run while the tests are built: clippy's driver is a rustc, so that nothing is compiled twice. It leaves out
-/// some of rustc's optimisations, which is why it builds tests only.
+/// The lints run while the tests are built. clippy's driver leaves out some of rustc's optimisations, which is why it builds
+/// tests only.
 pub const LINTING: [(&str, &str); 2] = [
-    ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"),
+    ("RUSTC_WORKSPACE_WRAPPER", concat!(env!("CARGO_MANIFEST_DIR"), "/rustc-wrapper.sh")),
     // `-D warnings`, in the form in which `cargo clippy` passes it on.
     ("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__"),
 ];
 
 const TEST_STEPS: [&str; 7] = ["modules", "javascript", "lints and build", "tests", "format", "references", "embedded"];
-const RELEASE_STEPS: [&str; 3] = ["api", "macs", "instructions"];
+pub const RELEASE_STEPS: [&str; 3] = ["api", "macs", "instructions"];
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -90,8 +90,9 @@ pub fn test(sh: &Shell, options: &Options) -> Result<bool> {
 }
 
 /// The checks that only a release needs. Returns whether all passed.
-pub fn release(sh: &Shell, only: Option<&str>) -> Result<bool> {
-    let mut steps = Steps::new(&RELEASE_STEPS, only)?;
+pub fn release(sh: &Shell, only: Option<&str>, skip: Option<&str>) -> Result<bool> {
+    let names: Vec<_> = RELEASE_STEPS.into_iter().filter(|name| Some(*name) != skip).collect();
+    let mut steps = Steps::new(&names, only)?;
     steps.run("api", || api::check(sh));
     steps.run("macs", || macs::check(sh));
     steps.run("instructions", || instructions::run(sh, false));

@@ -55,6 +55,9 @@ enum Command {
         /// Run only the steps with this in their name
         #[arg(long, value_name = "STEP")]
         only: Option<String>,
+        /// Run all steps except this one
+        #[arg(long, value_name = "STEP", conflicts_with = "only", value_parser = checks::RELEASE_STEPS)]
+        skip: Option<String>,
     },
     /// Build the modules into target/guests/*.wasm
     Guests(guests::Options),
@@ -97,7 +100,7 @@ fn run(command: Command) -> Result<bool> {
     sh.change_dir(workspace());
     match command {
         Command::Test(options) => return checks::test(&sh, &options),
-        Command::ReleaseCheck { only } => return checks::release(&sh, only.as_deref()),
+        Command::ReleaseCheck { only, skip } => return checks::release(&sh, only.as_deref(), skip.as_deref()),
         Command::Setup => setup::run(&sh),
         Command::Guests(options) => guests::build(&sh, &options).map(drop),
         Command::Bindings => bindings::build(&sh),

@@ -15,6 +15,8 @@ const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
 const DEBIAN_LINKER: &str = "wasm-ld-22";
 const DEBIAN_PACKAGES: [&str; 3] = ["rustc-web", "rust-web-src", "lld-22"];
 const DOWNLOAD_TIME_MAX: Duration = Duration::from_secs(180);
+/// The environment for builds that link nothing: build scripts get a C compiler and an archiver that do nothing.
+pub const WITHOUT_C: [(&str, &str); 2] = [("CC", "true"), ("AR", "true")];
 
 #[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compiler {

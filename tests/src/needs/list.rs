@@ -55,7 +55,6 @@ pub const PYTHON_GRPC: Prerequisite = debian(
     "/usr/bin/python3 -c 'import grpc, google.protobuf' && command -v protoc && test -x /usr/bin/grpc_python_plugin",
     "python3-grpcio python3-protobuf protobuf-compiler protobuf-compiler-grpc",
 );
-pub const PYTHON_VENV: Prerequisite = debian("Python's venv", "python3 -c 'import ensurepip'", "python3-venv");
 pub const VALGRIND: Prerequisite = debian("Valgrind", "command -v valgrind", "valgrind");
 
 pub const GO: Prerequisite =
@@ -76,7 +75,7 @@ pub const NODE: Prerequisite = conda_forge(
 );
 pub const TRAEFIK: Prerequisite = conda_forge("Traefik", "command -v traefik", "traefik");
 
-pub const ALL: [Prerequisite; 18] = [
+pub const ALL: [Prerequisite; 17] = [
     CHROMIUM,
     CURL,
     GO,
@@ -92,7 +91,6 @@ pub const ALL: [Prerequisite; 18] = [
     PYTHON,
     PYTHON_ETCD,
     PYTHON_GRPC,
-    PYTHON_VENV,
     TRAEFIK,
     VALGRIND,
 ];
