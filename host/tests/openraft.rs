@@ -20,7 +20,7 @@ use raftlet_log::{LogOptions, SledLog};
 use raftlet_program::{BatchReplies, Compiler, Limits, Program};
 use raftlet_raft::was_never_logged;
 use raftlet_state::snapshot::Snapshots;
-use raftlet_state::{Applied, Backlog, Gate, Held, StateMachine};
+use raftlet_state::{Applied, ApplyControl, Backlog, Gate, StateMachine};
 
 /// Peers that vote for anybody, follow, and take no entry.
 struct Voters;
@@ -104,9 +104,10 @@ async fn openraft_forwards_only_what_it_never_logged() {
     let dir = tempfile::tempdir().unwrap();
     let log = SledLog::open(dir.path(), LogOptions::default()).unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
-    let held = Held { gate: Gate::open(dir.path(), &[], None).unwrap(), backlog: Box::new(Nobody), last_before: 0 };
+    let control =
+        ApplyControl { gate: Gate::open(dir.path(), &[], None).unwrap(), backlog: Box::new(Nobody), last_before: 0 };
     let (machine, _outlook) =
-        StateMachine::start(Arc::new(Nobody), snapshots, Arc::new(Nobody), Arc::default(), held).unwrap();
+        StateMachine::start(Arc::new(Nobody), snapshots, Arc::new(Nobody), Arc::default(), control).unwrap();
     let config = Arc::new(openraft::Config::default().validate().unwrap());
     let raft = Raft::new(1, config, Voters, log.clone(), machine).await.unwrap();
     let member = |id: u64| (id, Member { address: format!("127.0.0.1:{id}"), identity: id, ..Member::default() });

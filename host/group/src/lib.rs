@@ -30,7 +30,8 @@ use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, Proposals,
 use raftlet_state::health::Health;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{
-    Applied, ApplyFault, Backlog, Gate, Held, Lag, Outlook, Queries, State, StateMachine, Subscribers, Uploads, View,
+    Applied, ApplyControl, ApplyFault, Backlog, Gate, Lag, Queries, State, StateHandles, StateMachine, Subscribers,
+    Uploads, View,
 };
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -138,11 +139,11 @@ impl Group {
         let log_reader = LogReader { log: log.clone(), runtime: tokio::runtime::Handle::current() };
         let backlog = Box::new(log_reader.clone());
         let last_before = log.clone().get_log_state().await?.last_log_id.map_or(0, |last| last.index);
-        let held = Held { gate: gate.clone(), backlog, last_before };
+        let control = ApplyControl { gate: gate.clone(), backlog, last_before };
         let in_flight = Arc::<InFlightProposals>::default();
         let sink = Arc::new(ApplyListener { pending: pending.clone(), in_flight: in_flight.clone() });
-        let (state_machine, Outlook { view, subscribers, fault: apply_fault }) =
-            StateMachine::start(compiler.clone(), snapshots.clone(), sink, metrics.clone(), held)?;
+        let (state_machine, StateHandles { view, subscribers, fault: apply_fault }) =
+            StateMachine::start(compiler.clone(), snapshots.clone(), sink, metrics.clone(), control)?;
 
         let bootstrap = plan(&config, &mut identity, &*compiler, &view)?;
         let (stamp_gate, serving_gate, stamped) = (gate.clone(), gate.clone(), view.clone());

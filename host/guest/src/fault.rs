@@ -167,7 +167,7 @@ mod tests {
         assert!(of_call(wasmtime::Error::from(io::Error::other("mmap")).context("growing")).is_err());
     }
 
-    /// A text that wasmtime words anew would make a module's fault one of this machine, which stops every node.
+    /// If wasmtime rewords one of these errors, a module fault would count as a local one, which stops every node.
     #[test]
     fn wasmtime_still_says_it_in_these_words() {
         // Of this platform alone: the packages of others may never have been fetched.

@@ -30,7 +30,7 @@ mod testing;
 pub use apply::feed::Backlog;
 #[doc(hidden)]
 pub use apply::replica::{Replica, TakenOver};
-pub use apply::state_machine::{ApplyFault, Held, Loader, Outlook, StateMachine};
+pub use apply::state_machine::{ApplyControl, ApplyFault, Loader, StateHandles, StateMachine};
 pub use apply::{Applied, Response};
 pub use cluster::changes::{Changes, changed_path, is_affected};
 pub use cluster::level::MODULE_IMPORTS;

@@ -15,16 +15,16 @@ use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, LogId, Proposal};
 use raftlet_program::{BatchReplies, Compiler as _, Limits};
 use raftlet_state::health::{Doubt, What, Why};
 use raftlet_state::snapshot::Snapshots;
-use raftlet_state::{Activation, Applied, Backlog, Gate, Held, StateMachine};
+use raftlet_state::{Activation, Applied, ApplyControl, Backlog, Gate, StateMachine};
 
 use super::assemble::mark_and;
 use super::{ENGINE, request};
 
 /// Index, and a letter for each reply: T for a trap.
 #[derive(Default)]
-struct Told(Mutex<Vec<(u64, String)>>);
+struct Recorder(Mutex<Vec<(u64, String)>>);
 
-impl Applied for Told {
+impl Applied for Recorder {
     fn applied(&self, id: BatchId, _: LogId, replies: BatchReplies) {
         let letters =
             replies.into_each().iter().map(|r| if format!("{r:?}").contains("Trap") { 'T' } else { '.' }).collect();
@@ -61,28 +61,29 @@ fn batch(index: u64, commands: usize) -> Entry {
     entry(index, Kind::Batch, Batch { commands }.to_bytes().into())
 }
 
-struct Room {
+struct Setup {
     machine: StateMachine,
-    told: Arc<Told>,
+    recorded: Arc<Recorder>,
     gate: Arc<Gate>,
     _dir: tempfile::TempDir,
 }
 
-impl Room {
+impl Setup {
     /// With a module; the next index is 2.
-    async fn new() -> Room {
+    async fn new() -> Setup {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(dir.path()).unwrap();
-        let told = Arc::new(Told::default());
+        let recorded = Arc::new(Recorder::default());
         let gate = Gate::open(dir.path(), &[], None).unwrap();
-        let held = Held { gate: gate.clone(), backlog: Box::new(Log), last_before: 0 };
+        let control = ApplyControl { gate: gate.clone(), backlog: Box::new(Log), last_before: 0 };
         let (machine, ..) =
-            StateMachine::start(Arc::new(ENGINE.clone()), snapshots, told.clone(), Default::default(), held).unwrap();
-        let mut room = Room { machine, told, gate, _dir: dir };
+            StateMachine::start(Arc::new(ENGINE.clone()), snapshots, recorded.clone(), Default::default(), control)
+                .unwrap();
+        let mut setup = Setup { machine, recorded, gate, _dir: dir };
         let module = mark_and(&[1], "unreachable").core();
         let activation = Activation::of(&module, 7, Limits::default(), ENGINE.identity(LEVEL)).to_bytes();
-        room.apply([entry(0, Kind::ModuleChunk, module.into()), entry(1, Kind::ActivateModule, activation)]).await;
-        room
+        setup.apply([entry(0, Kind::ModuleChunk, module.into()), entry(1, Kind::ActivateModule, activation)]).await;
+        setup
     }
 
     async fn apply(&mut self, entries: impl IntoIterator<Item = Entry>) {
@@ -91,35 +92,35 @@ impl Room {
     }
 
     /// Waits for this many events and returns them.
-    async fn told(&self, count: usize) -> Vec<(u64, String)> {
+    async fn wait_for(&self, count: usize) -> Vec<(u64, String)> {
         let come = async {
-            while self.told.0.lock().unwrap().len() < count {
+            while self.recorded.0.lock().unwrap().len() < count {
                 tokio::task::yield_now().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), come).await.expect("it comes soon");
-        std::mem::take(&mut *self.told.0.lock().unwrap())
+        std::mem::take(&mut *self.recorded.0.lock().unwrap())
     }
 }
 
 #[tokio::test]
 async fn what_openraft_knows_to_be_applied_is_and_in_the_logs_order() {
-    let mut room = Room::new().await;
-    room.apply((2..200).map(|index| batch(index, 1))).await;
-    let told = std::mem::take(&mut *room.told.0.lock().unwrap());
-    assert!(told.into_iter().eq((2..200).map(|index| (index, ".".to_owned()))));
+    let mut setup = Setup::new().await;
+    setup.apply((2..200).map(|index| batch(index, 1))).await;
+    let recorded = std::mem::take(&mut *setup.recorded.0.lock().unwrap());
+    assert!(recorded.into_iter().eq((2..200).map(|index| (index, ".".to_owned()))));
 }
 
 #[tokio::test]
 async fn what_a_closed_gate_held_is_applied_before_what_comes_next() {
-    let mut room = Room::new().await;
-    room.gate.doubt(Doubt { what: What::Chain, index: 1, why: Why::NoMajority { digests: String::new() } });
-    room.apply([batch(2, 1), batch(3, 1)]).await;
-    room.apply([batch(4, 1)]).await;
-    assert_eq!(room.told(0).await, []);
-    room.gate.cleared(What::Chain, 1);
+    let mut setup = Setup::new().await;
+    setup.gate.doubt(Doubt { what: What::Chain, index: 1, why: Why::NoMajority { digests: String::new() } });
+    setup.apply([batch(2, 1), batch(3, 1)]).await;
+    setup.apply([batch(4, 1)]).await;
+    assert_eq!(setup.wait_for(0).await, []);
+    setup.gate.cleared(What::Chain, 1);
     // Read from the log again, whose entries have two commands.
-    assert_eq!(room.told(3).await, [2, 3, 4].map(|index| (index, ".T".to_owned())));
-    room.apply([batch(5, 1)]).await;
-    assert_eq!(room.told(1).await, [(5, ".".to_owned())]);
+    assert_eq!(setup.wait_for(3).await, [2, 3, 4].map(|index| (index, ".T".to_owned())));
+    setup.apply([batch(5, 1)]).await;
+    assert_eq!(setup.wait_for(1).await, [(5, ".".to_owned())]);
 }

@@ -49,7 +49,7 @@ async fn binary_batches_and_responses_pass_through_unchanged() {
     let echo =
         |body: &[u8]| Reply { status: 200, content_type: "text/plain".into(), headers: vec![], body: body.into() };
     let made = Replies { replies: vec![echo(b"one"), echo(b"\0\xff"), echo(b"")] }.to_bytes();
-    assert_eq!(seen.body, made, "nothing was archived anew");
+    assert_eq!(seen.body, made, "it was not serialized again");
     assert_eq!(rig.metrics.requests("bulk", 200).get(), 1);
 }
 

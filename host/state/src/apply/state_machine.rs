@@ -23,7 +23,7 @@ use crate::{Applied, Backlog, ConsistentState, Gate, Mount, Subscribers, Tools, 
 pub(crate) const THREAD_STACK_BYTES: usize = STACK_BYTES + (4 << 20);
 
 /// The gate that may hold entries back, and the log from which they are then read.
-pub struct Held {
+pub struct ApplyControl {
     pub gate: Arc<Gate>,
     pub backlog: Box<dyn Backlog>,
     /// The last entry that was in the log when the node started.
@@ -31,7 +31,7 @@ pub struct Held {
 }
 
 /// The node's read access to the state machine.
-pub struct Outlook {
+pub struct StateHandles {
     pub view: View,
     pub subscribers: Arc<Subscribers>,
     pub fault: ApplyFault,
@@ -74,19 +74,19 @@ impl StateMachine {
         snapshots: Arc<Snapshots>,
         sink: Arc<dyn Applied>,
         metrics: Arc<Metrics>,
-        held: Held,
-    ) -> io::Result<(StateMachine, Outlook)> {
+        control: ApplyControl,
+    ) -> io::Result<(StateMachine, StateHandles)> {
         let (publish, view) = watch::channel(Arc::default());
         let (work, incoming) = mpsc::channel();
         let (fail, fault) = watch::channel(None);
-        let Held { gate, backlog, last_before } = held;
+        let ApplyControl { gate, backlog, last_before } = control;
         let (subscribers, backlog) = (Arc::<Subscribers>::default(), backlog.into());
         let ports = Ports { view: publish, sink, subscribers: subscribers.clone(), gate, backlog, fault: fail };
         Pool::start(ports, Tools { compiler: compiler.clone(), metrics, last_before }, incoming)?;
         let work = Arc::new(work);
         let loader = Loader { compiler, view: view.clone(), snapshots, work: Arc::downgrade(&work) };
         let machine = StateMachine { loader, _work: work };
-        Ok((machine, Outlook { view, subscribers, fault: ApplyFault(fault) }))
+        Ok((machine, StateHandles { view, subscribers, fault: ApplyFault(fault) }))
     }
 
     pub fn loader(&self) -> Loader {

@@ -8,7 +8,7 @@ use raftlet_entry::{LEVEL, LogId};
 
 use super::*;
 use crate::snapshot::Snapshots;
-use crate::{Applied, Gate, Held, Outlook, StateMachine, digest};
+use crate::{Applied, ApplyControl, Gate, StateHandles, StateMachine, digest};
 
 struct Sink(Sender<(u64, Vec<String>)>);
 
@@ -28,7 +28,7 @@ impl Applied for Sink {
 
 struct Node {
     machine: StateMachine,
-    outlook: Outlook,
+    handles: StateHandles,
     responses: Receiver<(u64, Vec<String>)>,
     log: Log,
     /// Until it is dropped, the compiler's hook blocks for the modules that [`Node::new`] was told about.
@@ -47,16 +47,16 @@ impl Node {
             }
         };
         let gate = Gate::open(dir.path(), &[], None).unwrap();
-        let held = Held { gate, backlog: Box::new(log.clone()), last_before: 0 };
+        let control = ApplyControl { gate, backlog: Box::new(log.clone()), last_before: 0 };
         let (compiler, snapshots) = (Arc::new(TestCompiler(Arc::new(hook))), Snapshots::open(dir.path()).unwrap());
-        let (machine, outlook) =
-            StateMachine::start(compiler, snapshots, Arc::new(Sink(respond)), Arc::default(), held).unwrap();
-        Node { machine, outlook, responses, log, block: Some(block), _dir: dir }
+        let (machine, handles) =
+            StateMachine::start(compiler, snapshots, Arc::new(Sink(respond)), Arc::default(), control).unwrap();
+        Node { machine, handles, responses, log, block: Some(block), _dir: dir }
     }
 
     /// Delivers the entries that were logged since the last call.
     async fn commit(&mut self) {
-        let next = self.outlook.view.borrow().next_index();
+        let next = self.handles.view.borrow().next_index();
         let entries = self.log.read(next, self.log.len()).unwrap().into_iter().map(|entry| Ok((entry, None)));
         self.machine.apply(futures_util::stream::iter(entries)).await.unwrap();
     }
@@ -101,7 +101,7 @@ async fn a_module_is_served_while_a_new_one_compiles() {
     let index = node.log.batch(&[("/", "a")]);
     node.commit().await;
     assert_eq!(node.next_response(), index);
-    let state = node.outlook.view.borrow().clone();
+    let state = node.handles.view.borrow().clone();
     assert!(!state.mount("/new").unwrap().is_compiled());
     assert!(state.changed_since(state.basis("/new/x"), "/new/x"), "a request for it has to wait");
     node.finish().await;

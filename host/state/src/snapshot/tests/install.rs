@@ -6,25 +6,25 @@ use openraft::storage::RaftStateMachine;
 
 use super::*;
 use crate::snapshot::Snapshots;
-use crate::{Applied, ApplyFault, Backlog, Gate, Held, Outlook, StateMachine, View, digest};
+use crate::{Applied, ApplyControl, ApplyFault, Backlog, Gate, StateHandles, StateMachine, View, digest};
 use raftlet_entry::{BatchId as Id, Entry, LogId, SnapshotFile};
 use raftlet_program::BatchReplies;
 
 /// Records each notification, with the index that was readable at that moment.
 #[derive(Default)]
-struct Told {
+struct Recorder {
     events: Mutex<Vec<(String, u64)>>,
     view: std::sync::OnceLock<View>,
 }
 
-impl Told {
+impl Recorder {
     fn note(&self, what: String) {
         let readable = self.view.get().map_or(0, |view| view.borrow().applied_index());
         self.events.lock().unwrap().push((what, readable));
     }
 }
 
-impl Applied for Told {
+impl Applied for Recorder {
     fn applied(&self, id: Id, _: LogId, _: BatchReplies) {
         self.note(format!("applied {}", id.sequence));
     }
@@ -54,7 +54,7 @@ impl Backlog for Nothing {
 struct Setup {
     machine: StateMachine,
     view: View,
-    told: Arc<Told>,
+    recorder: Arc<Recorder>,
     snapshots: Arc<Snapshots>,
     gate: Arc<Gate>,
     fault: ApplyFault,
@@ -64,19 +64,19 @@ struct Setup {
 fn setup() -> Setup {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
-    let told = Arc::new(Told::default());
+    let recorder = Arc::new(Recorder::default());
     let gate = Gate::open(dir.path(), &[], None).unwrap();
-    let held = Held { gate: gate.clone(), backlog: Box::new(Nothing), last_before: 0 };
-    let (machine, Outlook { view, fault, .. }) = StateMachine::start(
+    let control = ApplyControl { gate: gate.clone(), backlog: Box::new(Nothing), last_before: 0 };
+    let (machine, StateHandles { view, fault, .. }) = StateMachine::start(
         Arc::new(crate::testing::NoCompiler),
         snapshots.clone(),
-        told.clone(),
+        recorder.clone(),
         Default::default(),
-        held,
+        control,
     )
     .unwrap();
-    let _ = told.view.set(view.clone());
-    Setup { machine, view, told, snapshots, gate, fault, _dir: dir }
+    let _ = recorder.view.set(view.clone());
+    Setup { machine, view, recorder, snapshots, gate, fault, _dir: dir }
 }
 
 impl Setup {
@@ -85,9 +85,9 @@ impl Setup {
     }
 
     /// Waits for this many events and returns them.
-    async fn told(&self, count: usize) -> Vec<(String, u64)> {
+    async fn wait_for(&self, count: usize) -> Vec<(String, u64)> {
         let come = async {
-            while self.told.events.lock().unwrap().len() < count {
+            while self.recorder.events.lock().unwrap().len() < count {
                 tokio::task::yield_now().await;
             }
         };
@@ -96,7 +96,7 @@ impl Setup {
     }
 
     fn events(&self) -> Vec<(String, u64)> {
-        std::mem::take(&mut *self.told.events.lock().unwrap())
+        std::mem::take(&mut *self.recorder.events.lock().unwrap())
     }
 }
 
@@ -105,7 +105,7 @@ fn state(term: u64, index: u64) -> ConsistentState {
 }
 
 #[tokio::test]
-async fn tickets_are_closed_before_the_state_is_swapped_and_the_term_is_told_after() {
+async fn pending_batches_fail_before_the_state_is_swapped_and_the_term_is_announced_after() {
     let mut setup = setup();
     let wanted = state(3, 40);
     let file = setup.snapshots.build(&wanted).unwrap();
@@ -125,7 +125,7 @@ async fn tickets_are_closed_before_the_state_is_swapped_and_the_term_is_told_aft
 }
 
 #[tokio::test]
-async fn entries_go_on_behind_a_snapshot() {
+async fn apply_continues_after_a_snapshot() {
     use raftlet_entry::testing::entry;
     let mut setup = setup();
     let file = setup.snapshots.build(&state(3, 40)).unwrap();
@@ -134,11 +134,11 @@ async fn entries_go_on_behind_a_snapshot() {
     let next = entry(3, 41, 0);
     setup.machine.apply(futures_util::stream::iter([Ok((next, None))])).await.unwrap();
     // The term is not told again.
-    assert_eq!(setup.told(1).await, [("applied 41".into(), 41)]);
+    assert_eq!(setup.wait_for(1).await, [("applied 41".into(), 41)]);
 }
 
 #[tokio::test]
-async fn a_panic_of_the_apply_thread_is_told_to_openraft_and_to_the_node() {
+async fn a_panic_of_the_apply_thread_is_reported_to_openraft_and_to_the_node() {
     use raftlet_entry::testing::entry;
     let mut setup = setup();
     let file = setup.snapshots.build(&state(3, 40)).unwrap();
@@ -186,7 +186,7 @@ async fn a_file_that_was_damaged_meanwhile_is_not_installed() {
 
 /// The leader's digest differs from this node's, so one of the two has diverged.
 #[tokio::test]
-async fn a_batch_that_was_applied_beside_a_wrong_stamp_is_withheld_before_the_term_is_told() {
+async fn a_batch_that_was_applied_beside_a_wrong_stamp_is_withheld_before_the_term_is_announced() {
     use openraft::EntryPayload;
     use raftlet_entry::testing::entry;
     let mut setup = setup();
@@ -198,6 +198,6 @@ async fn a_batch_that_was_applied_beside_a_wrong_stamp_is_withheld_before_the_te
     let EntryPayload::Normal(proposal) = &mut wrong.payload else { panic!("a batch") };
     (proposal.header.digest_index, proposal.header.digest) = (40, [0xee; 16]);
     setup.machine.apply(futures_util::stream::iter([Ok((batch, None)), Ok((wrong, None))])).await.unwrap();
-    assert_eq!(setup.told(2).await, [("withheld 41".into(), 41), ("term 4".into(), 41)]);
+    assert_eq!(setup.wait_for(2).await, [("withheld 41".into(), 41), ("term 4".into(), 41)]);
     assert!(setup.gate.may_serve().is_err());
 }
