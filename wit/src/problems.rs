@@ -168,7 +168,7 @@ problems! {
         "Retry. If it persists, make the handler read less, for example with pagination.",
     IdempotencyKeysFull 503 "idempotency-keys-full" "Too many idempotency keys"
         "The module's storage for idempotency keys and their responses is full."
-        "Retry after older [keys](http.md#idempotency-keys) have expired.",
+        "Retry after older [keys](http.md#idempotency-keys) have expired. An operator can raise the [limits](limits.md#idempotency-keys).",
     BatchBudget 503 "batch-budget" "The batch exceeded its budget"
         "Earlier requests in the same batch used up its fuel (`fuel_per_batch`) or, for reads, its time or its space for responses."
         "Retry this request, alone or in a smaller batch.",
@@ -220,6 +220,9 @@ problems! {
     IdempotencyKeyUnverifiable 500 "idempotency-key-unverifiable" "The retry can't be verified"
         "A request with this `Idempotency-Key` was applied before a deployment, restore, key rotation or upgrade. The node can no longer compare it with this one, or can't decrypt its response. This request was not executed."
         "Read the current state to learn the outcome of the first request.",
+    ClientSessionExpired 500 "client-session-expired" "The client session has ended"
+        "The write's [client session](http.md#client-sessions) has expired, began before the module was created or restored, or belongs to another cluster or caller. Or the client has already acknowledged this write. This request was not executed, but an earlier attempt may have been."
+        "Start a new session. Send the write again in it only if no earlier attempt can have been applied.",
 }
 
 impl ProblemType {
@@ -237,11 +240,19 @@ impl ProblemType {
     /// document's `outcome` field.
     pub fn is_outcome_unknown(self) -> bool {
         use ProblemType::{
-            IdempotencyKeyUnverifiable, InDoubt, InvalidStatus, Replaced, ReplayBudget, RepliesTooLarge, Timeout,
+            ClientSessionExpired, IdempotencyKeyUnverifiable, InDoubt, InvalidStatus, Replaced, ReplayBudget,
+            RepliesTooLarge, Timeout,
         };
         matches!(
             self,
-            Timeout | Replaced | InDoubt | ReplayBudget | RepliesTooLarge | InvalidStatus | IdempotencyKeyUnverifiable
+            Timeout
+                | Replaced
+                | InDoubt
+                | ReplayBudget
+                | RepliesTooLarge
+                | InvalidStatus
+                | IdempotencyKeyUnverifiable
+                | ClientSessionExpired
         )
     }
 }

@@ -19,6 +19,7 @@ use super::settings::{changed, check_size};
 use raftlet_entry::{BatchId, Kind, LEVEL};
 use raftlet_program::{ChangeError, Compiler, Credential, Description, Feature, Limits, Settings};
 use raftlet_raft::{Consensus, Proposed};
+use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::read_module;
 use raftlet_state::{
     Activation, CHUNK_BYTES, Deployed, MODULE_IMPORTS, Mount, NumberBound, Reach, ReachChange, Removal, RestoreOrder,
@@ -57,6 +58,7 @@ pub struct NewModule {
     pub path: String,
     pub module: Bytes,
     pub limits: Limits,
+    pub idempotency: IdempotencyLimits,
     /// The names of the limits that the operator set explicitly. The module's declared needs don't override them.
     pub chosen: Vec<String>,
     /// Merged into the current settings. An empty value removes a setting.
@@ -119,6 +121,9 @@ impl Deployer {
         if limits.store_bytes_max > 0 {
             state.check_level(Feature::StoreQuotas.level(), "store quotas (store_bytes_max) are")?;
         }
+        if new.idempotency != IdempotencyLimits::default() {
+            state.check_level(Feature::IdempotencyLimits.level(), "limits for idempotency keys are")?;
+        }
         let mut sealed =
             state.mount(path).map_or_else(Vec::new, |mount| mount.module.active.activation.settings.clone());
         if !set.is_empty() {
@@ -131,7 +136,7 @@ impl Deployer {
             check_size(before, sealed.len(), if state.has(Feature::LargeSnapshotHeaders) { 0 } else { others.sum() })?;
         }
         let activation = Activation::of(module, state.cluster_id, *limits, self.compiler.identity(state.level));
-        Ok(Activation { path: path.clone(), settings: sealed, ..activation })
+        Ok(Activation { path: path.clone(), idempotency: new.idempotency, settings: sealed, ..activation })
     }
 
     /// Deploys a module, and returns once it is active on this node. Returns None if it was already active with the
@@ -297,6 +302,7 @@ impl Deployer {
             reach.is_none_or(|reach| *reach == *mount.reach)
                 && active.digest == wanted.digest
                 && active.limits == wanted.limits
+                && active.idempotency == wanted.idempotency
                 && active.settings == wanted.settings
                 && active.engine == wanted.engine
         })
@@ -446,7 +452,8 @@ impl Deployer {
 fn removal(state: &State, path: &str, is_bounded: bool) -> Result<Removal, String> {
     let mount =
         state.mount(path).ok_or_else(|| format!("no module is deployed at {path}; see `raftlet module list`"))?;
-    let retained = Retained::new(mount.module.active.activation.limits, mount.reach.is_by_host_only());
+    let Activation { limits, idempotency, .. } = mount.module.active.activation;
+    let retained = Retained::new(limits, idempotency, mount.reach.is_by_host_only());
     let retained = (state.has(Feature::RetainedLimits) && retained != Retained::default()).then_some(retained);
     Ok(Removal { path: path.into(), retained, bound: NumberBound::of(state, path).filter(|_| is_bounded) })
 }

@@ -119,6 +119,7 @@ impl Problem {
             Failure::NoModule => ProblemType::NoModule,
             Failure::KeyReused => ProblemType::IdempotencyKeyReused,
             Failure::KeyUnverifiable => ProblemType::IdempotencyKeyUnverifiable,
+            Failure::SessionExpired => ProblemType::ClientSessionExpired,
             Failure::NoRoute => ProblemType::NoRoute,
             Failure::KeysFull => ProblemType::IdempotencyKeysFull,
             Failure::StoreFull => ProblemType::StoreFull,

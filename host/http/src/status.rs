@@ -82,17 +82,27 @@ fn first_level() -> u32 {
     1
 }
 
-/// Usage and limits of a module's idempotency keys.
+/// Usage and limits of a module's idempotency keys. From feature level 4, the limits apply to anonymous and to
+/// authenticated callers separately.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct IdempotencyStatus {
     /// A key is remembered for at least this long, by the cluster's clock.
     pub window_ms: u64,
-    /// Number of keys currently stored.
+    /// Number of keys currently stored. A client session counts as one key, and so does each of its recorded responses.
     pub keys: u64,
     pub keys_max: u64,
     /// Total size of the stored keys and responses, in bytes.
     pub bytes: u64,
     pub bytes_max: u64,
+    /// How many of `keys` belong to anonymous callers.
+    #[serde(default)]
+    pub anonymous_keys: u64,
+    /// How many of `bytes` belong to anonymous callers.
+    #[serde(default)]
+    pub anonymous_bytes: u64,
+    /// Number of open client sessions.
+    #[serde(default)]
+    pub client_sessions: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -46,6 +46,10 @@ pub enum Feature {
     ManyUploads,
     /// A command that runs out of fuel in a batch is run again alone.
     FuelRetry,
+    /// Operators can set the limits of a module's idempotency table, and anonymous callers have their own share of it.
+    IdempotencyLimits,
+    /// An idempotency key of a certain form belongs to a client session, whose responses the client acknowledges.
+    ClientSessions,
 }
 
 impl Feature {
@@ -56,7 +60,8 @@ impl Feature {
             HostNames | WholeBatches => 2,
             ResultDigests | ModuleKeys | StoreQuotas | ModuleRestore | HostHeaders | TenantTokens | CountedStack => 3,
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
-            | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry => 4,
+            | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
+            | ClientSessions => 4,
         }
     }
 

@@ -165,6 +165,9 @@ pub enum Failure {
     KeyUnverifiable,
     /// The module has no route for the command, which was not logged.
     NoRoute,
+    /// The command's client session has ended or belongs to another caller, or the client has acknowledged the command.
+    /// It was not run, but an earlier attempt may have been.
+    SessionExpired,
 }
 
 /// Why a module wasn't changed.
@@ -352,6 +355,11 @@ impl fmt::Display for Failure {
                 f,
                 "a request with this Idempotency-Key was applied before a deployment, restore, rekey or upgrade, and this one can't \
                  be matched with its response; read the current state to learn the outcome"
+            ),
+            Failure::SessionExpired => write!(
+                f,
+                "the client session has ended, belongs to another caller, or has already acknowledged this request; \
+                 the request was not executed, but an earlier attempt may have been; start a new session"
             ),
             Failure::NoRoute => write!(f, "the module has no route for this method and path"),
             Failure::KeysFull => write!(f, "no more idempotency keys can be kept now"),

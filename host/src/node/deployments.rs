@@ -5,6 +5,7 @@ use bytes::Bytes;
 use raftlet_group::{Group, NewModule};
 use raftlet_http::{ModuleChange, ModuleSpec};
 use raftlet_program::{ChangeError, Feature, Limits, SHARED, Scope};
+use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{ROOT, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
@@ -143,7 +144,8 @@ impl Plan<'_> {
         let module =
             module.ok_or_else(|| format!("no module is deployed at {path}; give the module file to deploy there"))?;
         let mut chosen: Vec<String> = limits.iter().map(|(name, _)| name.clone()).collect();
-        let limits = self.limits(state, &limits)?;
+        let (given, limits) = (&limits, self.limits(state, &limits)?);
+        let idempotency = self.idempotency_limits(state, limits.store_bytes_max).with(given)?;
         if self.tenant.is_some() {
             // The limits that a tenant's module declares must not override those that an operator may have set.
             let (present, default) = (json!(limits), json!(Limits::default()));
@@ -151,7 +153,7 @@ impl Plan<'_> {
             chosen.extend(set.map(|(name, _)| name.clone()).chain(SHARED.map(Into::into)));
         }
         let reach = ReachChange { hosts, is_public: public, is_by_host_only: host_only };
-        Ok(NewModule { path: path.into(), module, limits, chosen, set, reach, basis })
+        Ok(NewModule { path: path.into(), module, limits, idempotency, chosen, set, reach, basis })
     }
 
     /// The module that was at the path before the present one. A rollback by the cluster's operators restores its limits, too.
@@ -181,7 +183,7 @@ impl Plan<'_> {
         let present = present.or(state.retained.get(self.path).map(Retained::limits)).unwrap_or(default);
         let mut limits = json!(present);
         limits["store_bytes_max"] = json!(present.store_bytes_max);
-        for (name, value) in set {
+        for (name, value) in set.iter().filter(|(name, _)| !IdempotencyLimits::NAMES.contains(&name.as_str())) {
             let limit = limits.get_mut(name).ok_or_else(|| unknown_limit(name))?;
             *limit = json!(value);
             // Only a value that doesn't fit its field can fail.
@@ -189,6 +191,14 @@ impl Plan<'_> {
                 .map_err(|_| format!("{name} must be at most {}", u32::MAX))?;
         }
         serde_json::from_value(limits).map_err(|e| format!("invalid value for a limit: {e}"))
+    }
+
+    /// The idempotency limits of the module at the path, or of the one that was removed there, or the defaults for this quota.
+    fn idempotency_limits(&self, state: &State, store_bytes_max: u64) -> IdempotencyLimits {
+        let present = state.mount(self.path).map(|mount| mount.module.active.activation.idempotency);
+        let quota = if state.has(Feature::IdempotencyLimits) { store_bytes_max } else { 0 };
+        let retained = state.retained.get(self.path).map(|retained| retained.idempotency);
+        present.or(retained).unwrap_or(IdempotencyLimits::for_quota(quota))
     }
 
     /// Revokes the tokens that are for the module at the path alone, and returns their names.
@@ -206,7 +216,8 @@ impl Plan<'_> {
 pub fn limit_names() -> Vec<String> {
     // `store_bytes_max` is serialized only if it isn't 0.
     let limits = json!(Limits { store_bytes_max: 1, ..Limits::default() });
-    limits.as_object().into_iter().flat_map(|limits| limits.keys().cloned()).collect()
+    let names = limits.as_object().into_iter().flat_map(|limits| limits.keys().cloned());
+    names.chain(IdempotencyLimits::NAMES.map(Into::into)).collect()
 }
 
 /// The error message for a name that is not among [`limit_names`].

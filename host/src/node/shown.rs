@@ -41,6 +41,9 @@ pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
             keys_max,
             bytes: idempotency.bytes(),
             bytes_max,
+            anonymous_keys: idempotency.anonymous().keys,
+            anonymous_bytes: idempotency.anonymous().bytes,
+            client_sessions: idempotency.sessions(),
         },
         migration: migration.as_ref().map(|migration| MigrationStatus {
             from_schema: migration.from_schema,

@@ -3,41 +3,28 @@
 //!
 //! The table is replicated state and part of every snapshot. Records expire by the replicated clock, and only while a
 //! batch is applied, so the table depends on the log alone. `idempotency/plan.rs` decides which commands of a batch
-//! run, and `idempotency/record.rs` defines the record format.
+//! run, `idempotency/record.rs` defines the record format, and `idempotency/session.rs` adds client sessions.
 
+mod limits;
 mod plan;
 mod record;
 pub(crate) mod retries;
 mod sealed;
+mod session;
 
+#[cfg(test)]
+mod session_tests;
 #[cfg(test)]
 mod tests;
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Serialize};
-
-use self::record::{Fingerprint, Record};
+pub use self::limits::{IdempotencyLimits, Usage};
+use self::record::{Fingerprint, Record, kind};
+pub use self::session::SessionRules;
+use self::session::is_session_record;
 use super::map::{Entry, Map};
 use raftlet_program::{CommandReply, Secret};
-
-/// The table's retention time and capacity. Replicated in the entry that activates the module.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdempotencyLimits {
-    /// A key is kept for at least this long, in milliseconds of the replicated clock. Default 10 minutes.
-    pub window_ms: u64,
-    /// Maximum number of keys. Default 1 million.
-    pub keys_max: u64,
-    /// No new key is accepted once keys and records have this total size. Default 256 MiB. One batch can exceed it,
-    /// because the sizes of its responses aren't known in advance.
-    pub bytes_max: u64,
-}
-
-impl Default for IdempotencyLimits {
-    fn default() -> Self {
-        IdempotencyLimits { window_ms: 600_000, keys_max: 1_000_000, bytes_max: 256 << 20 }
-    }
-}
 
 impl IdempotencyLimits {
     fn is_expired(&self, then_ms: u64, now_ms: u64) -> bool {
@@ -52,11 +39,24 @@ pub struct RecordRules {
     pub has_marks: bool,
     /// The module's key, if responses with credentials are encrypted (`Feature::SealedResponses`).
     pub key: Option<Secret>,
+    /// Whether anonymous callers have their own share of the table (`Feature::IdempotencyLimits`).
+    pub has_shares: bool,
+    /// None without `Feature::ClientSessions`.
+    pub sessions: Option<SessionRules>,
 }
 
-/// Whether any of these records is encrypted.
-pub(super) fn has_sealed(records: &Map) -> bool {
-    records.iter().any(|entry| Record::read(entry.value()).is_ok_and(|record| record.is_sealed()))
+/// Whose usage a record counts towards. Each share is limited on its own, so that neither can exhaust the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Share {
+    /// Authenticated callers, and all callers without `Feature::IdempotencyLimits`.
+    Main,
+    Anonymous,
+}
+
+/// Whether any of these records has a format that was added with feature level 4.
+pub(super) fn needs_level_4(records: &Map) -> bool {
+    let is_new = |record: Record<'_>| record.kind >= kind::SEALED_REPLY || record.share == Share::Anonymous;
+    records.iter().any(|entry| Record::read(entry.value()).is_ok_and(is_new))
 }
 
 /// Each batch evicts at most this many expired keys, plus [`FORGET_PER_COMMAND`] per command. That is more than a batch
@@ -78,8 +78,11 @@ pub(super) fn clamp_time(record: &[u8], time_ms: u64) -> Cow<'_, [u8]> {
 pub struct IdempotencyTable {
     /// Idempotency key to encoded record.
     records: Map,
-    /// An index for expiry, derived from `records`: time and command number (big-endian) to idempotency key.
+    /// An index for expiry, derived from `records`: [`age`] to the key of the record.
     by_age: Map,
+    /// By [`Share`]. Derived from `records`, like `sessions`.
+    usage: [Usage; 2],
+    sessions: u64,
 }
 
 impl IdempotencyTable {
@@ -88,14 +91,19 @@ impl IdempotencyTable {
         &self.records
     }
 
-    /// Number of keys.
+    /// Number of keys, as [`Usage::keys`] counts them.
     pub fn keys(&self) -> u64 {
-        self.records.len()
+        self.usage.iter().map(|usage| usage.keys).sum()
     }
 
     /// Bytes of keys and records.
     pub fn bytes(&self) -> u64 {
-        self.records.bytes()
+        self.usage.iter().map(|usage| usage.bytes).sum()
+    }
+
+    /// The part of [`IdempotencyTable::keys`] and [`IdempotencyTable::bytes`] that anonymous callers use.
+    pub fn anonymous(&self) -> Usage {
+        self.usage[Share::Anonymous as usize]
     }
 
     /// Rebuilds the table from a snapshot's records.
@@ -103,39 +111,56 @@ impl IdempotencyTable {
     /// # Errors
     /// A key or a record is invalid.
     pub fn restore(records: Map) -> Result<IdempotencyTable, String> {
-        let mut by_age = Map::new();
+        let mut table = IdempotencyTable { records: records.clone(), ..IdempotencyTable::default() };
         for entry in records.iter() {
-            let of = |why: String| format!("the idempotency key {:?}: {why}", entry.key().escape_ascii().to_string());
-            if !plan::is_key(entry.key()) {
+            let key = entry.key();
+            let of = |why: String| format!("the idempotency key {:?}: {why}", key.escape_ascii().to_string());
+            if !plan::is_key(key) && !is_session_record(key) {
                 return Err(of("it is not a valid key".into()));
             }
-            let record = Record::read(entry.value()).and_then(|r| r.check().map(|()| r)).map_err(of)?;
-            let age = age(record.time_ms, record.number);
-            if by_age.insert(Entry::new(&age, entry.key())) {
+            let record = Record::read(entry.value()).map_err(of)?;
+            if is_session_record(key) { table.check_session_record(key, &record) } else { record.check() }
+                .map_err(of)?;
+            if !table.index(key, &record) {
                 return Err(of(format!("command {} already has another key", record.number)));
             }
         }
-        Ok(IdempotencyTable { records, by_age })
+        Ok(table)
     }
 
-    /// Evicts a bounded number of expired keys, oldest first. Later batches evict the rest.
+    /// Rebuilds the table from a module backup, without its client sessions: they may have continued since the backup,
+    /// and their log indexes may be those of another cluster.
+    ///
+    /// # Errors
+    /// A key or a record is invalid.
+    pub fn restore_backup(records: &Map) -> Result<IdempotencyTable, String> {
+        IdempotencyTable::restore(records.iter().filter(|entry| !is_session_record(entry.key())).collect())
+    }
+
+    /// Evicts a bounded number of expired keys and sessions, oldest first. Later batches evict the rest.
     fn forget_expired(&mut self, now_ms: u64, limits: &IdempotencyLimits, commands: usize) {
         for _ in 0..FORGET_PER_BATCH + FORGET_PER_COMMAND * commands {
             // Usually the table is empty or its oldest key is still valid, and the loop ends here.
             let Some(oldest) = (!self.by_age.is_empty()).then(|| self.by_age.iter().next()).flatten() else { return };
-            let time: [u8; 8] = oldest.key()[..8].try_into().expect("an age has 16 bytes");
+            let time: [u8; 8] = oldest.key()[..8].try_into().expect("an age begins with a time");
             if !limits.is_expired(u64::from_be_bytes(time), now_ms) {
                 return;
             }
-            let (age, key) = (oldest.key().to_vec(), oldest.value().to_vec());
-            self.by_age.remove(&age);
-            self.records.remove(&key);
+            let key = oldest.value().to_vec();
+            self.remove(&key);
+            if is_session_record(&key) {
+                self.close_session(&key.try_into().expect("of a session's records, only its own has an age"));
+            }
         }
     }
 
     /// When the command with this key was applied, by the replicated clock.
     pub fn recorded_ms(&self, key: &[u8]) -> Option<u64> {
-        Some(Record::read(self.records.get(key)?.value()).ok()?.time_ms)
+        Some(self.record(key)?.time_ms)
+    }
+
+    fn record(&self, key: &[u8]) -> Option<Record<'_>> {
+        self.records.get(key).map(|entry| Record::of(entry.value()))
     }
 
     /// Returns the fingerprint and the response that were recorded for this key. An expired record is evicted instead.
@@ -146,39 +171,56 @@ impl IdempotencyTable {
         limits: &IdempotencyLimits,
         rules: RecordRules,
     ) -> Option<(Fingerprint, CommandReply)> {
-        let found = self.records.get(key)?;
-        let record = Record::read(found.value()).expect("records are checked when they come in");
+        let record = self.record(key)?;
         if !limits.is_expired(record.time_ms, now_ms) {
             return Some((record.fingerprint, record.reply(rules.key.as_ref())));
         }
-        let age = age(record.time_ms, record.number);
-        self.by_age.remove(&age);
-        self.records.remove(key);
+        self.remove(key);
         None
     }
 
-    /// Records the response to a command with a new key. Returns false if this kind of response is not recorded.
-    fn keep(
-        &mut self,
-        key: &[u8],
-        time_ms: u64,
-        number: u64,
-        fingerprint: &Fingerprint,
-        reply: &CommandReply,
-        seal_with: Option<&Secret>,
-    ) -> bool {
-        let Some(record) = record::encode(time_ms, number, fingerprint, reply, seal_with) else { return false };
-        let known = self.records.insert(Entry::new(key, &record));
+    /// Adds a record whose key is new.
+    fn insert(&mut self, key: &[u8], record: &[u8]) {
+        let known = self.records.insert(Entry::new(key, record));
         assert!(!known, "a key that is known isn't run again");
-        self.by_age.insert(Entry::new(&age(time_ms, number), key));
-        true
+        self.index(key, &Record::of(record));
+    }
+
+    /// Adds a record to the derived fields. Returns false if another record has the same age.
+    fn index(&mut self, key: &[u8], record: &Record<'_>) -> bool {
+        self.usage[record.share as usize] += usage(key, record);
+        self.sessions += u64::from(record.kind == kind::SESSION);
+        age(key, record).is_none_or(|age| !self.by_age.insert(Entry::new(&age, key)))
+    }
+
+    /// Removes the record with this key, if there is one.
+    fn remove(&mut self, key: &[u8]) {
+        let Some(found) = self.records.get(key) else { return };
+        let record = Record::of(found.value());
+        self.usage[record.share as usize] -= usage(key, &record);
+        self.sessions -= u64::from(record.kind == kind::SESSION);
+        if let Some(age) = age(key, &record) {
+            self.by_age.remove(&age);
+        }
+        self.records.remove(key);
     }
 }
 
-/// Orders by time, then by command number.
-fn age(time_ms: u64, number: u64) -> [u8; 16] {
-    let mut age = [0; 16];
-    age[..8].copy_from_slice(&time_ms.to_be_bytes());
-    age[8..].copy_from_slice(&number.to_be_bytes());
-    age
+fn usage(key: &[u8], record: &Record<'_>) -> Usage {
+    let keys = match record.kind {
+        kind::FLOOR => return Usage::default(),
+        kind::RUN => session::last_sequence(key) - record.number + 1,
+        _ => 1,
+    };
+    Usage { keys, bytes: (key.len() + record::HEAD_BYTES + record.payload.len()) as u64 }
+}
+
+/// Orders by time, then by command number or session id. None for a record that doesn't expire on its own.
+fn age(key: &[u8], record: &Record<'_>) -> Option<Vec<u8>> {
+    let time = record.time_ms.to_be_bytes();
+    match record.kind {
+        kind::FLOOR | kind::RUN => None,
+        kind::SESSION => Some([&time, key].concat()),
+        _ => Some([time, record.number.to_be_bytes()].concat()),
+    }
 }

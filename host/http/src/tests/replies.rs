@@ -167,6 +167,7 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
         NoModule,
         KeyReused,
         KeyUnverifiable,
+        SessionExpired,
         NoRoute,
         KeysFull,
         StoreFull,
@@ -182,6 +183,7 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
         QueryTimeout => (503, "query-timeout"),
         NoModule => (404, "no-module"),
         KeyReused => (422, "idempotency-key-reused"),
+        SessionExpired => (500, "client-session-expired"),
         KeyUnverifiable => (500, "idempotency-key-unverifiable"),
         NoRoute => (404, "no-route"),
         KeysFull => (503, "idempotency-keys-full"),
@@ -201,8 +203,11 @@ async fn every_failure_has_its_status_and_says_whether_anything_was_written() {
     for (failure, status, kind) in failures() {
         rig.node.behave(Behaviour::Fail(failure.clone()));
         let seen = rig.ask(PUT).await;
-        let outcome =
-            if matches!(failure, Failure::ReplayBudget | Failure::KeyUnverifiable) { "unknown" } else { "rejected" };
+        let outcome = if matches!(failure, Failure::ReplayBudget | Failure::KeyUnverifiable | Failure::SessionExpired) {
+            "unknown"
+        } else {
+            "rejected"
+        };
         assert_eq!((seen.status, seen.outcome().as_str()), (status, outcome), "{failure:?}");
         assert_eq!(seen.header("raftlet-index"), Some("42"));
         assert_eq!(seen.header("retry-after"), (status == 503).then_some("1"));

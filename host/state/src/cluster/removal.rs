@@ -8,6 +8,7 @@ use raftlet_program::Limits;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
+use crate::idempotency::IdempotencyLimits;
 use crate::module::schedule::AT_ONCE;
 
 /// The restrictions of removed modules, by path, until a module is deployed there again. Replicated (`Feature::RetainedLimits`).
@@ -19,13 +20,19 @@ pub struct Retained {
     limits: Limits,
     /// The binary form of `limits` lacks it.
     store_bytes_max: u64,
+    pub idempotency: IdempotencyLimits,
     /// Whether it was only reachable by its host names, which kept its pages off the origin of other tenants.
     pub was_by_host_only: bool,
 }
 
 impl Retained {
-    pub fn new(limits: Limits, was_by_host_only: bool) -> Retained {
-        Retained { limits: limits.without_store(), store_bytes_max: limits.store_bytes_max, was_by_host_only }
+    pub fn new(limits: Limits, idempotency: IdempotencyLimits, was_by_host_only: bool) -> Retained {
+        Retained {
+            limits: limits.without_store(),
+            store_bytes_max: limits.store_bytes_max,
+            idempotency,
+            was_by_host_only,
+        }
     }
 
     pub fn limits(&self) -> Limits {
@@ -98,7 +105,8 @@ mod tests {
     fn a_removal_without_limits_has_the_released_bytes() {
         let mut removal = Removal { path: "/a".into(), retained: None, bound: None };
         assert_eq!((&removal.to_bytes()[..], Removal::read(b"/a")), (&b"/a"[..], removal.clone()));
-        removal.retained = Some(Retained::new(Limits { store_bytes_max: 7, fuel_frame: 0, ..Limits::default() }, true));
+        let limits = Limits { store_bytes_max: 7, fuel_frame: 0, ..Limits::default() };
+        removal.retained = Some(Retained::new(limits, IdempotencyLimits::for_quota(7), true));
         removal.bound = Some(NumberBound { index: 9, excess: -3 });
         assert_eq!(Removal::read(&removal.to_bytes()), removal);
     }

@@ -224,6 +224,7 @@ impl Chain {
                 Failure::ReplayBudget => 1010,
                 Failure::StoreFull => 1011,
                 Failure::KeyUnverifiable => 1012,
+                Failure::SessionExpired => 1013,
                 Failure::QueryTimeout | Failure::NoRoute => unreachable!("no logged command fails like this"),
             }),
         }

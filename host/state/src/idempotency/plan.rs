@@ -2,13 +2,15 @@
 //! before the module runs, and is finished with the module's responses. It depends only on the batch, the idempotency
 //! table and the replicated clock.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 
 use raftlet_machine::limits::{IDEMPOTENCY_KEY_BYTES_MAX, REPLIES_BYTES_MAX};
-use raftlet_machine::{ArchivedBatch, ArchivedRequest, BEFORE, IDEMPOTENCY_KEY};
+use raftlet_machine::{ArchivedBatch, ArchivedRequest, BEFORE, CALLER, IDEMPOTENCY_KEY, SCHEDULED};
 
-use super::record::{Fingerprint, HEAD_BYTES, Record};
-use super::{IdempotencyLimits, IdempotencyTable, RecordRules, sealed};
+use super::record::{self, Fingerprint, HEAD_BYTES, Record};
+use super::session::{Session, SessionId, SessionKey, SessionRules};
+use super::{IdempotencyLimits, IdempotencyTable, RecordRules, Share, Usage, sealed};
 use raftlet_program::{BatchReplies, CommandReply, Failure};
 
 /// The plan for a batch in which at least one command has an idempotency key.
@@ -17,6 +19,7 @@ pub struct Plan<'a> {
     run: Vec<u32>,
     /// One for each command.
     fates: Vec<Fate<'a>>,
+    sessions: BTreeMap<SessionId, Session<'a>>,
     replays: Replays,
     rules: RecordRules,
     batch: &'a ArchivedBatch,
@@ -30,6 +33,10 @@ struct Replays {
 }
 
 impl Replays {
+    fn is_exhausted(&self) -> bool {
+        self.bytes > REPLIES_BYTES_MAX as u64
+    }
+
     /// Replays a response, or fails if the batch has replayed too much. The failure differs from
     /// [`Failure::BatchBudget`], which tells the client that the command had no effect.
     fn of(&mut self, reply: CommandReply) -> CommandReply {
@@ -37,7 +44,7 @@ impl Replays {
             CommandReply::Module(reply) => reply.get().body.len() as u64,
             _ => 0,
         };
-        if self.bytes > REPLIES_BYTES_MAX as u64 {
+        if self.is_exhausted() {
             return CommandReply::Failed(Failure::ReplayBudget);
         }
         CommandReply::Replayed(Box::new(reply))
@@ -45,13 +52,13 @@ impl Replays {
 }
 
 enum Fate<'a> {
-    /// The command has no key, and runs.
+    /// The command runs. It has no key, or its session records the response.
     Plain,
     /// The command has a new key. It runs, and its response is recorded.
-    First { key: &'a [u8], fingerprint: Fingerprint },
+    First { key: &'a [u8], fingerprint: Fingerprint, share: Share },
     /// The command doesn't run, and gets this response.
     Answered(CommandReply),
-    /// The command doesn't run, because it is a retry of the `First` at this position in the same batch.
+    /// The command doesn't run, because it is a retry of the command at this position in the same batch.
     As(usize),
 }
 
@@ -62,8 +69,9 @@ struct New<'a> {
     /// Caches lookups, so that each response is copied out of its record only once.
     known: HashMap<&'a [u8], (Fingerprint, CommandReply)>,
     replays: Replays,
-    /// A lower bound on the size of the new records.
-    bytes: u64,
+    sessions: BTreeMap<SessionId, Session<'a>>,
+    /// A lower bound on what the new records will use, by [`Share`].
+    usage: [Usage; 2],
     rules: RecordRules,
 }
 
@@ -83,14 +91,17 @@ impl IdempotencyTable {
         for (position, command) in batch.commands.iter().enumerate() {
             let fate = match key_of(command) {
                 None => Fate::Plain,
-                Some(key) => self.fate(key, fingerprint(command, rules.has_marks), position, &mut new, now_ms, limits),
+                Some(key) => match session_key(key, rules) {
+                    Some(key) => self.fate_in_session(key, command, position, &mut new, now_ms, limits),
+                    None => self.fate(key, command, position, &mut new, now_ms, limits),
+                },
             };
             if matches!(fate, Fate::Plain | Fate::First { .. }) {
                 run.push(position as u32);
             }
             fates.push(fate);
         }
-        Some(Plan { run, fates, replays: new.replays, rules, batch })
+        Some(Plan { run, fates, sessions: new.sessions, replays: new.replays, rules, batch })
     }
 
     /// The response that [`IdempotencyTable::plan`] would give this command, if its key is known. Changes nothing.
@@ -101,8 +112,18 @@ impl IdempotencyTable {
         limits: &IdempotencyLimits,
         rules: RecordRules,
     ) -> Option<CommandReply> {
-        let found = self.records.get(key_of(command)?)?;
-        let record = Record::read(found.value()).ok().filter(|record| !limits.is_expired(record.time_ms, now_ms))?;
+        let key = key_of(command)?;
+        if let Some((key, sessions)) = session_key(key, rules) {
+            let session = self.session(&key, caller(command, rules), now_ms, limits);
+            let Some(mut session) = session.filter(|own| key.is_valid(sessions) && !own.is_acknowledged(key.sequence))
+            else {
+                return Some(CommandReply::Failed(Failure::SessionExpired));
+            };
+            let record = self.response(&mut session, key.sequence)?;
+            let first = first_response(&record, &fingerprint(command, rules.has_marks), rules);
+            return Some(first.map_or_else(CommandReply::Failed, |reply| CommandReply::Replayed(Box::new(reply))));
+        }
+        let record = self.record(key).filter(|record| !limits.is_expired(record.time_ms, now_ms))?;
         Some(match record.reply(rules.key.as_ref()) {
             unverifiable @ CommandReply::Failed(Failure::KeyUnverifiable) => unverifiable,
             reply if record.fingerprint == fingerprint(command, rules.has_marks) => {
@@ -115,13 +136,14 @@ impl IdempotencyTable {
     fn fate<'a>(
         &mut self,
         key: &'a [u8],
-        fingerprint: Fingerprint,
+        command: &ArchivedRequest,
         position: usize,
         new: &mut New<'a>,
         now_ms: u64,
         limits: &IdempotencyLimits,
     ) -> Fate<'a> {
         let refused = |failure| Fate::Answered(CommandReply::Failed(failure));
+        let fingerprint = fingerprint(command, new.rules.has_marks);
         if let Some((first, known)) = new.first.get(key) {
             return if *known == fingerprint { Fate::As(*first) } else { refused(Failure::KeyReused) };
         }
@@ -137,14 +159,72 @@ impl IdempotencyTable {
             let same = *known == fingerprint;
             return if same { Fate::Answered(new.replays.of(reply.clone())) } else { refused(Failure::KeyReused) };
         }
-        // Unexpired keys are never evicted to free space, because their commands may still be retried.
-        let keys = self.keys() + new.first.len() as u64;
-        if keys >= limits.keys_max || self.bytes() + new.bytes >= limits.bytes_max {
+        let (_, share) = caller(command, new.rules);
+        let needed = Usage { keys: 1, bytes: (key.len() + HEAD_BYTES) as u64 };
+        if !self.reserve(share, needed, &mut new.usage, limits) {
             return refused(Failure::KeysFull);
         }
         new.first.insert(key, (position, fingerprint));
-        new.bytes += (key.len() + HEAD_BYTES) as u64;
-        Fate::First { key, fingerprint }
+        Fate::First { key, fingerprint, share }
+    }
+
+    fn fate_in_session<'a>(
+        &mut self,
+        (key, sessions): (SessionKey, SessionRules),
+        command: &'a ArchivedRequest,
+        position: usize,
+        new: &mut New<'a>,
+        now_ms: u64,
+        limits: &IdempotencyLimits,
+    ) -> Fate<'a> {
+        let refused = |failure| Fate::Answered(CommandReply::Failed(failure));
+        let (name, share) = caller(command, new.rules);
+        let session = match new.sessions.entry(key.session()) {
+            _ if !key.is_valid(sessions) => None,
+            Entry::Occupied(known) => Some(known.into_mut()).filter(|session| session.caller == name),
+            Entry::Vacant(free) => self.session(&key, (name, share), now_ms, limits).map(|found| free.insert(found)),
+        };
+        let Some(session) = session else { return refused(Failure::SessionExpired) };
+        // First, so that a client can free space in a full table.
+        self.acknowledge(session, &key);
+        if session.is_acknowledged(key.sequence) {
+            return refused(Failure::SessionExpired);
+        }
+        let fingerprint = fingerprint(command, new.rules.has_marks);
+        if let Some((first, known)) = session.new.get(&key.sequence) {
+            return if *known == fingerprint { Fate::As(*first) } else { refused(Failure::KeyUnverifiable) };
+        }
+        if let Some(record) = self.response(session, key.sequence) {
+            if new.replays.is_exhausted() {
+                return refused(Failure::ReplayBudget);
+            }
+            let first = first_response(&record, &fingerprint, new.rules);
+            // A response is copied for each retry, so all of it counts, even if it can't be decrypted.
+            new.replays.bytes += record.payload.len() as u64;
+            return first.map_or_else(refused, |reply| Fate::Answered(CommandReply::Replayed(Box::new(reply))));
+        }
+        let mut needed = Usage { keys: 1, bytes: HEAD_BYTES as u64 };
+        if !session.is_open {
+            needed += Usage { keys: 1, bytes: session.bytes() };
+        }
+        if !self.reserve(session.share, needed, &mut new.usage, limits) {
+            return refused(Failure::KeysFull);
+        }
+        session.is_open = true;
+        session.new.insert(key.sequence, (position, fingerprint));
+        Fate::Plain
+    }
+
+    /// Adds `needed` to what the batch has `reserved`, unless the share is full. Unexpired keys and sessions are never
+    /// evicted to free space, because their commands may still be retried.
+    fn reserve(&self, share: Share, needed: Usage, reserved: &mut [Usage; 2], limits: &IdempotencyLimits) -> bool {
+        let mut used = self.usage[share as usize];
+        used += reserved[share as usize];
+        let fits = used.keys + needed.keys <= limits.keys_max && used.bytes < limits.bytes_max;
+        if fits {
+            reserved[share as usize] += needed;
+        }
+        fits
     }
 }
 
@@ -172,26 +252,30 @@ impl Plan<'_> {
         let whole = if all && matches!(ran, BatchReplies::Whole(_)) { Some(ran.clone()) } else { None };
         let mut ran = ran.into_each().into_iter();
         let mut next = || ran.next().expect("there is one for each");
-        let mut kept = HashSet::new();
+        let seal_with = |position: usize, reply: &CommandReply| {
+            self.rules.key.as_ref().filter(|_| is_sensitive(&self.batch.commands[position], reply))
+        };
         let mut replies: Vec<CommandReply> = Vec::with_capacity(self.fates.len());
         for (position, fate) in self.fates.into_iter().enumerate() {
             let reply = match fate {
                 Fate::Plain => next(),
-                Fate::First { key, fingerprint } => {
-                    let reply = next();
-                    let seal_with =
-                        self.rules.key.as_ref().filter(|_| is_sensitive(&self.batch.commands[position], &reply));
-                    if idempotency.keep(key, now_ms, first_command + position as u64, &fingerprint, &reply, seal_with) {
-                        kept.insert(position);
+                Fate::First { key, fingerprint, share } => {
+                    let (reply, number) = (next(), first_command + position as u64);
+                    if let Some(new) = record::encode(now_ms, number, &fingerprint, &reply, seal_with(position, &reply))
+                    {
+                        idempotency.insert(key, &record::in_share(new, share));
                     }
                     reply
                 }
                 Fate::Answered(reply) => reply,
                 // If nothing was recorded, the first command had no effect, and both get the same failure.
-                Fate::As(first) if kept.contains(&first) => self.replays.of(replies[first].clone()),
+                Fate::As(first) if record::is_recorded(&replies[first]) => self.replays.of(replies[first].clone()),
                 Fate::As(first) => replies[first].clone(),
             };
             replies.push(reply);
+        }
+        for session in self.sessions.values() {
+            idempotency.store_session(session, now_ms, &replies, |position| seal_with(position, &replies[position]));
         }
         whole.unwrap_or(BatchReplies::Each(replies))
     }
@@ -211,6 +295,30 @@ pub(super) fn is_key(key: &[u8]) -> bool {
 fn key_of(command: &ArchivedRequest) -> Option<&[u8]> {
     let header = command.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY)?;
     Some(header.value.as_slice()).filter(|key| is_key(key))
+}
+
+fn session_key(key: &[u8], rules: RecordRules) -> Option<(SessionKey, SessionRules)> {
+    let sessions = rules.sessions?;
+    Some((SessionKey::parse(key)?, sessions))
+}
+
+/// The caller's name, which is empty if it is anonymous, and its share. A user with a login session is anonymous here,
+/// because anybody may be able to register.
+fn caller(command: &ArchivedRequest, rules: RecordRules) -> (&[u8], Share) {
+    let header = |name: &str| command.headers.iter().find(|header| header.name == name);
+    match header(CALLER) {
+        Some(caller) => (&caller.value, Share::Main),
+        None if rules.has_shares && header(SCHEDULED).is_none() => (&[], Share::Anonymous),
+        None => (&[], Share::Main),
+    }
+}
+
+/// The response for a retry in a session. A retry that differs is never rejected, because the first attempt was applied.
+fn first_response(record: &Record<'_>, fingerprint: &Fingerprint, rules: RecordRules) -> Result<CommandReply, Failure> {
+    match (record.fingerprint == *fingerprint).then(|| record.reply(rules.key.as_ref())) {
+        None | Some(CommandReply::Failed(Failure::KeyUnverifiable)) => Err(Failure::KeyUnverifiable),
+        Some(reply) => Ok(reply),
+    }
 }
 
 /// Hashes the whole request except its idempotency key. Each part is length-prefixed, so different requests never

@@ -20,7 +20,10 @@ impl State {
         let seen = mount.archive(self.level, Batch::access(&logged).ok()?, 0..1);
         let command = &Batch::access(&seen).ok()?.commands[0];
         let limits = &mount.module.active.activation.idempotency;
-        mount.idempotency.recorded(command, now_ms.max(applied.time_ms), limits, applied.record_rules(mount))
+        let mut rules = applied.record_rules(mount);
+        // The command would be in a later entry.
+        rules.sessions.iter_mut().for_each(|sessions| sessions.index += 1);
+        mount.idempotency.recorded(command, now_ms.max(applied.time_ms), limits, rules)
     }
 
     /// Whether a command whose fingerprint differs from its key's record may be a faithful retry all the same. A fingerprint covers the

@@ -10,7 +10,8 @@ use raftlet_entry::testing::{assert_golden, case};
 use raftlet_program::{BatchReplies, Failure, ModuleReply};
 
 const LIMITS: IdempotencyLimits = IdempotencyLimits { window_ms: 100, keys_max: 90, bytes_max: 9_000 };
-const RULES: RecordRules = RecordRules { has_marks: true, key: Some(Secret([1; 32])) };
+const RULES: RecordRules =
+    RecordRules { has_marks: true, key: Some(Secret([1; 32])), has_shares: false, sessions: None };
 
 /// One command: its key, which of several requests it is, and its result if it runs.
 #[derive(Debug, Clone)]
@@ -130,7 +131,8 @@ impl IdempotencyTable {
         for key in 0..keys {
             let number = u64::from(key);
             let reply = reply_of(number, &Outcome::Body(usize::from(key)));
-            assert!(idempotency.keep(name(key).as_bytes(), 1_000 + number, number, &[key; 16], &reply, None));
+            let record = record::encode(1_000 + number, number, &[key; 16], &reply, None).unwrap();
+            idempotency.insert(name(key).as_bytes(), &record);
         }
         idempotency
     }
@@ -382,7 +384,7 @@ fn a_response_with_a_credential_is_recorded_encrypted_and_opens_with_its_key_alo
         let shows =
             |idempotency: &IdempotencyTable| memchr::memmem::find(&stored(idempotency), SECRET.as_bytes()).is_some();
         let mut idempotency = recorded(RULES);
-        assert_eq!((shows(&idempotency), has_sealed(idempotency.records())), (!is_sealed, is_sealed), "{asked}");
+        assert_eq!((shows(&idempotency), needs_level_4(idempotency.records())), (!is_sealed, is_sealed), "{asked}");
         assert_eq!(stored(&idempotency), stored(&recorded(RULES)), "all replicas store the same bytes");
         assert!(shows(&recorded(RecordRules { key: None, ..RULES })), "below level 4 the bytes are those of 0.3.0");
         for (key, opens) in [(RULES.key, true), (Some(Secret([2; 32])), !is_sealed)] {
@@ -452,7 +454,8 @@ fn a_flood_of_expired_keys_is_forgotten_bit_by_bit_and_never_answered() {
     let mut idempotency = IdempotencyTable::default();
     let reply = reply_of(1, &Outcome::Trap);
     for number in 0..1_000 {
-        assert!(idempotency.keep(format!("k{number}").as_bytes(), 0, number, &[0; 16], &reply, None));
+        idempotency
+            .insert(format!("k{number}").as_bytes(), &record::encode(0, number, &[0; 16], &reply, None).unwrap());
     }
     idempotency.forget_expired(101, &limits, 1);
     assert_eq!(idempotency.keys(), 1_000 - 66);

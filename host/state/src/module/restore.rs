@@ -65,7 +65,7 @@ impl Mount {
                  first"
             )));
         }
-        let Ok(idempotency) = IdempotencyTable::restore(records) else {
+        let Ok(idempotency) = IdempotencyTable::restore_backup(&records) else {
             return Ok(Err("the backup's idempotency keys can't be read".into()));
         };
         let schema = about.schema;

@@ -17,7 +17,7 @@ use super::deploy::Deployment;
 use super::split::{Seen, Selection, valid};
 use crate::cluster::secret;
 use crate::digest::Link;
-use crate::idempotency::RecordRules;
+use crate::idempotency::{RecordRules, SessionRules};
 use crate::overlay::{Overlay, Writes};
 use crate::query::subscribers::Written;
 use crate::{Change, EntryContext, RestoreOrder};
@@ -101,7 +101,13 @@ impl EntryContext {
 
     pub(crate) fn record_rules(&self, mount: &Mount) -> RecordRules {
         let key = self.secrets_of(mount).filter(|_| self.has(Feature::SealedResponses)).map(|own| own.key);
-        RecordRules { has_marks: self.has(Feature::HostHeaders), key }
+        let sessions = SessionRules { cluster: self.cluster_id, since: mount.taken, index: self.log_id.index };
+        RecordRules {
+            has_marks: self.has(Feature::HostHeaders),
+            key,
+            has_shares: self.has(Feature::IdempotencyLimits),
+            sessions: self.has(Feature::ClientSessions).then_some(sessions),
+        }
     }
 
     /// What the module's code sees.

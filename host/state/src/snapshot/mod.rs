@@ -283,7 +283,7 @@ impl MountHead {
             first_command: mount.first_command,
             migration: mount.migration.clone(),
             keys: mount.map.len(),
-            idempotency_keys: mount.idempotency.keys(),
+            idempotency_keys: mount.idempotency.records().len(),
             reach: Reach::clone(&mount.reach),
             taken: mount.taken,
         }

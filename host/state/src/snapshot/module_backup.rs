@@ -60,7 +60,7 @@ pub fn read_module(bytes: &[u8], level: u32) -> Result<Loaded, String> {
         );
     };
     // Nodes of 0.3.0 can't read these, and all nodes must decide alike.
-    if version > 3 || loaded.stores.iter().any(|(_, records)| idempotency::has_sealed(records)) {
+    if version > 3 || loaded.stores.iter().any(|(_, records)| idempotency::needs_level_4(records)) {
         check_level(level, Feature::SealedResponses.level(), "backups in this format are")?;
     }
     let is_sound = head.activation.bytes <= loaded.modules.len() as u64

@@ -62,7 +62,8 @@ fn only_a_raised_level_needs_a_newer_program() {
         }
         if level > 3 {
             let limits = raftlet_program::Limits { store_bytes_max: 7, fuel_frame: 8, ..Default::default() };
-            state.state.cluster.retained = Arc::new([("/gone".into(), crate::Retained::new(limits, true))].into());
+            state.state.cluster.retained =
+                Arc::new([("/gone".into(), crate::Retained::new(limits, Default::default(), true))].into());
         }
         check(&state);
         assert_eq!(read(&file_of(&state)).unwrap().header.retained, *state.retained);

@@ -1,0 +1,81 @@
+//! The limits of a module's idempotency table, and the usage that they bound.
+
+use std::ops::{AddAssign, SubAssign};
+
+use serde::{Deserialize, Serialize};
+
+/// By default, a module with a store quota may use this fraction of it for each share of its table.
+const QUOTA_DIVISOR: u64 = 4;
+/// The lowest default, so that a module with a tiny quota can still record a few thousand responses.
+const DEFAULT_BYTES_MIN: u64 = 1 << 20;
+
+/// The table's retention time and capacity. Replicated in the entry that activates the module.
+///
+/// With `Feature::IdempotencyLimits`, anonymous and authenticated callers each have this capacity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdempotencyLimits {
+    /// A key, or an idle client session, is kept for at least this long, in milliseconds of the replicated clock.
+    /// Default 10 minutes.
+    pub window_ms: u64,
+    /// Maximum number of keys. Default 1 million.
+    pub keys_max: u64,
+    /// No new key is accepted once keys and records have this total size. Default 256 MiB. One batch can exceed it,
+    /// because the sizes of its responses aren't known in advance.
+    pub bytes_max: u64,
+}
+
+/// How much of the table is in use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// A client session counts as one key, and so does each response that is recorded for it.
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+impl Default for IdempotencyLimits {
+    fn default() -> Self {
+        IdempotencyLimits { window_ms: 600_000, keys_max: 1_000_000, bytes_max: 256 << 20 }
+    }
+}
+
+impl IdempotencyLimits {
+    /// The names by which operators set the limits.
+    pub const NAMES: [&str; 3] = ["idempotency_window_ms", "idempotency_keys_max", "idempotency_bytes_max"];
+
+    /// The defaults for a new module with this store quota. 0 means that it has no quota.
+    pub fn for_quota(store_bytes_max: u64) -> Self {
+        let most = Self::default();
+        if store_bytes_max == 0 {
+            return most;
+        }
+        let bytes_max = (store_bytes_max / QUOTA_DIVISOR).clamp(DEFAULT_BYTES_MIN, most.bytes_max);
+        IdempotencyLimits { keys_max: most.keys_max * bytes_max / most.bytes_max, bytes_max, ..most }
+    }
+
+    /// Replaces the limits that `set` names, and ignores other names.
+    ///
+    /// # Errors
+    /// A value is 0.
+    pub fn with(mut self, set: &[(String, u64)]) -> Result<Self, String> {
+        for (name, value) in set {
+            let Some(at) = Self::NAMES.iter().position(|known| known == name) else { continue };
+            if *value == 0 {
+                return Err(format!("the limit {name} is 0, but it must be at least 1"));
+            }
+            *[&mut self.window_ms, &mut self.keys_max, &mut self.bytes_max][at] = *value;
+        }
+        Ok(self)
+    }
+}
+
+impl AddAssign for Usage {
+    fn add_assign(&mut self, other: Usage) {
+        *self = Usage { keys: self.keys + other.keys, bytes: self.bytes + other.bytes };
+    }
+}
+
+impl SubAssign for Usage {
+    fn sub_assign(&mut self, other: Usage) {
+        *self = Usage { keys: self.keys - other.keys, bytes: self.bytes - other.bytes };
+    }
+}
