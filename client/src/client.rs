@@ -17,7 +17,8 @@ use crate::follow::follow;
 use crate::options::Builder;
 use crate::queue::{Kind, Payload};
 use crate::reply::{Received, Replies, Reply};
-use crate::request::{check, has_key, request, with_idempotency_key};
+use crate::request::{check, has_key, request};
+use crate::session::with_blank_key;
 use crate::worker::Shared;
 
 /// The maximum size of an explicit batch. No node can be configured to accept more.
@@ -34,9 +35,6 @@ struct Inner {
     shared: Arc<Shared>,
     workers: Vec<AbortHandle>,
     deadline: Duration,
-    /// The prefix of generated idempotency keys, if they are enabled.
-    keys: Option<String>,
-    next_key: AtomicU64,
 }
 
 /// The consistency level of a query.
@@ -87,13 +85,8 @@ impl Client {
         Builder::new(urls)
     }
 
-    pub(crate) fn assemble(
-        shared: Arc<Shared>,
-        workers: Vec<AbortHandle>,
-        deadline: Duration,
-        keys: Option<String>,
-    ) -> Client {
-        Client { inner: Arc::new(Inner { shared, workers, deadline, keys, next_key: AtomicU64::new(0) }) }
+    pub(crate) fn assemble(shared: Arc<Shared>, workers: Vec<AbortHandle>, deadline: Duration) -> Client {
+        Client { inner: Arc::new(Inner { shared, workers, deadline }) }
     }
 
     /// Sends a command: a request with any method except GET and HEAD. Each call takes effect at most once.
@@ -107,10 +100,18 @@ impl Client {
         if command.method.is_query() {
             return Err(Error::Invalid(format!("{:?} is a query, not a command", command.method)));
         }
-        let command = self.with_key(command);
+        self.send_command(command).await?.into_reply()
+    }
+
+    pub(crate) async fn send_command(&self, command: Request) -> Result<Received, Error> {
         check(&command)?;
+        let command = self.with_key(command);
         let repeatable = has_key(&command);
-        self.submit(Payload::One(command), Kind::Command, repeatable).await?.into_reply()
+        self.submit(Payload::One(command), Kind::Command, repeatable).await
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.inner.shared
     }
 
     /// Sends a query: GET or HEAD.
@@ -191,9 +192,7 @@ impl Client {
         if commands.iter().any(|command| command.method.is_query()) {
             return Err(Error::Invalid("a batch of commands contains a query".to_owned()));
         }
-        let commands: Vec<Request> = commands.into_iter().map(|command| self.with_key(command)).collect();
-        let repeatable = commands.iter().all(has_key);
-        self.batch(commands, Kind::Command, repeatable).await
+        self.batch(commands, Kind::Command).await
     }
 
     /// Sends 1 to 65,536 queries as one batch request.
@@ -204,10 +203,10 @@ impl Client {
         if queries.iter().any(|query| !query.method.is_query()) {
             return Err(Error::Invalid("a batch of queries contains a command".to_owned()));
         }
-        self.batch(queries, consistency.into(), true).await
+        self.batch(queries, consistency.into()).await
     }
 
-    async fn batch(&self, requests: Vec<Request>, kind: Kind, repeatable: bool) -> Result<Replies, Error> {
+    async fn batch(&self, mut requests: Vec<Request>, kind: Kind) -> Result<Replies, Error> {
         if !(1..=BATCH_COMMANDS_MAX).contains(&requests.len()) {
             let count = requests.len();
             return Err(Error::Invalid(format!("a batch must have 1 to {BATCH_COMMANDS_MAX} requests, not {count}")));
@@ -219,6 +218,10 @@ impl Client {
                 "a batch of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX} bytes"
             )));
         }
+        if kind == Kind::Command {
+            requests = requests.into_iter().map(|command| self.with_key(command)).collect();
+        }
+        let repeatable = kind != Kind::Command || requests.iter().all(has_key);
         Ok(self.submit(Payload::Many(requests), kind, repeatable).await?.into_replies())
     }
 
@@ -233,13 +236,7 @@ impl Client {
     }
 
     fn with_key(&self, command: Request) -> Request {
-        match &self.inner.keys {
-            Some(prefix) if !has_key(&command) => {
-                let number = self.inner.next_key.fetch_add(1, Ordering::Relaxed);
-                with_idempotency_key(command, &format!("{prefix}-{number:x}"))
-            }
-            _ => command,
-        }
+        if self.inner.shared.generates_keys && !has_key(&command) { with_blank_key(command) } else { command }
     }
 
     /// Returns the client's request and retry counters.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::Deserialize;
 
@@ -182,6 +183,12 @@ impl Cluster {
         let (node, term) = choose(&heard, suspect)?;
         self.term.fetch_max(term, Ordering::Relaxed);
         Some(node)
+    }
+
+    /// The body of the target's response to `/_/status`, whatever its status code is. `None` if there is no response.
+    pub(crate) async fn status_of_target(&self) -> Option<Bytes> {
+        let aim = self.aim().await?;
+        http::get(self.node(aim.node), "/_/status", self.within).await.ok().map(|response| response.body)
     }
 
     async fn status(&self, node: usize) -> Option<Status> {

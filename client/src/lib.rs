@@ -36,6 +36,7 @@ mod options;
 mod queue;
 mod reply;
 mod request;
+mod session;
 mod url;
 mod work;
 mod worker;

@@ -11,6 +11,7 @@ use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::queue::{BulkLimits, Queue};
+use crate::session::Keys;
 use crate::url::Url;
 use crate::worker::{Counters, Duty, Shared, Worker};
 
@@ -128,8 +129,11 @@ impl Builder {
         Builder { retries, ..self }
     }
 
-    /// Sets whether commands without an idempotency key get a random one, which makes every command safe to retry
-    /// (default: false). By default, a cluster keeps up to a million keys, for ten minutes each.
+    /// Sets whether commands without an idempotency key get one, which makes every command safe to retry
+    /// (default: false).
+    ///
+    /// From feature level 4, the keys belong to a client session, and the cluster keeps only the responses that are in
+    /// flight. Below it, each key is kept for ten minutes, which limits a module to 1,667 such commands per second.
     pub fn idempotency_keys(self, idempotency_keys: bool) -> Builder {
         Builder { idempotency_keys, ..self }
     }
@@ -200,6 +204,8 @@ impl Builder {
         let shared = Arc::new(Shared {
             queue: Arc::new(Queue::new(self.waiting_bytes_max, BulkLimits { requests, bytes: self.bulk_bytes })),
             cluster: Cluster::new(nodes, self.connect_timeout),
+            keys: Arc::new(Keys::new()?),
+            generates_keys: self.idempotency_keys,
             plain: !self.batching,
             retries: self.retries,
             connect_timeout: self.connect_timeout,
@@ -212,15 +218,6 @@ impl Builder {
         let workers =
             led.chain(stale).map(|duty| runtime.spawn(Worker::new(shared.clone(), duty).run()).abort_handle());
         let workers = workers.collect();
-        let keys = self.idempotency_keys.then(random_prefix).transpose()?;
-        Ok(Client::assemble(shared, workers, self.deadline, keys))
+        Ok(Client::assemble(shared, workers, self.deadline))
     }
-}
-
-/// Returns a random prefix for idempotency keys.
-pub(crate) fn random_prefix() -> Result<String, Error> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random)
-        .map_err(|error| Error::Invalid(format!("can't get random bytes from the operating system: {error}")))?;
-    Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }

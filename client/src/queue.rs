@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Refusal};
 use crate::reply::Received;
 use crate::request::archived_bytes;
+use crate::session::Lease;
 
 /// How long a batch in flight delays later requests, so that they form a larger batch. If the cluster takes longer to
 /// respond, several batches are in flight.
@@ -51,6 +52,10 @@ pub(crate) struct Item {
     pub(crate) tries: u32,
     /// Whether a retry is safe even if the outcome is unknown.
     pub(crate) repeatable: bool,
+    /// An earlier attempt may have been applied.
+    pub(crate) in_doubt: bool,
+    /// If the commands are in a client session: their lease, and the sequence number of the first.
+    pub(crate) lease: Option<(Arc<Lease>, u64)>,
 }
 
 /// A caller's slot. The sequence number distinguishes it from later users of the same slot.
@@ -134,6 +139,13 @@ impl Payload {
         }
     }
 
+    pub(crate) fn requests_mut(&mut self) -> &mut [Request] {
+        match self {
+            Payload::One(request) => std::slice::from_mut(request),
+            Payload::Many(requests) => requests,
+        }
+    }
+
     fn bytes(&self) -> usize {
         self.requests().iter().map(archived_bytes).sum()
     }
@@ -185,7 +197,7 @@ impl Queue {
         let sequence = inner.next_sequence;
         let place = inner.callers.vacant_key();
         let ticket = Ticket { place, sequence };
-        let item = Item { ticket, load, batch_max: usize::MAX, tries: 0, repeatable };
+        let item = Item { ticket, load, batch_max: usize::MAX, tries: 0, repeatable, in_doubt: false, lease: None };
         let is_sent_alone = item.is_sent_alone();
         let state = State::Waiting(item);
         inner.callers.insert(Caller { sequence, bytes, kind, waker: None, state, doubt: false, refusal: None });
@@ -273,10 +285,11 @@ impl Queue {
     pub(crate) fn rest(&self, items: impl Iterator<Item = Item>, refusal: &Refusal, doubt: bool) -> Vec<Ticket> {
         let mut inner = self.lock();
         let mut resting = Vec::new();
-        for item in items {
+        for mut item in items {
             let ticket = item.ticket;
             let Some(caller) = inner.caller(ticket) else { continue };
             caller.doubt |= doubt && caller.kind == Kind::Command;
+            item.in_doubt = caller.doubt;
             caller.refusal = Some(refusal.clone());
             caller.state = State::Resting(item);
             resting.push(ticket);

@@ -1,6 +1,7 @@
 //! Responses, as zero-copy views into the archive that a batch's responses share.
 
 use bytes::Bytes;
+use raftlet_machine::problems::ProblemType;
 use raftlet_machine::{ArchivedReplies, ArchivedReply, Replies as Archive};
 
 use crate::error::{Error, Problem};
@@ -59,6 +60,20 @@ impl Received {
     /// A cheap check for a status that may be retryable. `problem` has the details.
     pub(crate) fn is_refused(&self) -> bool {
         matches!(archived(&self.archive, self.first).status.to_native(), 503 | 504)
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.doubt
+    }
+
+    /// How many of the requests weren't executed because their client session has ended.
+    pub(crate) fn expired(&self) -> usize {
+        let expired = ProblemType::ClientSessionExpired;
+        let is_expired = |at: &usize| {
+            archived(&self.archive, self.first + at).status == expired.status()
+                && self.problem(*at).is_some_and(|problem| problem.refusal.kind == expired.name())
+        };
+        (0..self.count).filter(is_expired).count()
     }
 
     pub(crate) fn term(&self) -> u64 {

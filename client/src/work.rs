@@ -116,7 +116,7 @@ impl Client {
         if !(1..=Semaphore::MAX_PERMITS).contains(&at_once) {
             return Err(Error::Invalid("a worker's concurrency must be at least 1".to_owned()));
         }
-        let queue = Arc::new(Queue::new(self.clone(), path)?);
+        let queue = Arc::new(Queue::new(self.clone(), path));
         let renewing = tokio::spawn(queue.clone().renew()).abort_handle();
         let _renewing = Guard(|| renewing.abort());
         let mut found = pin!(Finder::new(&queue, at_once)?.found());

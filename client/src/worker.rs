@@ -15,6 +15,7 @@ use crate::exchange::{Exchange, Outcome};
 use crate::http::Connection;
 use crate::queue::{Flight, Item, Kind, Payload, Queue};
 use crate::reply::Received;
+use crate::session::{Keys, blank_key};
 
 /// After this long without a response, the worker checks whether another node has become the leader.
 const LEADER_CHECK_AFTER: Duration = Duration::from_secs(1);
@@ -23,6 +24,9 @@ const LEADER_CHECK_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct Shared {
     pub(crate) queue: Arc<Queue>,
     pub(crate) cluster: Cluster,
+    pub(crate) keys: Arc<Keys>,
+    /// Whether commands without an idempotency key get one.
+    pub(crate) generates_keys: bool,
     /// Send single requests as plain HTTP requests instead of batches.
     pub(crate) plain: bool,
     /// Whether retries are enabled.
@@ -155,6 +159,9 @@ impl Worker {
         let figures = &shared.figures;
         figures.exchanges.fetch_add(1, Ordering::Relaxed);
         figures.requests.fetch_add(self.items.len() as u64, Ordering::Relaxed);
+        if kind == Kind::Command && shared.generates_keys {
+            shared.keys.assign(&shared.cluster, &mut self.items).await;
+        }
         match self.send(kind).await {
             Outcome::Answered(answer) => self.answered(&answer).await,
             Outcome::Refused(problem) if !problem.unknown => self.refused(problem).await,
@@ -209,10 +216,22 @@ impl Worker {
         let mut first = 0;
         // Index 0 holds definite rejections, and index 1 unknown outcomes.
         let mut refused: [Option<(Problem, Vec<Item>)>; 2] = [None, None];
-        for item in self.items.drain(..) {
+        let (mut expired, mut expiry) = (Vec::new(), None);
+        for mut item in self.items.drain(..) {
             let count = item.load.requests().len();
             let part = answer.part(first, count);
             first += count;
+            if let Some((lease, _)) = item.lease.as_ref().filter(|_| part.expired() > 0) {
+                lease.end_session();
+                // No attempt was applied, so the commands can move to a new session.
+                if !item.in_doubt && part.expired() == count {
+                    item.lease = None;
+                    item.load.requests_mut().iter_mut().for_each(|command| _ = blank_key(command));
+                    expiry = part.problem(0);
+                    expired.push(item);
+                    continue;
+                }
+            }
             if self.shared.retries && matches!(item.load, Payload::One(_)) && part.is_refused() {
                 let problem = part.problem(0).filter(|problem| problem.is_retryable(item.repeatable));
                 if let Some(problem) = problem {
@@ -227,7 +246,10 @@ impl Worker {
         if let Some(Open { aim: Some(aim), .. }) = &self.open {
             self.shared.cluster.seen(answer.term(), *aim);
         }
-        if refused.iter().all(Option::is_none) {
+        if let Some(Problem { refusal, .. }) = &expiry {
+            self.count_again(expired.len());
+            self.shared.queue.again(self.shared.queue.rest(expired.into_iter(), refusal, false));
+        } else if refused.iter().all(Option::is_none) {
             self.failures = 0;
             return;
         }

@@ -106,6 +106,11 @@ impl Options {
     pub fn calm() -> Options {
         Options { args: CALM.map(Into::into).into(), ..Options::default() }
     }
+
+    /// Options for nodes with an admin listener.
+    pub fn with_admin() -> Options {
+        Options { args: ["--admin-listen", "127.0.0.1:0"].map(Into::into).into(), ..Options::default() }
+    }
 }
 
 impl Cluster {

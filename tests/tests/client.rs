@@ -158,8 +158,37 @@ fn with_idempotency_keys_each_command_is_applied_once() {
     println!("{total} commands; {:?}", client.stats());
     assert_eq!(total, acknowledged.load(Ordering::Relaxed));
     assert!(client.stats().retries > 0, "a leader died, so a request was retried");
+    // The next command acknowledges all others.
+    runtime.block_on(client.command(request(Method::Post, "/counter/last", ""))).expect("an answer");
+    let status = cluster.client(cluster.leader()).get("/_/status").expect("an answer").json();
+    let table = &status["modules"][0]["idempotency"];
+    assert_eq!((&table["client_sessions"], &table["keys"]), (&1.into(), &2.into()), "{table}");
     cluster.restart_all();
     cluster.wait_converged();
+}
+
+#[test]
+fn a_client_starts_a_new_session_for_a_new_module() {
+    let cluster = Cluster::start_with(1, Options::with_admin());
+    let runtime = runtime();
+    let builder = Client::builder(urls(&cluster)).deadline(DEADLINE).idempotency_keys(true).retries(false);
+    let client = runtime.block_on(async { builder.build() }).unwrap();
+    let put = |path: &str| request(Method::Put, path, "");
+    let batch = |paths: &[&str]| {
+        let replies = runtime.block_on(client.command_batch(paths.iter().map(|path| put(path)).collect())).unwrap();
+        assert!(replies.iter().all(|reply| reply.unwrap().status() == 201), "{paths:?}");
+    };
+    batch(&["/kv/0"]);
+    cluster.cli(&["module", "deploy", "kv", "--at", "/a"]);
+    assert_eq!(runtime.block_on(client.command(put("/a/kv/1"))).unwrap().status(), 201);
+    cluster.cli(&["module", "deploy", "kv", "--at", "/b"]);
+    batch(&["/b/kv/2", "/b/kv/3"]);
+    assert_eq!(client.stats().retries, 2, "each new module has ended a session");
+    // A batch for several modules has ordinary keys.
+    batch(&["/a/kv/4", "/b/kv/5"]);
+    let status = cluster.client(1).get("/_/status").expect("an answer").json();
+    let keys = [0, 1, 2].map(|at| status["modules"][at]["idempotency"]["keys"].as_u64().expect("a number"));
+    assert_eq!(keys, [2, 3, 4], "a session and its responses, and one key in /a and /b");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Outcome;
 use raftlet_tests::keyed::{INSIST, KEY, REPLAYED, essence, insist};
 use raftlet_tests::process::run;
-use raftlet_tests::{Cluster, clocks, paths, seed, wait};
+use raftlet_tests::{Cluster, clocks, needs, paths, seed, wait};
 
 const BENCH_WITHIN: Duration = wait::LONG;
 
@@ -193,7 +193,7 @@ fn bench_with_retry_survives_a_killed_leader() {
         let bench = scope.spawn(|| run(&args, BENCH_WITHIN));
         wait::until("the bench has written a part", INSIST, || {
             let status = cluster.client(1).get("/_/status").ok()?;
-            (status.json()["modules"][0]["idempotency"]["keys"].as_u64()? > 500).then_some(())
+            (status.json()["commands"].as_u64()? > 500).then_some(())
         });
         assert!(!bench.is_finished(), "the bench ended before the leader was killed; it proves nothing");
         let leader = cluster.leader();
@@ -207,4 +207,53 @@ fn bench_with_retry_survives_a_killed_leader() {
     assert!(result["retries"].as_u64() > Some(0), "a leader died: something was sent again: {result}");
     cluster.restart_all();
     cluster.wait_converged();
+}
+
+#[test]
+fn idempotency_limits_are_enforced_and_stay_with_the_path() {
+    let cluster = Cluster::start_with(1, Options::with_admin());
+    let module = |args: &[&str]| cluster.cli(&[&["module"], args, &["--at", "/a"]].concat());
+    let limits = || {
+        let status = cluster.client(1).get("/_/status").expect("an answer").json();
+        ["window_ms", "keys_max", "bytes_max"].map(|name| status["modules"][1]["idempotency"][name].as_u64().unwrap())
+    };
+    module(&["deploy", "kv", "--limit", "store_bytes_max=64MiB"]);
+    assert_eq!(limits(), [600_000, 62_500, 16 << 20]);
+    module(&["deploy", "--limit", "fuel_per_command=40000000", "--limit", "store_bytes_max=1GiB"]);
+    assert_eq!(limits(), [600_000, 62_500, 16 << 20], "only a new module gets defaults");
+    module(&["deploy", "--limit", "idempotency_keys_max=1", "--limit", "idempotency_bytes_max=2KiB"]);
+    module(&["deploy", "--limit", "idempotency_window_ms=900000"]);
+    for change in [&[&["rollback"][..]][..], &[&["remove"], &["deploy", "kv"]]] {
+        change.iter().for_each(|args| drop(module(args)));
+        assert_eq!(limits(), [900_000, 1, 2048], "{change:?}");
+    }
+    let put = |key| cluster.client(1).request("PUT", "/a/kv/a", &[(KEY, key)], b"").expect("an answer").status;
+    assert_eq!([put("first"), put("second")], [201, 503]);
+    let zero = cluster.try_cli(&["module", "deploy", "--at", "/a", "--limit", "idempotency_window_ms=0"]);
+    assert!(zero.stderr.contains("must be at least 1"));
+}
+
+#[test]
+fn the_javascript_client_uses_a_session_and_replaces_it() {
+    needs::require(&[needs::NODE]);
+    let cluster = Cluster::start_with(1, Options::with_admin());
+    cluster.cli(&["module", "deploy", "--limit", "idempotency_keys_max=4"]);
+    let script = r#"
+        const [, worker, url, admin] = process.argv;
+        const client = new (await import(worker)).Client(url);
+        const put = async (path) => (await client.fetch(path, { method: 'PUT', signal: AbortSignal.timeout(20_000) })).status;
+        const statuses = [];
+        for (let n = 0; n < 5; n++) statuses.push(...(await Promise.all([put(`/kv/a${n}`), put(`/kv/b${n}`)])));
+        const body = (await import('node:fs')).readFileSync(process.argv[4]);
+        await fetch(`${admin}/_/modules?at=/new`, { method: 'POST', body });
+        console.log([...new Set([...statuses, await put('/new/kv/a')])].join());
+    "#;
+    let status = || cluster.client(1).get("/_/status").expect("an answer").json();
+    let urls = [cluster.address(1).to_string(), status()["admin_address"].as_str().expect("an address").into()];
+    let mut node = std::process::Command::new("node");
+    node.args(["--input-type=module", "-e", script, concat!(env!("CARGO_MANIFEST_DIR"), "/../wit/js/worker.js")]);
+    let output = node.args(urls.map(|address| format!("http://{address}"))).arg(paths::guest("kv")).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "201\n", "{}", String::from_utf8_lossy(&output.stderr));
+    let status = status();
+    assert_eq!([0, 1].map(|at| &status["modules"][at]["idempotency"]["client_sessions"]), [1, 1], "{status}");
 }

@@ -46,7 +46,10 @@ export class Client {
    * the worker. While no node responds, the worker keeps trying.
    */
   work<T = any, R = any>(path: string, atOnce: number, handle: Handle<T, R>, options?: { signal?: AbortSignal }): Promise<void>;
-  /** Sends a request to the module, and retries on the next node until one responds. Writes get an idempotency key. */
+  /**
+   * Sends a request to the module, and retries on the next node until one responds. A write without an idempotency key
+   * gets one, which belongs to a client session from feature level 4.
+   */
   fetch(path: string, init?: RequestInit): Promise<Response>;
 }
 

@@ -14,6 +14,10 @@ const WAIT_SECONDS = 10;
 /** The grace period for running tasks at shutdown, and the timeout for releasing the rest. */
 const [STOP_MS, RELEASE_MS] = [25_000, 3_000];
 const UNANSWERED = [502, 503, 504];
+/** The feature level that has client sessions. */
+const SESSION_LEVEL = 4;
+/** The timeout for a node's status, and how long ordinary keys are used if the status allows no session. */
+const [STATUS_MS, ASK_AGAIN_MS] = [2_000, 60_000];
 
 const sleep = (/** @type {number} */ ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const messageOf = (/** @type {any} */ error) => [error?.message ?? String(error), error?.cause?.message].filter(Boolean).join(': ');
@@ -48,12 +52,55 @@ async function read(response) {
   return body;
 }
 
+/**
+ * Starts a client session, and returns what precedes the sequence number in its idempotency keys. Returns undefined if
+ * the cluster has no sessions, or doesn't show its status to this client. Rejects if the node doesn't respond.
+ * @type {(url: string, headers: Record<string, string>) => Promise<string | undefined>}
+ */
+async function startSession(url, headers) {
+  const response = await fetch(new URL('/_/status', url), { headers, signal: AbortSignal.timeout(STATUS_MS) });
+  const status = await read(response).catch(() => undefined);
+  if (!(status?.level >= SESSION_LEVEL && status.commit_index)) return undefined;
+  const [id] = crypto.getRandomValues(new BigUint64Array(1));
+  return `rlseq.${status.cluster_id}.${status.commit_index}.${id.toString(16)}.`;
+}
+
+/** @type {(response: Response) => Promise<boolean>} */
+async function isSessionExpired(response) {
+  if (response.status !== 500 || response.headers.get('content-type') !== 'application/problem+json') return false;
+  const problem = /** @type {any} */ (await response.clone().json());
+  return problem?.type === '/_/problems/client-session-expired';
+}
+
+/**
+ * Whether a node guarantees that the request had no effect.
+ * @type {(body: string) => boolean}
+ */
+function isRejected(body) {
+  try {
+    return JSON.parse(body).outcome === 'rejected';
+  } catch {
+    return false;
+  }
+}
+
 export class Client {
   #urls;
   /** @type {Record<string, string>} */
   #headers;
   #log;
   #node = 0;
+  /**
+   * The result of `startSession`, and the time at which to ask again.
+   * @type {{ prefix: Promise<string | undefined>, until: number } | undefined}
+   */
+  #session;
+  #nextNumber = 0;
+  /**
+   * The sequence numbers of the writes in flight. A set keeps them in ascending order.
+   * @type {Set<number>}
+   */
+  #pending = new Set();
 
   /**
    * @param {string | string[]} urls
@@ -70,9 +117,52 @@ export class Client {
   async fetch(path, { signal, ...init } = {}) {
     const headers = new Headers({ ...this.#headers, ...Object.fromEntries(new Headers(init.headers)) });
     const isQuery = ['GET', 'HEAD'].includes((init.method ?? 'GET').toUpperCase());
-    if (!isQuery && !headers.has('idempotency-key')) headers.set('idempotency-key', crypto.randomUUID());
-    for (let tries = 1; ; tries++) {
+    if (isQuery || headers.has('idempotency-key')) return (await this.#retry(path, { ...init, signal }, headers)).response;
+    const number = this.#nextNumber++;
+    this.#pending.add(number);
+    try {
+      for (let sessions = 0; ; sessions++) {
+        const session = this.#currentSession();
+        const prefix = await session.prefix;
+        const ordinary = crypto.randomUUID();
+        const key = () => (prefix ? `${prefix}${number}.${this.#pending.values().next().value}` : ordinary);
+        const { response, inDoubt } = await this.#retry(path, { ...init, signal }, headers, key);
+        if (!prefix || !(await isSessionExpired(response).catch(() => false))) return response;
+        if (this.#session === session) this.#session = undefined;
+        // The write can move to a new session only if no attempt was applied.
+        if (inDoubt) return response;
+        // A new session has failed too, so the status may be that of another cluster behind the same proxy.
+        if (sessions) this.#session = { prefix: Promise.resolve(undefined), until: Date.now() + ASK_AGAIN_MS };
+      }
+    } finally {
+      this.#pending.delete(number);
+    }
+  }
+
+  #currentSession() {
+    if (this.#session && Date.now() < this.#session.until) return this.#session;
+    const ordinaryFor = (/** @type {number} */ ms) => void (session.until = Date.now() + ms);
+    /** @type {{ prefix: Promise<string | undefined>, until: number }} */
+    const session = {
+      prefix: startSession(this.#urls[this.#node], this.#headers).then(
+        (prefix) => prefix ?? ordinaryFor(ASK_AGAIN_MS),
+        () => ordinaryFor(PAUSE_MS),
+      ),
+      until: Infinity,
+    };
+    return (this.#session = session);
+  }
+
+  /**
+   * Tries the nodes in turn until one responds. `key` returns the idempotency key with the latest acknowledgement.
+   * `inDoubt` means that an earlier attempt may have been applied.
+   * @type {(path: string, init: RequestInit, headers: Headers, key?: () => string) => Promise<{ response: Response, inDoubt: boolean }>}
+   */
+  async #retry(path, { signal, ...init }, headers, key) {
+    for (let tries = 1, inDoubt = false; ; tries++) {
       signal?.throwIfAborted();
+      // A key that may have been recorded stays the same, in case the cluster is restored to a level without sessions.
+      if (key && !inDoubt) headers.set('idempotency-key', key());
       const url = this.#urls[this.#node] + path;
       // Not `AbortSignal.any`, with which a long-lived signal would retain every request.
       const request = new AbortController();
@@ -82,10 +172,12 @@ export class Client {
       let why;
       try {
         const response = await fetch(url, { ...init, headers, signal: request.signal });
-        if (!UNANSWERED.includes(response.status)) return response;
+        if (!UNANSWERED.includes(response.status)) return { response, inDoubt };
         why = await response.text();
+        inDoubt ||= !isRejected(why);
       } catch (error) {
         why = messageOf(error);
+        inDoubt ||= /** @type {any} */ (error)?.cause?.code !== 'ECONNREFUSED';
       } finally {
         clearTimeout(timer);
         signal?.removeEventListener('abort', end);

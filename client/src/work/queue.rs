@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use raftlet_machine::{Header, Method, Request};
+use raftlet_machine::{Header, Method};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,10 +16,12 @@ use tokio::time::{Instant, sleep};
 
 use super::PAUSE;
 use crate::client::Client;
+use crate::cluster::pause;
 use crate::error::{Error, Refusal};
-use crate::options::random_prefix;
-use crate::reply::Reply;
-use crate::request::{request, with_idempotency_key};
+use crate::reply::{Received, Reply};
+use crate::request::request;
+use crate::session::{blank_key, with_blank_key};
+use crate::worker::Shared;
 
 /// A task, as the module returns it from a claim.
 #[derive(Deserialize)]
@@ -44,16 +46,13 @@ pub(super) struct Queue {
     claims: Mutex<HashMap<String, String>>,
     lease_ms: AtomicU64,
     pub(super) is_claiming: AtomicBool,
-    /// The prefix of this worker's idempotency keys.
-    keys: String,
-    next_key: AtomicU64,
 }
 
 impl Queue {
-    pub(super) fn new(client: Client, path: &str) -> Result<Queue, Error> {
+    pub(super) fn new(client: Client, path: &str) -> Queue {
         let path = path.trim_end_matches('/').to_owned();
         let (claims, lease_ms, is_claiming) = (Mutex::default(), AtomicU64::new(3_000), AtomicBool::new(false));
-        Ok(Queue { client, path, claims, lease_ms, is_claiming, keys: random_prefix()?, next_key: AtomicU64::new(0) })
+        Queue { client, path, claims, lease_ms, is_claiming }
     }
 
     pub(super) fn claims(&self) -> MutexGuard<'_, HashMap<String, String>> {
@@ -66,10 +65,26 @@ impl Queue {
             .map_err(|error| Error::Invalid(format!("can't serialize the body as JSON: {error}")))?;
         let mut command = request(Method::Post, &format!("{}{target}", self.path), body);
         command.headers.push(Header { name: "content-type".into(), value: b"application/json".into() });
-        let command: Request =
-            with_idempotency_key(command, &format!("{}-{:x}", self.keys, self.next_key.fetch_add(1, Relaxed)));
+        let mut command = with_blank_key(command);
+        let Shared { keys, cluster, .. } = self.client.shared();
+        let (mut lease, mut in_doubt, mut sessions) = (keys.lease(cluster, 1).await, false, 0);
         loop {
-            match self.client.command(command.clone()).await {
+            if !in_doubt {
+                lease.write(blank_key(&mut command), lease.first, keys.acknowledged());
+            }
+            let received = self.client.send_command(command.clone()).await;
+            if let Some(expired) = received.as_ref().ok().filter(|received| received.expired() > 0) {
+                lease.end_session();
+                // No attempt was applied, so the command can move to a new session.
+                if !in_doubt && !expired.is_in_doubt() {
+                    sleep(pause(sessions)).await;
+                    (lease, sessions) = (keys.lease(cluster, 1).await, sessions + 1);
+                    continue;
+                }
+            }
+            let result = received.and_then(Received::into_reply);
+            in_doubt |= matches!(result, Err(Error::Unknown(_)));
+            match result {
                 Err(Error::Rejected(why) | Error::Unknown(why)) if why.is_retryable() || why.status.is_none() => {
                     tracing::warn!("{}{target}: {why}; trying again", self.path);
                     sleep(PAUSE).await;
@@ -92,7 +107,9 @@ impl Queue {
                     }
                     "the leases expired before the response arrived".to_owned()
                 }
-                Err(Error::Rejected(why)) if why.status.is_some_and(|status| status >= 500) => why.to_string(),
+                Err(Error::Rejected(why) | Error::Unknown(why)) if why.status.is_some_and(|status| status >= 500) => {
+                    why.to_string()
+                }
                 Err(error) => return Err(error),
             };
             tracing::warn!("{}: can't claim tasks: {why}; trying again", self.path);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::BytesMut;
-use raftlet_client::{Client, Error, Method, Reply, Request, keyed, request};
+use raftlet_client::{Client, Error, Method, Reply, Request, request};
 
 use super::clients::{Failed, Retry};
 use super::workload::Workload;
@@ -17,7 +17,6 @@ const DEADLINE: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Batched {
     client: Client,
-    retry: Option<Retry>,
     workload: Workload,
     path: String,
     value: BytesMut,
@@ -30,9 +29,10 @@ impl Batched {
             builder = builder.access(url.access().clone());
         }
         let deadline = if retry.is_some() { Retry::WITHIN } else { DEADLINE };
+        let builder = builder.retries(retry.is_some()).idempotency_keys(retry.is_some());
         // No client-side queue limit: the benchmark measures the cluster's.
-        let client = builder.retries(retry.is_some()).deadline(deadline).waiting_bytes_max(usize::MAX).build()?;
-        Ok(Batched { client, retry, workload, path: String::new(), value: BytesMut::new() })
+        let client = builder.deadline(deadline).waiting_bytes_max(usize::MAX).build()?;
+        Ok(Batched { client, workload, path: String::new(), value: BytesMut::new() })
     }
 
     /// The number of retries of all clients that share these connections.
@@ -69,11 +69,7 @@ impl Batched {
     fn command(&mut self, op: u64) -> Request {
         self.workload.path(op, &mut self.path);
         let value = Vec::from(self.workload.value(op, &mut self.value));
-        let command = request(Method::Put, &self.path, value);
-        match self.retry {
-            Some(retry) => keyed(command, &retry.key(op)),
-            None => command,
-        }
+        request(Method::Put, &self.path, value)
     }
 }
 

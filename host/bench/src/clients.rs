@@ -23,7 +23,7 @@ const OFFER_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of open-loop requests in flight.
 const OFFERED_MAX: usize = 100_000;
 
-/// Generates the idempotency keys for `--retry`.
+/// Generates the idempotency keys for `--retry` with `--client direct`. The Rust client generates its own.
 #[derive(Debug, Clone, Copy)]
 pub struct Retry {
     /// Random for each run. Reusing an earlier run's keys would only measure replays.

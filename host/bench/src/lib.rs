@@ -86,9 +86,9 @@ pub struct LoadArgs {
     /// Percentage of operations that are reads. Each reads a key that the same client has written
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_percent: u8,
-    /// Retry requests for up to a minute after status 503, status 504 or a connection error. Idempotency keys prevent
-    /// duplicate writes
-    #[arg(long)]
+    /// Make writes exactly-once, and retry requests for up to a minute after status 503, status 504 or a connection
+    /// error. Batched clients use a client session from feature level 4; otherwise each write has its own idempotency key
+    #[arg(long, visible_alias = "exactly-once")]
     retry: bool,
     /// Read every key back afterwards and compare its value
     #[arg(long)]
