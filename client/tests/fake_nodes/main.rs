@@ -357,6 +357,42 @@ async fn a_reply_that_a_node_withholds_is_asked_for_again_with_the_key() {
 }
 
 #[tokio::test]
+async fn generated_keys_belong_to_a_session_from_level_4() {
+    for level in [3, 4] {
+        let fake = Fake::start(1).await;
+        fake.state().level = level;
+        let client = fake.builder().idempotency_keys(true).build().unwrap();
+        client.command_batch(vec![put("/a"), put("/b")]).await.unwrap();
+        client.command(put("/c")).await.unwrap();
+        client.command(with_idempotency_key(put("/d"), "own")).await.unwrap();
+        let keys: Vec<String> = fake.state().executed.iter().map(|(_, key)| key.clone().unwrap()).collect();
+        let ends = if level == 4 { [".0.0", ".1.0", ".2.2"] } else { ["-0", "-1", "-2"] };
+        for (key, end) in keys.iter().zip(ends) {
+            assert!(key.starts_with("rlseq.c1.0.") == (level == 4) && key.ends_with(end), "{keys:?}");
+        }
+        assert_eq!(keys[3], "own");
+    }
+}
+
+#[tokio::test]
+async fn a_command_moves_to_a_new_session_only_if_it_was_never_applied() {
+    let fake = Fake::start(1).await;
+    fake.state().level = 4;
+    let client = fake.builder().idempotency_keys(true).build().unwrap();
+    fake.fault(0, Fault::ExpireFirst);
+    client.command(put("/a")).await.unwrap();
+    assert!(fake.state().executed[0].1.as_ref().unwrap().starts_with("rlseq.c1.1."));
+    fake.fault(0, Fault::BreakOff);
+    fake.fault(0, Fault::ExpireFirst);
+    let unknown = client.command(put("/b")).await.unwrap_err();
+    assert!(matches!(&unknown, Error::Unknown(_)) && kind(&unknown) == "client-session-expired", "{unknown}");
+    fake.fault(0, Fault::ExpireFirst);
+    let partial = client.command_batch(vec![put("/c"), put("/d")]).await.unwrap();
+    assert!(matches!(partial.get(0), Err(Error::Unknown(_))) && partial.get(1).is_ok());
+    assert_eq!(["/a", "/b", "/c", "/d"].map(|path| fake.executed(path)), [1, 1, 0, 1]);
+}
+
+#[tokio::test]
 async fn without_batching_each_request_is_a_plain_one() {
     let fake = Fake::start(1).await;
     let client = fake.builder().batching(false).connections(4).build().unwrap();

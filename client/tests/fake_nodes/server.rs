@@ -24,6 +24,8 @@ pub enum Fault {
     RefuseFirst,
     /// The first request of the batch has happened before, and its reply isn't given.
     WithholdFirst,
+    /// The first request of the batch is in a client session that has ended.
+    ExpireFirst,
     /// An answer that can't be read.
     Garble,
 }
@@ -33,6 +35,8 @@ pub struct State {
     /// Node by position, if there is a leader.
     pub leader: Option<usize>,
     pub term: u64,
+    /// The feature level in the status.
+    pub level: u32,
     pub faults: Vec<VecDeque<Fault>>,
     /// Seconds that a refused client is told to wait.
     pub retry_after: Option<u64>,
@@ -146,9 +150,12 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
         let role = if state.leader == Some(node) { "leader" } else { "follower" };
         let leader = state.leader.map_or("null".to_owned(), |leader| (leader + 1).to_string());
         let status = format!(
-            r#"{{"node_id":{},"role":"{role}","leader_id":{leader},"term":{},"quarantine":null,"hold":null}}"#,
+            r#"{{"node_id":{},"role":"{role}","leader_id":{leader},"term":{},"quarantine":null,"hold":null,
+            "level":{},"cluster_id":"c1","commit_index":{},"modules":[]}}"#,
             node + 1,
-            state.term
+            state.term,
+            state.level,
+            state.seen.len()
         );
         return Some(response(200, "application/json", "", status.as_bytes()));
     }
@@ -189,6 +196,7 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
     let first = match fault {
         Some(Fault::RefuseFirst) => Some((503, "batch-budget", "rejected")),
         Some(Fault::WithholdFirst) => Some((504, "replay-budget", "unknown")),
+        Some(Fault::ExpireFirst) => Some((500, "client-session-expired", "unknown")),
         _ => None,
     };
     let refused = usize::from(first.is_some());
