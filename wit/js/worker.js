@@ -172,7 +172,9 @@ export class Client {
       let why;
       try {
         const response = await fetch(url, { ...init, headers, signal: request.signal });
-        if (!UNANSWERED.includes(response.status)) return { response, inDoubt };
+        // A recorded 503 is the module's own. Retries can't change it, and would keep the session from acknowledging.
+        const isFinal = key && response.headers.has('idempotent-replayed');
+        if (isFinal || !UNANSWERED.includes(response.status)) return { response, inDoubt };
         why = await response.text();
         inDoubt ||= !isRejected(why);
       } catch (error) {

@@ -52,6 +52,12 @@ impl IdempotencyLimits {
         IdempotencyLimits { keys_max: most.keys_max * bytes_max / most.bytes_max, bytes_max, ..most }
     }
 
+    /// Twice the capacity.
+    pub(super) fn doubled(self) -> Self {
+        let (keys_max, bytes_max) = (self.keys_max.saturating_mul(2), self.bytes_max.saturating_mul(2));
+        IdempotencyLimits { keys_max, bytes_max, ..self }
+    }
+
     /// Replaces the limits that `set` names, and ignores other names.
     ///
     /// # Errors

@@ -207,7 +207,10 @@ impl IdempotencyTable {
         if !session.is_open {
             needed += Usage { keys: 1, bytes: session.bytes() };
         }
-        if !self.reserve(session.share, needed, &mut new.usage, limits) {
+        // The client can't acknowledge later responses before this command has one. If they have filled the table, it
+        // would wait forever.
+        let limits = if session.is_overtaken() { limits.doubled() } else { *limits };
+        if !self.reserve(session.share, needed, &mut new.usage, &limits) {
             return refused(Failure::KeysFull);
         }
         session.is_open = true;

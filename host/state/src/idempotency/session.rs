@@ -104,6 +104,11 @@ impl Session<'_> {
         sequence < self.acknowledged
     }
 
+    /// Whether a later command's response is recorded, after [`IdempotencyTable::response`] has found none for a command.
+    pub fn is_overtaken(&self) -> bool {
+        self.unused.end < u64::MAX
+    }
+
     /// The size of the session's own record.
     pub fn bytes(&self) -> u64 {
         (SESSION_KEY_BYTES + record::HEAD_BYTES + self.caller.len()) as u64

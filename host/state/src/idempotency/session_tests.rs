@@ -196,7 +196,7 @@ fn simulate(seed: u64) -> [usize; 4] {
         }
         // A run stays until all of it is acknowledged.
         assert!(host.table.keys() <= host.table.sessions() * (1 + 2 * IN_FLIGHT_MAX), "seed {seed}");
-        assert!(host.table.usage.iter().all(|usage| usage.keys <= host.limits.keys_max), "seed {seed}");
+        assert!(host.table.usage.iter().all(|usage| usage.keys <= 2 * host.limits.keys_max), "seed {seed}");
     }
     host.now_ms += LIMITS.window_ms + 1;
     host.table.forget_expired(host.now_ms, &LIMITS, 0);
@@ -258,6 +258,17 @@ fn anonymous_callers_fill_only_their_own_share() {
         assert_eq!(host.send("", "rlseq.c1.5.1.1.1", "/2"), "executed", "the acknowledgement frees space");
         assert_eq!(IdempotencyTable::restore_backup(host.table.records()).unwrap().anonymous().keys, 1);
     }
+}
+
+#[test]
+fn a_late_command_runs_although_its_session_has_filled_the_table() {
+    let mut host = Host::new(IdempotencyLimits { keys_max: 3, ..LIMITS });
+    let mut send = |number: u8, acknowledged: u8| {
+        host.send("a", &format!("rlseq.c1.5.1.{number}.{acknowledged}"), &format!("/{number}"))
+    };
+    assert_eq!([4, 5, 6].map(|number| send(number, 0)), ["executed", "executed", "KeysFull"]);
+    assert_eq!([0, 1, 2, 3].map(|number| send(number, 0)), ["executed", "executed", "executed", "KeysFull"]);
+    assert_eq!([send(3, 3), send(6, 6)], ["executed", "executed"]);
 }
 
 #[test]
