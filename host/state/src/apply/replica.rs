@@ -133,7 +133,9 @@ impl Replica {
         let present = self.state.mount(ROOT).map(|mount| &mount.module.active.activation);
         let (limits, settings) = present.map(|present| (present.limits, present.settings.clone())).unwrap_or_default();
         let engine = self.tools.compiler.identity(self.state.level);
-        let activation = Activation { settings, ..Activation::of(&module, self.state.cluster_id, limits, engine) };
+        let idempotency = present.map(|present| present.idempotency).unwrap_or_default();
+        let activation =
+            Activation { settings, idempotency, ..Activation::of(&module, self.state.cluster_id, limits, engine) };
         if let Err(why) = self.deploy(activation, module)? {
             return Ok(Err(why));
         }
