@@ -58,7 +58,7 @@ pub trait Propose: Send + Sync + 'static {
         basis: u64,
     ) -> impl Future<Output = Result<Self::Lost, Refusal>> + Send;
 
-    /// Returns the error for the clients if retrying a lost batch would be pointless, for example on a full disk.
+    /// Why the batch can't be logged now, other than for lack of a leader: for example, the disk is full.
     fn refusal(&self, _batch: &[u8]) -> Option<Refusal> {
         None
     }
