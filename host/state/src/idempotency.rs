@@ -129,12 +129,34 @@ impl IdempotencyTable {
     }
 
     /// Rebuilds the table from a module backup, without its client sessions: they may have continued since the backup,
-    /// and their log indexes may be those of another cluster.
+    /// and their log indexes may be those of another cluster. Unless the cluster `has_sessions`, their keys are invalid.
     ///
     /// # Errors
     /// A key or a record is invalid.
-    pub fn restore_backup(records: &Map) -> Result<IdempotencyTable, String> {
+    pub fn restore_backup(records: &Map, has_sessions: bool) -> Result<IdempotencyTable, String> {
+        if !has_sessions && records.iter().any(|entry| is_session_record(entry.key())) {
+            return Err("client sessions need feature level 4".into());
+        }
         IdempotencyTable::restore(records.iter().filter(|entry| !is_session_record(entry.key())).collect())
+    }
+
+    /// Evicts all expired keys from a backup's table, and checks that the rest is within the module's limits.
+    ///
+    /// # Errors
+    /// A share exceeds a limit.
+    pub fn fit_backup(&mut self, now_ms: u64, limits: &IdempotencyLimits) -> Result<(), String> {
+        self.forget_expired(now_ms, limits, self.keys() as usize);
+        for Usage { keys, bytes } in self.usage {
+            for (unit, used, max) in [("keys", keys, limits.keys_max), ("bytes", bytes, limits.bytes_max)] {
+                if used > max {
+                    return Err(format!(
+                        "the backup's idempotency records use {used} {unit}, but the module's limit is {max}; raise \
+                         idempotency_{unit}_max first, or wait until they have expired"
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Evicts a bounded number of expired keys and sessions, oldest first. Later batches evict the rest.

@@ -2,6 +2,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
+use raftlet_machine::limits::REPLIES_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 /// By default, a module with a store quota may use this fraction of it for each share of its table.
@@ -14,7 +15,7 @@ const DEFAULT_BYTES_MIN: u64 = 1 << 20;
 /// With `Feature::IdempotencyLimits`, anonymous and authenticated callers each have this capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyLimits {
-    /// A key, or an idle client session, is kept for at least this long, in milliseconds of the replicated clock.
+    /// A key, or a session after its last accepted command, is kept at least this long by the replicated clock.
     /// Default 10 minutes.
     pub window_ms: u64,
     /// Maximum number of keys. Default 1 million.
@@ -52,10 +53,11 @@ impl IdempotencyLimits {
         IdempotencyLimits { keys_max: most.keys_max * bytes_max / most.bytes_max, bytes_max, ..most }
     }
 
-    /// Twice the capacity.
-    pub(super) fn doubled(self) -> Self {
-        let (keys_max, bytes_max) = (self.keys_max.saturating_mul(2), self.bytes_max.saturating_mul(2));
-        IdempotencyLimits { keys_max, bytes_max, ..self }
+    /// The limits for a command that its client session is waiting for. A session holds at most one such response, so
+    /// their number needs no limit. Their size does, and it has to allow for the batch that has filled the table.
+    pub(super) fn for_blocking_command(self) -> Self {
+        let bytes_max = self.bytes_max.saturating_add(2 * REPLIES_BYTES_MAX as u64);
+        IdempotencyLimits { keys_max: u64::MAX, bytes_max, ..self }
     }
 
     /// Replaces the limits that `set` names, and ignores other names.

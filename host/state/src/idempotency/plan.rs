@@ -195,6 +195,7 @@ impl IdempotencyTable {
             return if *known == fingerprint { Fate::As(*first) } else { refused(Failure::KeyUnverifiable) };
         }
         if let Some(record) = self.response(session, key.sequence) {
+            session.active_ms = now_ms;
             if new.replays.is_exhausted() {
                 return refused(Failure::ReplayBudget);
             }
@@ -209,11 +210,12 @@ impl IdempotencyTable {
         }
         // The client can't acknowledge later responses before this command has one. If they have filled the table, it
         // would wait forever.
-        let limits = if session.is_overtaken() { limits.doubled() } else { *limits };
+        let limits = if session.is_blocked_by(key.sequence) { limits.for_blocking_command() } else { *limits };
         if !self.reserve(session.share, needed, &mut new.usage, &limits) {
             return refused(Failure::KeysFull);
         }
         session.is_open = true;
+        session.active_ms = now_ms;
         session.new.insert(key.sequence, (position, fingerprint));
         Fate::Plain
     }
@@ -278,7 +280,7 @@ impl Plan<'_> {
             replies.push(reply);
         }
         for session in self.sessions.values() {
-            idempotency.store_session(session, now_ms, &replies, |position| seal_with(position, &replies[position]));
+            idempotency.store_session(session, &replies, |position| seal_with(position, &replies[position]));
         }
         whole.unwrap_or(BatchReplies::Each(replies))
     }

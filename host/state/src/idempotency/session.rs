@@ -12,7 +12,7 @@
 //! | key | record | its number | its payload |
 //! |---|---|---|---|
 //! | 0 | the floor | the lowest `start` that can open | |
-//! | 0, start, id | a session, with the time of its last command | the acknowledged number | the caller's name |
+//! | 0, start, id | a session, with the time of its last accepted command | the acknowledged number | the caller's name |
 //! | 0, start, id, last sequence number | a *run*: responses from one batch, with consecutive numbers | the first sequence number | one record per response, each after its length (u32) |
 
 use std::collections::BTreeMap;
@@ -64,6 +64,9 @@ pub(super) struct Session<'a> {
     acknowledged: u64,
     /// False until the table has space for the session.
     pub is_open: bool,
+    /// When a command last ran or was replayed. Rejections don't count, so a session that has filled the table expires
+    /// even if its client keeps retrying.
+    pub active_ms: u64,
     /// Sequence numbers that are known to have no recorded response. Saves a lookup for most commands.
     unused: Range<u64>,
     /// The positions and fingerprints of the batch's commands that run, by sequence number.
@@ -104,9 +107,10 @@ impl Session<'_> {
         sequence < self.acknowledged
     }
 
-    /// Whether a later command's response is recorded, after [`IdempotencyTable::response`] has found none for a command.
-    pub fn is_overtaken(&self) -> bool {
-        self.unused.end < u64::MAX
+    /// Whether only this command keeps the client from acknowledging recorded responses. Valid after
+    /// [`IdempotencyTable::response`] has found none for the command.
+    pub fn is_blocked_by(&self, sequence: u64) -> bool {
+        sequence == self.acknowledged && self.unused.end < u64::MAX
     }
 
     /// The size of the session's own record.
@@ -135,12 +139,14 @@ impl IdempotencyTable {
         limits: &IdempotencyLimits,
     ) -> Option<Session<'a>> {
         let id = key.session();
-        let (acknowledged, is_open) = match self.record(&id) {
-            Some(found) if found.payload == caller && !limits.is_expired(found.time_ms, now_ms) => (found.number, true),
-            None if key.start >= self.floor() => (0, false),
+        let (acknowledged, active_ms, is_open) = match self.record(&id) {
+            Some(found) if found.payload == caller && !limits.is_expired(found.time_ms, now_ms) => {
+                (found.number, found.time_ms, true)
+            }
+            None if key.start >= self.floor() => (0, now_ms, false),
             _ => return None,
         };
-        Some(Session { id, caller, share, acknowledged, is_open, unused: 0..0, new: BTreeMap::new() })
+        Some(Session { id, caller, share, acknowledged, is_open, active_ms, unused: 0..0, new: BTreeMap::new() })
     }
 
     /// Drops the runs that the key acknowledges completely.
@@ -181,14 +187,13 @@ impl IdempotencyTable {
     pub(super) fn store_session<'k>(
         &mut self,
         session: &Session<'_>,
-        now_ms: u64,
         replies: &[CommandReply],
         seal_with: impl Fn(usize) -> Option<&'k Secret>,
     ) {
         if !session.is_open {
             return;
         }
-        let mut own = record::head(kind::SESSION, now_ms, session.acknowledged, &[0; 16]).to_vec();
+        let mut own = record::head(kind::SESSION, session.active_ms, session.acknowledged, &[0; 16]).to_vec();
         own.extend(session.caller);
         self.remove(&session.id);
         self.insert(&session.id, &record::in_share(own, session.share));

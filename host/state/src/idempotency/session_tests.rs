@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use raftlet_entry::testing::assert_golden;
+use raftlet_machine::limits::REPLIES_BYTES_MAX;
 use raftlet_machine::{ArchivedReply, Batch, CALLER, Header, IDEMPOTENCY_KEY, Method, Replies, Reply, Request};
 use raftlet_program::{BatchReplies, Failure, ModuleReply};
 
@@ -79,6 +80,7 @@ fn response_to(path: &str) -> CommandReply {
         "trap" => return CommandReply::Failed(Failure::Trap(path.into())),
         "login" => ("set-cookie", Vec::new()),
         "large" => ("etag", vec![b'x'; 20_000]),
+        "huge" => ("etag", vec![b'x'; REPLIES_BYTES_MAX]),
         _ => ("etag", b"body".to_vec()),
     };
     let headers = vec![Header { name: name.into(), value: path.into() }];
@@ -129,7 +131,8 @@ impl Client {
 /// Runs one random history. Returns how many commands were executed, replayed, expired and rejected as full.
 fn simulate(seed: u64) -> [usize; 4] {
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut host = Host::new(IdempotencyLimits { keys_max: if seed.is_multiple_of(2) { 12 } else { 1_000 }, ..LIMITS });
+    let (keys_max, bytes_max) = [(12, 1 << 20), (1_000, 1 << 20), (1_000, 15_000)][seed as usize % 3];
+    let mut host = Host::new(IdempotencyLimits { keys_max, bytes_max, ..LIMITS });
     let mut clients: Vec<Client> = (0..3).map(|id| Client::new(id, &host)).collect();
     // Every message stays here, so it can arrive at any time and any number of times.
     let mut network: Vec<(usize, String, u64, Request)> = Vec::new();
@@ -140,7 +143,7 @@ fn simulate(seed: u64) -> [usize; 4] {
             0 => {
                 host.sessions.index += 1;
                 host.sessions.since = host.sessions.index;
-                host.table = IdempotencyTable::restore_backup(host.table.records()).unwrap();
+                host.table = IdempotencyTable::restore_backup(host.table.records(), true).unwrap();
                 clients.iter_mut().for_each(|client| client.active_ms = None);
             }
             1 => {
@@ -196,8 +199,10 @@ fn simulate(seed: u64) -> [usize; 4] {
         }
         // A run stays until all of it is acknowledged.
         assert!(host.table.keys() <= host.table.sessions() * (1 + 2 * IN_FLIGHT_MAX), "seed {seed}");
-        assert!(host.table.usage.iter().all(|usage| usage.keys <= 2 * host.limits.keys_max), "seed {seed}");
+        let keys_max = host.limits.keys_max + host.table.sessions();
+        assert!(host.table.usage.iter().all(|usage| usage.keys <= keys_max), "seed {seed}");
     }
+    finish(&mut host, &mut clients, &mut rng, seed);
     host.now_ms += LIMITS.window_ms + 1;
     host.table.forget_expired(host.now_ms, &LIMITS, 0);
     assert_eq!((host.table.keys(), host.table.bytes()), (0, 0));
@@ -205,8 +210,41 @@ fn simulate(seed: u64) -> [usize; 4] {
     counts
 }
 
+/// Liveness: the clients retry what they wait for, in any order. The lowest command of a client can be rejected only if
+/// its session holds no responses, so that no session ever waits for itself, and all commands complete.
+fn finish(host: &mut Host, clients: &mut [Client], rng: &mut fastrand::Rng, seed: u64) {
+    for _ in 0..200 {
+        host.now_ms += 5;
+        for (id, client) in clients.iter_mut().enumerate() {
+            let mut numbers = Vec::from_iter(client.waiting.iter().copied());
+            rng.shuffle(&mut numbers);
+            for number in numbers {
+                match host.apply(&[client.command(number)]).remove(0) {
+                    CommandReply::Failed(Failure::SessionExpired) => {
+                        // The commands that have never run move to a new session.
+                        let mut waiting = client.waiting.clone();
+                        waiting.retain(|number| !host.executed.contains_key(&client.command(*number).path));
+                        *client = Client { waiting, ..Client::new(id, host) };
+                        break;
+                    }
+                    CommandReply::Failed(Failure::KeysFull) if client.waiting.first() == Some(&number) => {
+                        let key = session::SessionKey::parse(format!("{}.0.0", client.session).as_bytes()).unwrap();
+                        let own = host.table.records().iter().filter(|entry| entry.key().starts_with(&key.session()));
+                        assert!(own.count() <= 1, "seed {seed}: {} waits for itself", client.session);
+                    }
+                    CommandReply::Failed(Failure::KeysFull | Failure::BatchBudget) => {}
+                    _ => _ = client.waiting.remove(&number),
+                }
+            }
+        }
+        // Whether a command exceeds the batch's budget depends on the index.
+        host.sessions.index += rng.u64(..2);
+    }
+    assert!(clients.iter().all(|client| client.waiting.is_empty()), "seed {seed}: a command never completes");
+}
+
 #[test]
-fn a_command_in_a_session_is_executed_at_most_once() {
+fn a_command_in_a_session_is_executed_at_most_once_and_completes() {
     let counts: Vec<[usize; 4]> = (0..30).map(simulate).collect();
     for kind in 0..4 {
         assert!(counts.iter().map(|counts| counts[kind]).sum::<usize>() > 100, "outcome {kind} is too rare");
@@ -256,7 +294,7 @@ fn anonymous_callers_fill_only_their_own_share() {
         assert_eq!(host.send("a", "other", "/3"), "executed");
         assert_eq!(host.send("a", "rlseq.c1.5.3.0.0", "/4"), "executed");
         assert_eq!(host.send("", "rlseq.c1.5.1.1.1", "/2"), "executed", "the acknowledgement frees space");
-        assert_eq!(IdempotencyTable::restore_backup(host.table.records()).unwrap().anonymous().keys, 1);
+        assert_eq!(IdempotencyTable::restore_backup(host.table.records(), true).unwrap().anonymous().keys, 1);
     }
 }
 
@@ -267,8 +305,62 @@ fn a_late_command_runs_although_its_session_has_filled_the_table() {
         host.send("a", &format!("rlseq.c1.5.1.{number}.{acknowledged}"), &format!("/{number}"))
     };
     assert_eq!([4, 5, 6].map(|number| send(number, 0)), ["executed", "executed", "KeysFull"]);
-    assert_eq!([0, 1, 2, 3].map(|number| send(number, 0)), ["executed", "executed", "executed", "KeysFull"]);
-    assert_eq!([send(3, 3), send(6, 6)], ["executed", "executed"]);
+    assert_eq!([1, 0, 1].map(|number| send(number, 0)), ["KeysFull", "executed", "KeysFull"]);
+    assert_eq!([send(1, 1), send(3, 3), send(6, 3), send(6, 6)], ["executed", "executed", "KeysFull", "executed"]);
+}
+
+#[test]
+fn late_commands_exceed_the_size_limit_by_a_bounded_amount() {
+    let mut host = Host::new(IdempotencyLimits { bytes_max: 700, ..LIMITS });
+    let mut send = |id: u8, number: u8, kind: &str| {
+        host.send("a", &format!("rlseq.c1.5.{id}.{number}.0"), &format!("/{id}/{number}/{kind}"))
+    };
+    assert_eq!([send(1, 1, "plain"), send(2, 1, "plain"), send(3, 1, "plain"), send(4, 1, "huge")], ["executed"; 4]);
+    assert_eq!([send(4, 0, "plain"), send(3, 0, "huge"), send(2, 0, "plain")], ["executed", "executed", "KeysFull"]);
+}
+
+#[test]
+fn a_session_that_never_acknowledges_blocks_others_for_one_window() {
+    for limits in [IdempotencyLimits { keys_max: 3, ..LIMITS }, IdempotencyLimits { bytes_max: 30_000, ..LIMITS }] {
+        let mut host = Host::new(limits);
+        // Command 0 never arrives.
+        let send = |host: &mut Host, n: u8| host.send("a", &format!("rlseq.c1.5.1.{n}.0"), &format!("/{n}/large"));
+        assert_eq!([1, 2].map(|number| send(&mut host, number)), ["executed"; 2]);
+        host.now_ms += 60;
+        assert_eq!(send(&mut host, 2), "replayed", "which keeps the session open");
+        for _ in 0..10 {
+            host.now_ms += 10;
+            assert_eq!([send(&mut host, 3), host.send("b", "key", "/other")], ["KeysFull"; 2]);
+            host.load_snapshot();
+        }
+        host.now_ms += 1;
+        assert_eq!([send(&mut host, 3), host.send("b", "key", "/other")], ["SessionExpired", "executed"]);
+    }
+}
+
+#[test]
+fn a_backup_with_sessions_is_invalid_in_a_cluster_without_them() {
+    let mut host = Host::new(LIMITS);
+    host.send("a", "key", "/0");
+    let mut records = host.table.records().clone();
+    records.insert(Entry::new(b"\0key", host.table.records().get(b"key").unwrap().value()));
+    assert!(IdempotencyTable::restore_backup(&records, false).is_err());
+    assert_eq!(IdempotencyTable::restore_backup(&records, true).unwrap().keys(), 1);
+    host.send("a", "rlseq.c1.5.1.0.0", "/1");
+    assert!(IdempotencyTable::restore_backup(host.table.records(), false).is_err());
+}
+
+#[test]
+fn a_backups_unexpired_keys_must_be_within_the_limits() {
+    let mut host = Host::new(IdempotencyLimits { keys_max: 100, ..LIMITS });
+    host.apply(&Vec::from_iter((0..99).map(|n| command("a", &format!("a{n}"), &format!("/a{n}")))));
+    host.send("", "anonymous", "/large");
+    let fit = |now_ms, keys_max, bytes_max| {
+        host.table.clone().fit_backup(now_ms, &IdempotencyLimits { keys_max, bytes_max, ..LIMITS })
+    };
+    assert_eq!([fit(1_100, 99, 21_000), fit(1_101, 1, 1)], [Ok(()), Ok(())]);
+    assert!(fit(1_100, 98, 21_000).unwrap_err().contains("raise idempotency_keys_max"));
+    assert!(fit(1_100, 99, 20_000).unwrap_err().contains("raise idempotency_bytes_max"));
 }
 
 #[test]

@@ -65,9 +65,14 @@ impl Mount {
                  first"
             )));
         }
-        let Ok(idempotency) = IdempotencyTable::restore_backup(&records) else {
+        let Ok(mut idempotency) = IdempotencyTable::restore_backup(&records, now.has(Feature::ClientSessions)) else {
             return Ok(Err("the backup's idempotency keys can't be read".into()));
         };
+        if now.has(Feature::IdempotencyLimits)
+            && let Err(why) = idempotency.fit_backup(now.time_ms, &self.module.active.activation.idempotency)
+        {
+            return Ok(Err(why));
+        }
         let schema = about.schema;
         let migration = head.migration.or_else(|| (order.schema != schema).then(|| Migration::from(order.schema)));
         let mut restored = Mount {
