@@ -59,6 +59,11 @@ impl Refusal {
         !matches!(ProblemType::named(&self.kind), Some(ProblemType::Overloaded | ProblemType::ModuleBusy))
     }
 
+    /// Whether the module has no space for the idempotency key, which also shows that it has no record of it.
+    pub(crate) fn is_keys_full(&self) -> bool {
+        self.kind == ProblemType::IdempotencyKeysFull.name()
+    }
+
     /// Whether one request of a batch may have caused the rejection.
     pub(crate) fn may_be_caused_by_one_request(&self) -> bool {
         matches!(self.status, Some(400 | 403 | 413 | 414 | 431))

@@ -204,7 +204,7 @@ impl Builder {
         let shared = Arc::new(Shared {
             queue: Arc::new(Queue::new(self.waiting_bytes_max, BulkLimits { requests, bytes: self.bulk_bytes })),
             cluster: Cluster::new(nodes, self.connect_timeout),
-            keys: Arc::new(Keys::new()?),
+            keys: Keys::new()?,
             generates_keys: self.idempotency_keys,
             plain: !self.batching,
             retries: self.retries,

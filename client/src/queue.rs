@@ -54,6 +54,9 @@ pub(crate) struct Item {
     pub(crate) repeatable: bool,
     /// An earlier attempt may have been applied.
     pub(crate) in_doubt: bool,
+    /// The key may have been recorded, so its acknowledgement isn't updated: if the cluster has been restored to a level
+    /// without sessions, the retry would have a different ordinary key.
+    pub(crate) keeps_key: bool,
     /// If the commands are in a client session: their lease, and the sequence number of the first.
     pub(crate) lease: Option<(Arc<Lease>, u64)>,
 }
@@ -197,7 +200,8 @@ impl Queue {
         let sequence = inner.next_sequence;
         let place = inner.callers.vacant_key();
         let ticket = Ticket { place, sequence };
-        let item = Item { ticket, load, batch_max: usize::MAX, tries: 0, repeatable, in_doubt: false, lease: None };
+        let (in_doubt, keeps_key) = (false, false);
+        let item = Item { ticket, load, batch_max: usize::MAX, tries: 0, repeatable, in_doubt, keeps_key, lease: None };
         let is_sent_alone = item.is_sent_alone();
         let state = State::Waiting(item);
         inner.callers.insert(Caller { sequence, bytes, kind, waker: None, state, doubt: false, refusal: None });
@@ -290,6 +294,7 @@ impl Queue {
             let Some(caller) = inner.caller(ticket) else { continue };
             caller.doubt |= doubt && caller.kind == Kind::Command;
             item.in_doubt = caller.doubt;
+            item.keeps_key |= doubt;
             caller.refusal = Some(refusal.clone());
             caller.state = State::Resting(item);
             resting.push(ticket);

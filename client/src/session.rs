@@ -1,9 +1,14 @@
 //! Generates idempotency keys. From feature level 4 they belong to a client session, in which each key also
 //! acknowledges the responses that have arrived, so that the cluster can drop them. Otherwise they are ordinary keys.
 //! `docs/reference/http.md` describes the protocol.
+//!
+//! Each module gets its own session, so that a command that is stuck in one module doesn't hold back the
+//! acknowledgements to another. The module is guessed from the path. A wrong guess is safe, because any module accepts
+//! any session.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,9 +17,10 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::queue::Item;
 
+const PREFIX: &str = "rlseq.";
 /// The feature level that has client sessions.
 const LEVEL: u32 = 4;
 /// How long ordinary keys are used before the status is read again: if the cluster has no sessions, and if no node
@@ -24,21 +30,21 @@ const ASK_AGAIN_SOON: Duration = Duration::from_secs(1);
 /// Enough for most keys, so that writing one doesn't reallocate.
 const KEY_BYTES: usize = 72;
 
-/// A client's source of keys. Sequence numbers continue from one session to the next.
+/// A client's source of keys.
 #[derive(Debug)]
 pub(crate) struct Keys {
     random: u128,
-    state: Mutex<State>,
-    /// Only one task reads the status at a time; the others wait for its result.
-    asking: tokio::sync::Mutex<()>,
+    /// Distinguishes ordinary keys, and sessions.
+    counter: AtomicU64,
+    /// Stays locked while the status is read, so that other tasks wait for the result.
+    sessions: tokio::sync::Mutex<Arc<Sessions>>,
 }
 
+/// The sessions for new commands.
 #[derive(Debug, Default)]
-struct State {
-    next: u64,
-    /// The first sequence number of each [`Lease`].
-    pending: BTreeSet<u64>,
-    session: Option<Arc<Session>>,
+struct Sessions {
+    /// By the module's path, without a trailing slash. Either empty, or has an entry for the empty path.
+    by_module: BTreeMap<String, Arc<Session>>,
     /// Set if no session is available.
     ordinary_until: Option<Instant>,
 }
@@ -47,16 +53,25 @@ struct State {
 struct Session {
     /// What precedes the sequence number in a key.
     prefix: String,
-    /// The paths of the modules when the session began.
-    modules: Vec<String>,
+    began: Instant,
+    /// Half of the module's window. No session expires before it is a window old, so a new command has the other half
+    /// for its retries.
+    lifetime: Duration,
+    has_ended: AtomicBool,
+    numbers: Mutex<Numbers>,
 }
 
-/// Consecutive sequence numbers. Dropping the lease allows them to be acknowledged.
+#[derive(Debug, Default)]
+struct Numbers {
+    next: u64,
+    /// How many [`Lease`]s begin at each sequence number.
+    pending: BTreeMap<u64, usize>,
+}
+
+/// Keeps the sequence numbers from `first` on from being acknowledged, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    keys: Arc<Keys>,
-    /// None for ordinary keys.
-    session: Option<Arc<Session>>,
+    session: Arc<Session>,
     pub(crate) first: u64,
 }
 
@@ -72,6 +87,12 @@ struct Status {
 #[derive(Deserialize)]
 struct Module {
     path: String,
+    idempotency: Idempotency,
+}
+
+#[derive(Deserialize)]
+struct Idempotency {
+    window_ms: u64,
 }
 
 /// Adds an empty idempotency key, which no caller can send. [`Keys::assign`] fills it in.
@@ -91,119 +112,193 @@ pub(crate) fn blank_key(command: &mut Request) -> &mut Vec<u8> {
     key
 }
 
+/// Notes that the item was rejected. Returns false if only the caller can retry it usefully, because the key is the
+/// caller's own and needs a newer acknowledgement.
+pub(crate) fn note_rejection(item: &mut Item, refusal: &Refusal) -> bool {
+    if !refusal.is_keys_full() {
+        return true;
+    }
+    item.keeps_key = false;
+    let is_session_key =
+        |header: &Header| header.name == IDEMPOTENCY_KEY && header.value.starts_with(PREFIX.as_bytes());
+    item.lease.is_some() || !item.load.requests().iter().flat_map(|command| &command.headers).any(is_session_key)
+}
+
 impl Keys {
     pub(crate) fn new() -> Result<Keys, Error> {
         let mut random = [0; 16];
         getrandom::fill(&mut random)
             .map_err(|error| Error::Invalid(format!("can't get random bytes from the operating system: {error}")))?;
-        Ok(Keys { random: u128::from_le_bytes(random), state: Mutex::default(), asking: tokio::sync::Mutex::new(()) })
+        Ok(Keys { random: u128::from_le_bytes(random), counter: AtomicU64::new(0), sessions: Default::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The lowest sequence number whose response may still be needed.
-    pub(crate) fn acknowledged(&self) -> u64 {
-        let state = self.lock();
-        state.pending.first().copied().unwrap_or(state.next)
-    }
-
-    /// Reserves `count` sequence numbers, at least one. Starts a session if there is none and the cluster allows it.
-    pub(crate) async fn lease(self: &Arc<Self>, cluster: &Cluster, count: usize) -> Lease {
-        let session = self.session(cluster).await;
-        let mut state = self.lock();
-        let first = state.next;
-        state.next += count as u64;
-        state.pending.insert(first);
-        Lease { keys: self.clone(), session, first }
-    }
-
-    async fn session(&self, cluster: &Cluster) -> Option<Arc<Session>> {
-        let _turn = self.asking.lock().await;
-        {
-            let state = self.lock();
-            if state.session.is_some() || state.ordinary_until.is_some_and(|until| Instant::now() < until) {
-                return state.session.clone();
-            }
+    /// Reserves a sequence number for a command with a blank key. If there is no session, fills in an ordinary key.
+    pub(crate) async fn lease(&self, cluster: &Cluster, command: &mut Request) -> Option<Lease> {
+        let sessions = self.sessions(cluster, |sessions| sessions.is_current(command, Instant::now())).await;
+        let lease = sessions.of(command).map(|session| session.lease(1));
+        if lease.is_none() {
+            self.write_ordinary(command);
         }
-        let response = cluster.status_of_target().await;
-        let status = response.as_ref().and_then(|body| serde_json::from_slice::<Status>(body).ok());
-        let session = status.filter(|status| status.level >= LEVEL).map(|status| {
-            let prefix = format!("rlseq.{}.{}.{:x}.", status.cluster_id, status.commit_index, self.random as u64);
-            Arc::new(Session { prefix, modules: status.modules.into_iter().map(|module| module.path).collect() })
-        });
-        let mut state = self.lock();
-        let pause = if response.is_some() { ASK_AGAIN_AFTER } else { ASK_AGAIN_SOON };
-        state.ordinary_until = session.is_none().then(|| Instant::now() + pause);
-        state.session.clone_from(&session);
-        session
+        lease
+    }
+
+    /// Returns the sessions. Reads the status first, unless they are `current`.
+    async fn sessions(&self, cluster: &Cluster, current: impl FnOnce(&Sessions) -> bool) -> Arc<Sessions> {
+        let mut sessions = self.sessions.lock().await;
+        if !current(&sessions) {
+            let began = Instant::now();
+            let response = cluster.status_of_target().await;
+            let status = response.as_ref().and_then(|body| serde_json::from_slice::<Status>(body).ok());
+            let pause = if response.is_some() { ASK_AGAIN_AFTER } else { ASK_AGAIN_SOON };
+            *sessions = Arc::new(match status.filter(|status| status.level >= LEVEL) {
+                Some(status) => self.renew(&sessions, &status, began),
+                None => Sessions { by_module: BTreeMap::new(), ordinary_until: Some(Instant::now() + pause) },
+            });
+        }
+        sessions.clone()
+    }
+
+    /// Starts a session for each module that has no current one.
+    fn renew(&self, old: &Sessions, status: &Status, began: Instant) -> Sessions {
+        let modules = status.modules.iter();
+        let modules = modules.map(|module| (module.path.trim_end_matches('/'), module.idempotency.window_ms));
+        let mut windows: BTreeMap<&str, u64> = modules.collect();
+        let shortest = windows.values().copied().min().unwrap_or(u64::MAX);
+        windows.entry("").or_insert(shortest);
+        let session = |(path, window_ms): (&str, u64)| {
+            let kept = old.by_module.get(path).filter(|session| session.is_current(began)).cloned();
+            let session = kept.unwrap_or_else(|| {
+                let id = (self.random as u64).wrapping_add(self.counter.fetch_add(1, Relaxed));
+                Arc::new(Session {
+                    prefix: format!("{PREFIX}{}.{}.{id:x}.", status.cluster_id, status.commit_index),
+                    began,
+                    lifetime: Duration::from_millis(window_ms / 2),
+                    has_ended: AtomicBool::new(false),
+                    numbers: Mutex::default(),
+                })
+            });
+            (path.to_owned(), session)
+        };
+        Sessions { by_module: windows.into_iter().map(session).collect(), ordinary_until: None }
     }
 
     /// Fills in the blank keys of commands that are about to be sent, and updates the acknowledgement in retries.
-    pub(crate) async fn assign(self: &Arc<Self>, cluster: &Cluster, items: &mut [Item]) {
-        let blank = |item: &Item| item.load.requests().iter().filter(|command| has_blank_key(command)).count();
-        let count = items.iter().map(blank).sum();
-        if count > 0 {
-            let lease = Arc::new(self.lease(cluster, count).await);
-            let mut next = lease.first;
-            for item in items.iter_mut() {
-                let (count, commands) = (blank(item), item.load.requests_mut());
-                if count == commands.len() && lease.session.as_ref().is_some_and(|session| session.suits(commands)) {
-                    item.lease = Some((lease.clone(), next));
-                } else {
-                    let blank = commands.iter_mut().filter(|command| has_blank_key(command));
-                    blank.zip(next..).for_each(|(command, number)| self.write_ordinary(blank_key(command), number));
-                }
-                next += count as u64;
-            }
+    pub(crate) async fn assign(&self, cluster: &Cluster, items: &mut [Item]) {
+        // A retry stops sharing its lease, so that the commands before it can be acknowledged.
+        for (lease, first) in items.iter_mut().filter_map(|item| item.lease.as_mut()) {
+            *lease = Arc::new(lease.starting_at(*first));
         }
-        let acknowledged = self.acknowledged();
-        // A key that may have been recorded stays the same, in case the cluster is restored to a level without sessions.
-        for item in items.iter_mut().filter(|item| !item.in_doubt) {
+        let commands = || items.iter().flat_map(|item| item.load.requests()).filter(|command| has_blank_key(command));
+        let current = |sessions: &Sessions| {
+            let now = Instant::now();
+            commands().all(|command| sessions.is_current(command, now))
+        };
+        if commands().next().is_some() {
+            let sessions = self.sessions(cluster, current).await;
+            self.number(&sessions, items);
+        }
+        for item in items.iter_mut().filter(|item| !item.keeps_key) {
             let Some((lease, first)) = &item.lease else { continue };
             for (command, number) in item.load.requests_mut().iter_mut().zip(*first..) {
-                lease.write(blank_key(command), number, acknowledged);
+                lease.write(command, number);
             }
         }
     }
 
-    fn write_ordinary(&self, key: &mut Vec<u8>, number: u64) {
-        write!(key, "{:032x}-{number:x}", self.random).expect("writing to memory can't fail");
+    /// Gives the items with blank keys sequence numbers or ordinary keys. Neighbours in one session share a lease.
+    fn number(&self, sessions: &Sessions, mut items: &mut [Item]) {
+        let of_items: Vec<_> = items.iter().map(|item| sessions.of_all(item.load.requests())).collect();
+        for same in of_items.chunk_by(|a, b| a.map(Arc::as_ptr) == b.map(Arc::as_ptr)) {
+            let neighbours = items.split_off_mut(..same.len()).expect("there is one for each item");
+            let Some(session) = same[0] else {
+                let commands = neighbours.iter_mut().flat_map(|item| item.load.requests_mut());
+                commands.filter(|command| has_blank_key(command)).for_each(|command| self.write_ordinary(command));
+                continue;
+            };
+            let lease = Arc::new(session.lease(neighbours.iter().map(|item| item.load.requests().len()).sum()));
+            let mut next = lease.first;
+            for item in neighbours {
+                item.lease = Some((lease.clone(), next));
+                next += item.load.requests().len() as u64;
+            }
+        }
+    }
+
+    fn write_ordinary(&self, command: &mut Request) {
+        let number = self.counter.fetch_add(1, Relaxed);
+        write!(blank_key(command), "{:032x}-{number:x}", self.random).expect("writing to memory can't fail");
+    }
+}
+
+impl Sessions {
+    /// The session of the module with the longest path that matches.
+    fn of(&self, command: &Request) -> Option<&Arc<Session>> {
+        let mut paths = std::iter::successors(Some(command.path.as_str()), |path| Some(path.rsplit_once('/')?.0));
+        paths.find_map(|path| self.by_module.get(path))
+    }
+
+    /// None unless all commands have blank keys and are for one module. A session can expire in one module and not in
+    /// another, and an explicit batch that has been applied in part can't be sent again in a new session.
+    fn of_all(&self, commands: &[Request]) -> Option<&Arc<Session>> {
+        let (first, others) = commands.split_first().filter(|_| commands.iter().all(has_blank_key))?;
+        let session = self.of(first)?;
+        others.iter().all(|other| self.of(other).is_some_and(|own| Arc::ptr_eq(own, session))).then_some(session)
+    }
+
+    /// Whether the command can get a key without reading the status.
+    fn is_current(&self, command: &Request, now: Instant) -> bool {
+        match self.of(command) {
+            Some(session) => session.is_current(now),
+            None => self.ordinary_until.is_some_and(|until| now < until),
+        }
     }
 }
 
 impl Session {
-    /// Whether the commands are for one module. A session can expire in one module and not in another, and an explicit
-    /// batch that has been applied in part can't be sent again in a new session.
-    fn suits(&self, commands: &[Request]) -> bool {
-        let module = |command: &Request| {
-            let serves = |path: &&String| {
-                command.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-            };
-            self.modules.iter().filter(serves).max_by_key(|path| path.len())
-        };
-        commands.windows(2).all(|pair| module(&pair[0]) == module(&pair[1]))
+    fn is_current(&self, now: Instant) -> bool {
+        !self.has_ended.load(Relaxed) && now.duration_since(self.began) < self.lifetime
+    }
+
+    fn numbers(&self) -> MutexGuard<'_, Numbers> {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reserves `count` sequence numbers, at least one.
+    fn lease(self: &Arc<Self>, count: usize) -> Lease {
+        let mut numbers = self.numbers();
+        let first = numbers.next;
+        numbers.next += count as u64;
+        numbers.pending.insert(first, 1);
+        Lease { session: self.clone(), first }
     }
 }
 
 impl Lease {
-    /// Writes the key for one of the lease's numbers.
-    pub(crate) fn write(&self, key: &mut Vec<u8>, number: u64, acknowledged: u64) {
-        let Some(session) = &self.session else { return self.keys.write_ordinary(key, number) };
-        key.extend_from_slice(session.prefix.as_bytes());
+    /// Another lease, from one of this lease's numbers on.
+    fn starting_at(&self, first: u64) -> Lease {
+        *self.session.numbers().pending.entry(first).or_default() += 1;
+        Lease { session: self.session.clone(), first }
+    }
+
+    /// Writes the key for one of the lease's numbers, with the latest acknowledgement.
+    pub(crate) fn write(&self, command: &mut Request, number: u64) {
+        let acknowledged = *self.session.numbers().pending.keys().next().expect("this lease is pending");
+        let key = blank_key(command);
+        key.extend_from_slice(self.session.prefix.as_bytes());
         write!(key, "{number}.{acknowledged}").expect("writing to memory can't fail");
     }
 
-    /// Makes later leases start a new session, because the cluster has ended this lease's.
+    /// Makes later commands start a new session, because the cluster has ended this lease's.
     pub(crate) fn end_session(&self) {
-        let is_own = |current: &mut Arc<Session>| self.session.as_ref().is_some_and(|own| Arc::ptr_eq(own, current));
-        self.keys.lock().session.take_if(is_own);
+        self.session.has_ended.store(true, Relaxed);
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.keys.lock().pending.remove(&self.first);
+        let pending = &mut self.session.numbers().pending;
+        if let Some(others @ 1..) = pending.remove(&self.first).map(|leases| leases - 1) {
+            pending.insert(self.first, others);
+        }
     }
 }

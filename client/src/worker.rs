@@ -15,7 +15,7 @@ use crate::exchange::{Exchange, Outcome};
 use crate::http::Connection;
 use crate::queue::{Flight, Item, Kind, Payload, Queue};
 use crate::reply::Received;
-use crate::session::{Keys, blank_key};
+use crate::session::{Keys, blank_key, note_rejection};
 
 /// After this long without a response, the worker checks whether another node has become the leader.
 const LEADER_CHECK_AFTER: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const LEADER_CHECK_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct Shared {
     pub(crate) queue: Arc<Queue>,
     pub(crate) cluster: Cluster,
-    pub(crate) keys: Arc<Keys>,
+    pub(crate) keys: Keys,
     /// Whether commands without an idempotency key get one.
     pub(crate) generates_keys: bool,
     /// Send single requests as plain HTTP requests instead of batches.
@@ -234,7 +234,7 @@ impl Worker {
             }
             if self.shared.retries && matches!(item.load, Payload::One(_)) && part.is_refused() {
                 let problem = part.problem(0).filter(|problem| problem.is_retryable(item.repeatable));
-                if let Some(problem) = problem {
+                if let Some(problem) = problem.filter(|problem| note_rejection(&mut item, &problem.refusal)) {
                     let alike = &mut refused[usize::from(problem.unknown)];
                     alike.get_or_insert_with(|| (problem, Vec::new())).1.push(item);
                     continue;
@@ -261,7 +261,7 @@ impl Worker {
 
     /// Handles a definite rejection of the whole batch.
     async fn refused(&mut self, Problem { refusal, wait, .. }: Problem) {
-        let is_retryable = refusal.is_retryable();
+        let is_retryable = refusal.is_retryable() && self.items.iter_mut().all(|item| note_rejection(item, &refusal));
         let count = self.items.len();
         if refusal.may_be_caused_by_one_request() && count > 1 {
             // Bisect the batch to isolate the request that caused the rejection.

@@ -167,3 +167,48 @@ test('a worker that stops gives back what it has, and one without rights ends', 
   const { items } = await (await client.fetch('/mail')).json();
   assert.deepEqual(items.map(({ data, claim, error }) => [data, claim, error]), [['a', null, null], ['b', null, null]]);
 });
+
+/**
+ * Replaces the network with a cluster that has client sessions. `respond` may return a failure for a write.
+ * Returns a client, and the writes that it has sent.
+ * @param {import('node:test').TestContext} t
+ * @param {(path: string) => Promise<Response | undefined> | Response | undefined} respond
+ */
+function withSessions(t, respond) {
+  const modules = Object.entries({ '/': 600_000, '/short': 1_000 }).map(([path, window_ms]) => ({ path, idempotency: { window_ms } }));
+  /** @type {{ path: string, session: string, numbers: string }[]} */
+  const writes = [];
+  t.mock.method(globalThis, 'fetch', async (url, { headers }) => {
+    const path = new URL(url).pathname;
+    if (path === '/_/status') return Response.json({ level: 4, cluster_id: 'c1', commit_index: 5, modules });
+    const fields = headers.get('idempotency-key').split('.');
+    writes.push({ path, session: fields[3], numbers: fields.slice(4).join('.') });
+    return (await respond(path)) ?? new Response();
+  });
+  return { client: new Client(Array(4).fill('http://127.0.0.1')), writes };
+}
+
+test('a write in doubt keeps its key until the table is full', async (t) => {
+  const problem = (status, code, outcome) => Response.json({ type: `/_/problems/${code}`, outcome }, { status });
+  const failures = [problem(504, 'timeout', 'unknown'), problem(503, 'overloaded', 'rejected'), problem(503, 'idempotency-keys-full', 'rejected')];
+  const { client, writes } = withSessions(t, (path) => (path === '/b' ? first.then(() => failures.shift()) : undefined));
+  const first = client.fetch('/a', { method: 'PUT' });
+  await client.fetch('/b', { method: 'PUT' });
+  assert.deepEqual(writes.map(({ numbers }) => numbers), ['0.0', '1.0', '1.0', '1.0', '1.1']);
+});
+
+test('each module has its own session, for half of its window', async (t) => {
+  t.mock.timers.enable({ apis: ['Date'], now: 1 });
+  let release;
+  const { client, writes } = withSessions(t, (path) => (path === '/short/stuck' ? new Promise((resolve) => (release = resolve)) : undefined));
+  const stuck = client.fetch('/short/stuck', { method: 'PUT' });
+  for (const ms of [499, 1, 0]) {
+    for (const path of ['/shorter', '/short?a']) await client.fetch(path, { method: 'PUT' });
+    t.mock.timers.tick(ms);
+  }
+  release();
+  await stuck;
+  const sessions = [...new Set(writes.map(({ session }) => session))];
+  const shown = writes.map(({ session, numbers }) => `${'abc'[sessions.indexOf(session)]}${numbers}`);
+  assert.deepEqual(shown, ['a0.0', 'b0.0', 'a1.0', 'b1.1', 'a2.0', 'b2.2', 'c0.0']);
+});

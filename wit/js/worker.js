@@ -4,6 +4,9 @@
  * @import * as worker from './worker.js'
  * @typedef {{ id: string, claim: string, attempts: number, data: any }} Claimed
  * @typedef {{ claim: string, abort: AbortController, done?: Promise<void> }} Held
+ * @typedef {{ prefix: string, until: number, next: number, pending: Set<number> }} Session `prefix` precedes the sequence
+ *   number in a key. `pending` has the numbers of the writes in flight, in ascending order. `until` ends its use for new writes.
+ * @typedef {{ byModule: Map<string, Session>, ordinaryUntil: number }} Sessions By path, without a trailing slash.
  * @typedef {{ what: 'done', body: any } | { what: 'failed', body: { error: string } }} Outcome
  */
 
@@ -52,17 +55,43 @@ async function read(response) {
   return body;
 }
 
+/** @type {(ms: number) => Sessions} */
+const ordinaryKeysFor = (ms) => ({ byModule: new Map(), ordinaryUntil: Date.now() + ms });
+
 /**
- * Starts a client session, and returns what precedes the sequence number in its idempotency keys. Returns undefined if
- * the cluster has no sessions, or doesn't show its status to this client. Rejects if the node doesn't respond.
- * @type {(url: string, headers: Record<string, string>) => Promise<string | undefined>}
+ * Starts a client session for each module that has no current one. Separate sessions keep a write that is stuck in one
+ * module from holding back the acknowledgements to another. Starts none if the cluster has no sessions, or doesn't show
+ * its status to this client. Rejects if the node doesn't respond.
+ * @type {(old: Sessions, url: string, headers: Record<string, string>) => Promise<Sessions>}
  */
-async function startSession(url, headers) {
+async function renewSessions(old, url, headers) {
+  const began = Date.now();
   const response = await fetch(new URL('/_/status', url), { headers, signal: AbortSignal.timeout(STATUS_MS) });
   const status = await read(response).catch(() => undefined);
-  if (!(status?.level >= SESSION_LEVEL && status.commit_index)) return undefined;
-  const [id] = crypto.getRandomValues(new BigUint64Array(1));
-  return `rlseq.${status.cluster_id}.${status.commit_index}.${id.toString(16)}.`;
+  if (!(status?.level >= SESSION_LEVEL && status.commit_index)) return ordinaryKeysFor(ASK_AGAIN_MS);
+  /** @type {Map<string, number>} */
+  const windows = new Map();
+  for (const { path, idempotency } of status.modules) windows.set(path.replace(/\/$/, ''), idempotency.window_ms);
+  if (!windows.has('')) windows.set('', Math.min(...windows.values()));
+  const byModule = new Map();
+  for (const [path, windowMs] of windows) {
+    const known = old.byModule.get(path);
+    const [id] = crypto.getRandomValues(new BigUint64Array(1));
+    const prefix = `rlseq.${status.cluster_id}.${status.commit_index}.${id.toString(16)}.`;
+    // No session expires before it is a window old, so a new write has the other half for its retries.
+    const until = began + windowMs / 2;
+    byModule.set(path, known && began < known.until ? known : { prefix, until, next: 0, pending: new Set() });
+  }
+  return { byModule, ordinaryUntil: 0 };
+}
+
+/**
+ * The session of the module with the longest path that matches. A wrong guess is safe: any module accepts any session.
+ * @type {(sessions: Sessions, path: string) => Session | undefined}
+ */
+function sessionOf({ byModule }, path) {
+  while (path && !byModule.has(path)) path = path.slice(0, path.lastIndexOf('/'));
+  return byModule.get(path);
 }
 
 /** @type {(response: Response) => Promise<boolean>} */
@@ -73,14 +102,14 @@ async function isSessionExpired(response) {
 }
 
 /**
- * Whether a node guarantees that the request had no effect.
- * @type {(body: string) => boolean}
+ * Parses a node's problem document. The outcome `rejected` guarantees that the request had no effect.
+ * @type {(body: string) => { type?: string, outcome?: string }}
  */
-function isRejected(body) {
+function problemOf(body) {
   try {
-    return JSON.parse(body).outcome === 'rejected';
+    return JSON.parse(body) ?? {};
   } catch {
-    return false;
+    return {};
   }
 }
 
@@ -90,17 +119,7 @@ export class Client {
   #headers;
   #log;
   #node = 0;
-  /**
-   * The result of `startSession`, and the time at which to ask again.
-   * @type {{ prefix: Promise<string | undefined>, until: number } | undefined}
-   */
-  #session;
-  #nextNumber = 0;
-  /**
-   * The sequence numbers of the writes in flight. A set keeps them in ascending order.
-   * @type {Set<number>}
-   */
-  #pending = new Set();
+  #sessions = Promise.resolve(ordinaryKeysFor(0));
 
   /**
    * @param {string | string[]} urls
@@ -118,39 +137,39 @@ export class Client {
     const headers = new Headers({ ...this.#headers, ...Object.fromEntries(new Headers(init.headers)) });
     const isQuery = ['GET', 'HEAD'].includes((init.method ?? 'GET').toUpperCase());
     if (isQuery || headers.has('idempotency-key')) return (await this.#retry(path, { ...init, signal }, headers)).response;
-    const number = this.#nextNumber++;
-    this.#pending.add(number);
-    try {
-      for (let sessions = 0; ; sessions++) {
-        const session = this.#currentSession();
-        const prefix = await session.prefix;
-        const ordinary = crypto.randomUUID();
-        const key = () => (prefix ? `${prefix}${number}.${this.#pending.values().next().value}` : ordinary);
-        const { response, inDoubt } = await this.#retry(path, { ...init, signal }, headers, key);
-        if (!prefix || !(await isSessionExpired(response).catch(() => false))) return response;
-        if (this.#session === session) this.#session = undefined;
-        // The write can move to a new session only if no attempt was applied.
-        if (inDoubt) return response;
-        // A new session has failed too, so the status may be that of another cluster behind the same proxy.
-        if (sessions) this.#session = { prefix: Promise.resolve(undefined), until: Date.now() + ASK_AGAIN_MS };
+    for (let sessions = 0; ; sessions++) {
+      const session = await this.#sessionFor(path);
+      if (!session) {
+        const key = crypto.randomUUID();
+        return (await this.#retry(path, { ...init, signal }, headers, () => key)).response;
       }
-    } finally {
-      this.#pending.delete(number);
+      const number = session.next++;
+      session.pending.add(number);
+      const key = () => `${session.prefix}${number}.${session.pending.values().next().value}`;
+      const { response, inDoubt } = await this.#retry(path, { ...init, signal }, headers, key).finally(() => session.pending.delete(number));
+      if (!(await isSessionExpired(response).catch(() => false))) return response;
+      session.until = 0;
+      // The write can move to a new session only if no attempt was applied.
+      if (inDoubt) return response;
+      // A new session has failed too, so the status may be that of another cluster behind the same proxy.
+      if (sessions) this.#sessions = Promise.resolve(ordinaryKeysFor(ASK_AGAIN_MS));
     }
   }
 
-  #currentSession() {
-    if (this.#session && Date.now() < this.#session.until) return this.#session;
-    const ordinaryFor = (/** @type {number} */ ms) => void (session.until = Date.now() + ms);
-    /** @type {{ prefix: Promise<string | undefined>, until: number }} */
-    const session = {
-      prefix: startSession(this.#urls[this.#node], this.#headers).then(
-        (prefix) => prefix ?? ordinaryFor(ASK_AGAIN_MS),
-        () => ordinaryFor(PAUSE_MS),
-      ),
-      until: Infinity,
-    };
-    return (this.#session = session);
+  /**
+   * The session for a new write, or undefined if it gets an ordinary key.
+   * @type {(path: string) => Promise<Session | undefined>}
+   */
+  async #sessionFor(path) {
+    const url = this.#urls[this.#node];
+    const { pathname } = new URL(url + path);
+    const asked = this.#sessions;
+    const known = await asked;
+    const session = sessionOf(known, pathname);
+    if (Date.now() < (session?.until ?? known.ordinaryUntil)) return session;
+    // Concurrent writes share one request for the status.
+    if (this.#sessions === asked) this.#sessions = renewSessions(known, url, this.#headers).catch(() => ordinaryKeysFor(PAUSE_MS));
+    return sessionOf(await this.#sessions, pathname);
   }
 
   /**
@@ -159,10 +178,10 @@ export class Client {
    * @type {(path: string, init: RequestInit, headers: Headers, key?: () => string) => Promise<{ response: Response, inDoubt: boolean }>}
    */
   async #retry(path, { signal, ...init }, headers, key) {
-    for (let tries = 1, inDoubt = false; ; tries++) {
+    for (let tries = 1, inDoubt = false, keepsKey = false; ; tries++) {
       signal?.throwIfAborted();
       // A key that may have been recorded stays the same, in case the cluster is restored to a level without sessions.
-      if (key && !inDoubt) headers.set('idempotency-key', key());
+      if (key && !keepsKey) headers.set('idempotency-key', key());
       const url = this.#urls[this.#node] + path;
       // Not `AbortSignal.any`, with which a long-lived signal would retain every request.
       const request = new AbortController();
@@ -176,10 +195,13 @@ export class Client {
         const isFinal = key && response.headers.has('idempotent-replayed');
         if (isFinal || !UNANSWERED.includes(response.status)) return { response, inDoubt };
         why = await response.text();
-        inDoubt ||= !isRejected(why);
+        const { type, outcome } = problemOf(why);
+        if (outcome !== 'rejected') inDoubt = keepsKey = true;
+        // The key has no record, and a newer acknowledgement may free the space for one.
+        else if (type === '/_/problems/idempotency-keys-full') keepsKey = false;
       } catch (error) {
         why = messageOf(error);
-        inDoubt ||= /** @type {any} */ (error)?.cause?.code !== 'ECONNREFUSED';
+        if (/** @type {any} */ (error)?.cause?.code !== 'ECONNREFUSED') inDoubt = keepsKey = true;
       } finally {
         clearTimeout(timer);
         signal?.removeEventListener('abort', end);

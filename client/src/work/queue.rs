@@ -20,7 +20,7 @@ use crate::cluster::pause;
 use crate::error::{Error, Refusal};
 use crate::reply::{Received, Reply};
 use crate::request::request;
-use crate::session::{blank_key, with_blank_key};
+use crate::session::{Lease, with_blank_key};
 use crate::worker::Shared;
 
 /// A task, as the module returns it from a claim.
@@ -67,23 +67,28 @@ impl Queue {
         command.headers.push(Header { name: "content-type".into(), value: b"application/json".into() });
         let mut command = with_blank_key(command);
         let Shared { keys, cluster, .. } = self.client.shared();
-        let (mut lease, mut in_doubt, mut sessions) = (keys.lease(cluster, 1).await, false, 0);
+        let mut lease = keys.lease(cluster, &mut command).await;
+        // See the fields of `Item` with these names.
+        let (mut in_doubt, mut keeps_key, mut sessions) = (false, false, 0);
         loop {
-            if !in_doubt {
-                lease.write(blank_key(&mut command), lease.first, keys.acknowledged());
+            if let Some(lease) = lease.as_ref().filter(|_| !keeps_key) {
+                lease.write(&mut command, lease.first);
             }
             let received = self.client.send_command(command.clone()).await;
             if let Some(expired) = received.as_ref().ok().filter(|received| received.expired() > 0) {
-                lease.end_session();
+                lease.iter().for_each(Lease::end_session);
                 // No attempt was applied, so the command can move to a new session.
                 if !in_doubt && !expired.is_in_doubt() {
                     sleep(pause(sessions)).await;
-                    (lease, sessions) = (keys.lease(cluster, 1).await, sessions + 1);
+                    (lease, sessions) = (keys.lease(cluster, &mut command).await, sessions + 1);
                     continue;
                 }
             }
             let result = received.and_then(Received::into_reply);
-            in_doubt |= matches!(result, Err(Error::Unknown(_)));
+            let is_unknown = matches!(result, Err(Error::Unknown(_)));
+            let is_full = matches!(&result, Err(Error::Rejected(why) | Error::Unknown(why)) if why.is_keys_full());
+            in_doubt |= is_unknown;
+            keeps_key = (keeps_key || is_unknown) && !is_full;
             match result {
                 Err(Error::Rejected(why) | Error::Unknown(why)) if why.is_retryable() || why.status.is_none() => {
                     tracing::warn!("{}{target}: {why}; trying again", self.path);

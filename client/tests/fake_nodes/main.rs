@@ -392,6 +392,58 @@ async fn a_command_moves_to_a_new_session_only_if_it_was_never_applied() {
     assert_eq!(["/a", "/b", "/c", "/d"].map(|path| fake.executed(path)), [1, 1, 0, 1]);
 }
 
+/// The session, and `SEQUENCE.ACKNOWLEDGED`, of each execution of a path.
+fn session_keys(fake: &Fake, path: &str) -> Vec<(String, String)> {
+    let split = |key: &str| {
+        let fields: Vec<&str> = key.split('.').collect();
+        (fields[..4].join("."), fields[4..].join("."))
+    };
+    let state = fake.state();
+    state.executed.iter().filter(|(own, _)| own == path).map(|(_, key)| split(key.as_ref().unwrap())).collect()
+}
+
+#[tokio::test]
+async fn a_retry_in_doubt_acknowledges_again_once_the_table_is_full() {
+    let fake = Fake::start(1).await;
+    fake.state().level = 4;
+    let client = fake.builder().idempotency_keys(true).connections(1).build().unwrap();
+    // Both commands share a lease and are in doubt. The first completes, and the second finds the table full.
+    fake.fault(0, Fault::BreakOff);
+    let (first, second) = (client.command(put("/a")), client.command(put("/b")));
+    fake.fault(0, Fault::FullLast);
+    assert!(join_all([first, second]).await.iter().all(Result::is_ok));
+    let numbers: Vec<String> = session_keys(&fake, "/b").into_iter().map(|(_, numbers)| numbers).collect();
+    assert_eq!(numbers, ["1.0", "1.1"]);
+    fake.fault(0, Fault::FullLast);
+    let own = client.command(with_idempotency_key(put("/c"), "rlseq.c1.0.1.1.0")).await.unwrap_err();
+    assert_eq!(kind(&own), "idempotency-keys-full", "only the caller can update its own key");
+}
+
+#[tokio::test]
+async fn each_module_has_its_own_session_for_half_of_its_window() {
+    let fake = Fake::start(1).await;
+    fake.state().level = 4;
+    fake.state().modules = vec![("/", 600_000), ("/stuck", 600_000), ("/short", 1)];
+    fake.state().retry_after = Some(60);
+    let client = fake.builder().idempotency_keys(true).connections(1).build().unwrap();
+    fake.fault(0, Fault::Refuse(503, "module-busy", "rejected"));
+    let others = async {
+        while fake.state().seen.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        for path in ["/a", "/short/a", "/a", "/short/a"] {
+            client.command(put(path)).await.unwrap();
+        }
+    };
+    tokio::select! {
+        stuck = client.command(put("/stuck/a")) => panic!("{stuck:?}"),
+        () = others => {}
+    }
+    let (root, short) = (session_keys(&fake, "/a"), session_keys(&fake, "/short/a"));
+    assert_eq!((&root[0].0, &root[0].1[..], &root[1].1[..]), (&root[1].0, "0.0", "1.1"));
+    assert!(short[0].0 != short[1].0 && short[0].0 != root[0].0, "{short:?}");
+}
+
 #[tokio::test]
 async fn without_batching_each_request_is_a_plain_one() {
     let fake = Fake::start(1).await;

@@ -26,6 +26,8 @@ pub enum Fault {
     WithholdFirst,
     /// The first request of the batch is in a client session that has ended.
     ExpireFirst,
+    /// The last request of the batch finds no space for its idempotency key.
+    FullLast,
     /// An answer that can't be read.
     Garble,
 }
@@ -37,6 +39,8 @@ pub struct State {
     pub term: u64,
     /// The feature level in the status.
     pub level: u32,
+    /// The path and `idempotency_window_ms` of each module in the status.
+    pub modules: Vec<(&'static str, u64)>,
     pub faults: Vec<VecDeque<Fault>>,
     /// Seconds that a refused client is told to wait.
     pub retry_after: Option<u64>,
@@ -149,13 +153,15 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
     if target == "/_/status" {
         let role = if state.leader == Some(node) { "leader" } else { "follower" };
         let leader = state.leader.map_or("null".to_owned(), |leader| (leader + 1).to_string());
+        let module = |(path, ms): &(&str, u64)| format!(r#"{{"path":"{path}","idempotency":{{"window_ms":{ms}}}}}"#);
         let status = format!(
             r#"{{"node_id":{},"role":"{role}","leader_id":{leader},"term":{},"quarantine":null,"hold":null,
-            "level":{},"cluster_id":"c1","commit_index":{},"modules":[]}}"#,
+            "level":{},"cluster_id":"c1","commit_index":{},"modules":[{}]}}"#,
             node + 1,
             state.term,
             state.level,
-            state.seen.len()
+            state.seen.len(),
+            state.modules.iter().map(module).collect::<Vec<_>>().join(",")
         );
         return Some(response(200, "application/json", "", status.as_bytes()));
     }
@@ -193,14 +199,16 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
     if fault == Some(Fault::Hang) {
         return None;
     }
-    let first = match fault {
+    let failure = match fault {
         Some(Fault::RefuseFirst) => Some((503, "batch-budget", "rejected")),
         Some(Fault::WithholdFirst) => Some((504, "replay-budget", "unknown")),
+        Some(Fault::FullLast) => Some((503, "idempotency-keys-full", "rejected")),
         Some(Fault::ExpireFirst) => Some((500, "client-session-expired", "unknown")),
         _ => None,
     };
-    let refused = usize::from(first.is_some());
-    let executed = requests.iter().skip(refused).map(|(path, key, _)| (path.clone(), key.clone()));
+    let failed = failure.map(|_| if fault == Some(Fault::FullLast) { requests.len() - 1 } else { 0 });
+    let executed = requests.iter().enumerate().filter(|(position, _)| failed != Some(*position));
+    let executed = executed.map(|(_, (path, key, _))| (path.clone(), key.clone()));
     state.executed.extend(executed);
     match fault {
         Some(Fault::BreakOff) => return Some(Vec::new()),
@@ -212,7 +220,7 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
         return Some(response(201, "text/plain", &format!("{place}etag: \"7\"\r\n"), requests[0].0.as_bytes()));
     }
     let reply = |(position, (path, ..)): (usize, &(String, Option<String>, bool))| {
-        if let Some((status, kind, outcome)) = first.filter(|_| position == 0) {
+        if let Some((status, kind, outcome)) = failure.filter(|_| failed == Some(position)) {
             let body = problem(kind, outcome).into_bytes();
             return Reply { status, content_type: "application/problem+json".into(), headers: Vec::new(), body };
         }
