@@ -165,7 +165,7 @@ test('a worker that stops gives back what it has, and one without rights ends', 
   stop.abort();
   await work;
   const { items } = await (await client.fetch('/mail')).json();
-  assert.deepEqual(items.map(({ data, claim, error }) => [data, claim, error]), [['a', null, null], ['b', null, null]]);
+  assert.deepEqual(items.map(({ data, claim, error }) => [data, claim, error]).sort(), [['a', null, null], ['b', null, null]]);
 });
 
 /**
