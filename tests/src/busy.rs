@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::{self, JoinHandle, sleep};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::process::run;
 use crate::{Client, Cluster, paths, wait};
 
-/// Between two attempts while a node is dead.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The range of the pause between two requests.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub struct Busy {
     stop: Arc<AtomicBool>,
@@ -24,16 +25,18 @@ impl Busy {
             let status: serde_json::Value = cluster.client(cluster.leader()).get("/_/status").ok()?.json();
             let admin = status["admin_address"].as_str().expect("an admin listener").to_owned();
             let deploy = ["module", "deploy", module.to_str().expect("text"), "--at", "/busy", "--admin", &admin];
-            run(&deploy, wait::LONG).status.success().then_some(())
+            let fuel = ["--limit", "fuel_per_command=25000000", "--limit", "fuel_frame=25000000"];
+            run(&[&deploy[..], &fuel].concat(), wait::LONG).status.success().then_some(())
         });
         let (stop, addresses) = (Arc::new(AtomicBool::new(false)), cluster.addresses());
         let is_over = stop.clone();
         let client = thread::spawn(move || {
             for address in addresses.iter().cycle().take_while(|_| !is_over.load(Relaxed)) {
                 // It burns all the fuel that a command has.
-                if Client::new(*address).request("POST", "/busy/loop", &[], b"").is_err() {
-                    sleep(PAUSE);
-                }
+                let began = Instant::now();
+                drop(Client::new(*address).request("POST", "/busy/loop", &[], b""));
+                // It is busy half of the time, so that a restarted node can catch up with it.
+                sleep(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
             }
         });
         Busy { stop, client: Some(client) }

@@ -430,7 +430,11 @@ impl Cluster {
                 assert_eq!(digest, shown, "nodes {node} and {} differ at index {index}", s.node_id);
             }
             let first = statuses.first()?;
-            let same = |s: &Status| s.applied_index == first.applied_index && s.last_log_index == s.applied_index;
+            let same = |s: &Status| {
+                s.applied_index == first.applied_index
+                    && s.last_log_index == s.applied_index
+                    && s.state_digest.is_some()
+            };
             (statuses.len() == running && statuses.iter().all(same)).then(|| first.state_digest.clone())?
         });
         converged.unwrap_or_else(|| panic!("not all of {running} nodes applied the same index: {:#?}", self.statuses()))

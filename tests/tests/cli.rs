@@ -192,6 +192,7 @@ fn settings_reach_a_local_clusters_module_and_no_command_line() {
 
 #[test]
 fn a_project_has_the_settings_of_the_last_start() {
+    raftlet_tests::needs::require(&[raftlet_tests::needs::NODE]);
     let directory = tempfile::tempdir().expect("a directory");
     let project = directory.path();
     // It is built already.

@@ -222,7 +222,7 @@ fn modules_at_different_paths_are_isolated() {
     cluster.wait_converged();
     for node in cluster.ids() {
         let log = cluster.log(node);
-        let lines: Vec<&str> = log.lines().filter(|line| line.contains(&id)).collect();
+        let lines: Vec<&str> = log.lines().filter(|line| line.contains(&format!("id=\"{id}\""))).collect();
         assert!(lines.len() == 1 && lines[0].contains("WARN"), "it isn't said again at the next start: {lines:?}");
     }
 }

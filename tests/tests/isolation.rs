@@ -81,6 +81,7 @@ fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
 fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
     let mut cluster = cluster(&[3]);
     (0..6).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
+    (0..10).for_each(|_| put(&cluster, 1, "/slow/kv/a", "a few tasks would not count"));
     operate(&cluster, 1, &["module", "deploy", "--at", "/slow", "--limit", "store_bytes_max=1000000"]);
     cluster.wait_said(3, 0, BEHIND);
     put(&cluster, 3, "/kv/a", "other modules are still served");

@@ -384,11 +384,15 @@ fn is_changing(state: &State, batch: &[u8]) -> bool {
     state.is_outdated(state.context_of_batch(batch).log_id.index, Kind::Batch, batch)
 }
 
-/// Whether a module of this batch has a long queue although each node admits only about two of its batches
-/// (`batcher/src/window.rs`). Either earlier batches have timed out, or this node is behind the others.
+/// How many batches of a slow module all nodes together admit (`batcher/src/window.rs`).
+pub fn admitted_tasks(state: &State) -> usize {
+    2 * state.membership.nodes().count()
+}
+
+/// Whether a module of this batch has a longer queue than admission control allows. Either earlier batches have timed
+/// out, or this node is behind the others.
 fn is_backlogged(state: &State, batch: &[u8]) -> bool {
-    let admitted = || 2 * state.membership.nodes().count();
-    let is_long = |lag: Lag| lag.since.elapsed() > BACKLOG_MAX && lag.tasks >= admitted();
+    let is_long = |lag: Lag| lag.since.elapsed() > BACKLOG_MAX && lag.tasks >= admitted_tasks(state);
     state.any_module_of(batch, |mount| mount.lag.is_some_and(is_long))
 }
 

@@ -29,6 +29,15 @@ fn lag(state: &State, mount: &Mount, commit_index: u64) -> u64 {
     commit_index.max(state.applied_index()).saturating_sub(applied)
 }
 
+/// Whether a module has yet to apply the entry `expected`, which a quorum has. A few tasks don't count, however long they
+/// take: the nodes never finish those of a slow module at the same time.
+fn is_far_behind(state: &State, expected: u64) -> bool {
+    let admitted = raftlet_group::admitted_tasks(state);
+    let mut lags = state.mounts.iter().filter_map(|mount| mount.lag);
+    expected.saturating_sub(state.applied_index()) > admitted as u64
+        || lags.any(|lag| lag.applied.log_id.index < expected && lag.tasks > admitted)
+}
+
 impl Service {
     /// With a `scope`, lists only the modules that serve it.
     pub(super) fn build_status(&self, scope: Option<&Scope>) -> Status {
@@ -129,10 +138,9 @@ impl Service {
         if behind > READY_LAG_MAX {
             return Err(format!("this node has {behind} committed entries left to apply"));
         }
-        // A module that is slow on every node doesn't count, because then no quorum is ahead.
         let tolerance = self.process.config.settings.limits.request_timeout / 2;
         let expected = self.group.consensus.applied_by_quorum(tolerance);
-        if !state.covers(&[], expected) {
+        if is_far_behind(&state, expected) {
             // Without the path, because anybody may read this.
             return Err(format!(
                 "a module on this node is more than {} behind the other nodes; see module_lag in /_/status",
