@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::{Options, START_WITHIN, STOP_WITHIN};
 use raftlet_tests::process::{self, Finished, Process, Signal, is_alive, run};
-use raftlet_tests::{Client, Cluster, Launcher, paths, ports, slots, wait};
+use raftlet_tests::{Client, Cluster, Launcher, needs, paths, ports, slots, wait};
 use serde_json::Value;
 
 const WITHIN: Duration = wait::LONG;
@@ -192,7 +192,7 @@ fn settings_reach_a_local_clusters_module_and_no_command_line() {
 
 #[test]
 fn a_project_has_the_settings_of_the_last_start() {
-    raftlet_tests::needs::require(&[raftlet_tests::needs::NODE]);
+    needs::require(&[needs::NODE]);
     let directory = tempfile::tempdir().expect("a directory");
     let project = directory.path();
     // It is built already.

@@ -15,7 +15,7 @@ const SECTIONS: [(&str, &[&str]); 8] = [
     ("Health", &["ready", "is_leader", "term", "applied_index", "quarantined", "held", "audit", "log_lines"]),
     ("Client requests", &["http_", "read", "replays", "replies_", "unread_", "commands_"]),
     ("Write path", &["queue_", "batch", "bulk_", "commit_", "fsync_", "guest_", "apply_"]),
-    ("Modules", &["store_", "idempotency_"]),
+    ("Modules", &["store_", "idempotency_", "module_"]),
     ("Memory and disk", &["memory_", "disk_", "process_"]),
     ("Raft log and snapshots", &["log_", "snapshot"]),
     ("Peers", &["peer_"]),

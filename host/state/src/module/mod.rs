@@ -42,7 +42,8 @@ pub struct Mount {
     pub since: u64,
     /// When this node created the mount, by its own clock. Not replicated.
     pub created: SystemTime,
-    /// An earlier version had hooks or requested headers, as far as this node knows (`retries.rs`). Not replicated.
+    /// An earlier version had hooks or requested headers, as far as this node knows (`idempotency/retries.rs`).
+    /// Not replicated.
     pub has_prepared: bool,
     /// The index of the last restore that this node has applied, or 0. Not replicated.
     pub restored: u64,
