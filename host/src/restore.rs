@@ -52,6 +52,8 @@ pub struct Restore {
 /// What was restored.
 #[derive(Debug, Clone)]
 pub struct Restored {
+    /// What the operator must do by hand.
+    pub next_steps: String,
     /// The name of the backup that was used.
     pub backup: PathBuf,
     pub summary: Summary,
@@ -109,8 +111,9 @@ impl Restore {
         }
         let settings = self.settings(&summary.header).map_err(RestoreError::Founding)?;
         let cluster = restored_id(summary.header.cluster);
+        let next_steps = next_steps(&summary.header);
         let summary = self.fill(&backup.path, cluster, &settings).await?;
-        Ok(Restored { backup: backup.named.clone(), summary, cluster })
+        Ok(Restored { backup: backup.named.clone(), summary, cluster, next_steps })
     }
 
     /// Returns whether the directory exists. It must be empty, except for partial files of an interrupted restore,
@@ -233,9 +236,21 @@ pub fn ca_notice(dir: &Path) -> String {
     )
 }
 
-/// What the operator must do by hand after a restore.
-pub const NEXT_STEPS: &str = "A backup contains no module settings or secrets: set them again with `raftlet module \
-                              deploy --set`. Scheduled requests are paused until `raftlet schedule resume`.";
+fn next_steps(backup: &Header) -> String {
+    // Only a backup of the whole cluster lists members.
+    let scope = match &backup.mounts[..] {
+        [only] if backup.membership.nodes().next().is_none() => format!(
+            "This is a backup of the module at {} only, so the new cluster has no other modules and no tokens. To \
+             restore it into a running cluster instead, use `raftlet module restore`. ",
+            only.activation.path
+        ),
+        _ => String::new(),
+    };
+    format!(
+        "{scope}A backup contains no module settings or secrets: set them again with `raftlet module deploy --set`. \
+         Scheduled requests are paused until `raftlet schedule resume`."
+    )
+}
 
 /// The number of restores in this state's history.
 pub fn restores(header: &Header) -> u64 {

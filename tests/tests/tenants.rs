@@ -166,6 +166,8 @@ fn a_tenants_operator_can_access_only_its_own_module() {
     put(&cluster, &writer, "/team-a/kv/a", "as it was");
     let file = cluster.data(1).with_extension("of-a").to_str().expect("text").to_owned();
     done(&["snapshot", "save", &file, "--at", "/team-a", "--force"]);
+    let as_cluster = run(&["snapshot", "restore", &file, "--id", "1", "--dir", &format!("{file}.cluster")], wait::LONG);
+    assert!(as_cluster.stdout.contains("a backup of the module at /team-a only"), "{as_cluster:?}");
     assert!(!fs::read(&file).expect("it is saved").windows(7).any(|part| part == b"/team-b"));
     put(&cluster, &writer, "/team-a/kv/a", "a mistake");
     put(&cluster, &writer, "/team-a/kv/b", "a mistake");

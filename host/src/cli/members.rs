@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::hints::Name;
 use super::local::AdminArgs;
 use super::on_this_thread;
-use super::out::{say, say_lines, table};
+use super::out::{complain, say, say_lines, table};
 
 /// Create an invitation (a single-use join token) and print the command that adds a node with it
 ///
@@ -149,5 +149,9 @@ fn show(nodes: Value) -> anyhow::Result<()> {
         [node.id.to_string(), node.address.clone(), state, behind]
     };
     say_lines(table(["node", "peer address", "state", "entries behind"], nodes.iter().map(row)));
+    // Only the leader knows how far the members are.
+    if nodes.iter().all(|node| node.behind.is_none()) {
+        complain("warning: no leader responded, so this list may be outdated; run `raftlet cluster status`");
+    }
     Ok(())
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::out::{counted, say, say_lines, table, time};
 use crate::backup::{self, BackupDir, Source, readable};
-use crate::restore::{NEXT_STEPS, Restore, ca_notice};
+use crate::restore::{Restore, ca_notice};
 use raftlet_state::snapshot::{MountHead, Summary, verify};
 
 /// Selects and decrypts a backup.
@@ -186,7 +186,7 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
     let restored = restore.run().await?;
     say(format_args!("restored {}: {}", restored.backup.display(), describe(&restored.summary)));
     say(ca_notice(&dir));
-    say(NEXT_STEPS);
+    say(&restored.next_steps);
     let (dir, cluster) = (dir.display(), restored.cluster);
     say(format_args!(
         "{dir} is node {id} of the new cluster {cluster:016x}. Start it, then add nodes with `raftlet node invite`:"

@@ -10,7 +10,7 @@ use raftlet_raft::identity::Identity;
 use raftlet_raft::{Bootstrap, Invitation, joining};
 
 use crate::backup::Source;
-use crate::restore::{NEXT_STEPS, Restore, Restored, ca_notice};
+use crate::restore::{Restore, Restored, ca_notice};
 
 fn is_member(config: &NodeConfig) -> bool {
     own_cluster(config).is_some()
@@ -40,14 +40,14 @@ pub async fn restore(config: &NodeConfig, source: Source, reset_clock: bool) -> 
     let NodeConfig { dir, module, founding, .. } = config.clone();
     let (node, address) = (config.id.max(1), advertised(config)?);
     let restore = Restore { source, dir, node, address, module, founding, reset_clock };
-    let Restored { backup, summary, .. } = restore.run().await?;
+    let Restored { backup, summary, next_steps, .. } = restore.run().await?;
     tracing::info!(
         "restored {} up to entry {} from {}",
         raftlet_http::text::counted(summary.keys, "key"),
         summary.header.last.index,
         backup.display()
     );
-    tracing::warn!("{NEXT_STEPS}");
+    tracing::warn!("{next_steps}");
     if config.security.tls_cert.is_none() {
         tracing::warn!("{}", ca_notice(&config.dir));
     }

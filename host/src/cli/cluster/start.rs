@@ -21,7 +21,7 @@ use crate::cli::out::{complain, counted, event, say, say_lines, table};
 use crate::cli::signals::EndSignals;
 use crate::cli::snapshot::BackupArgs;
 use crate::cli::sources::Shared;
-use crate::restore::{NEXT_STEPS, Restore, Restored, ca_notice};
+use crate::restore::{Restore, Restored, ca_notice};
 use raftlet_client::Url;
 use raftlet_config::{ConfigError, Founding};
 use raftlet_group::read_module;
@@ -115,7 +115,7 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
         let source = key.of(backup);
         let (dir, module, founding) = (cluster_dir.node(1), module.clone(), founding.clone());
         let restore = Restore { source, dir, node: 1, address, module, founding, reset_clock };
-        let Restored { backup, summary, .. } = restore.run().await?;
+        let Restored { backup, summary, next_steps, .. } = restore.run().await?;
         say(format_args!(
             "Restored {} up to entry {} from {}",
             counted(summary.keys, "key"),
@@ -123,7 +123,7 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
             backup.display()
         ));
         say(ca_notice(&cluster_dir.node(1)));
-        say(NEXT_STEPS);
+        say(next_steps);
     }
     cluster_dir.write_manifest(&Manifest { nodes, founded, gone: gone.clone() })?;
 

@@ -1,7 +1,6 @@
 //! Turns the loaded content of a snapshot into a state whose modules are ready to run.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raftlet_program::{Compiler, LocalFault};
@@ -40,25 +39,13 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &[Arc<Mount>]) -
             None => compile(compiler, &new.module, &new.activation)?,
         };
         warn_of_other_engine(&new.activation, header.level, compiler);
-        let module = Arc::new(Installed { active: new, program, previous });
-        let (first_command, migration) = (head.first_command, head.migration);
-        let (reach, since) = (Arc::new(head.reach), header.last.index);
-        let spent = Duration::ZERO;
-        let taken = head.taken;
         let mount = Mount {
-            module,
             map,
             idempotency,
-            first_command,
-            migration,
-            reach,
-            taken,
-            since,
-            created: SystemTime::now(),
-            has_prepared: false,
-            restored: 0,
-            spent,
-            lag: None,
+            migration: head.migration,
+            reach: Arc::new(head.reach),
+            taken: head.taken,
+            ..Mount::new(Installed { active: new, program, previous }, head.first_command, header.last.index)
         };
         mounts.push(Arc::new(mount));
     }

@@ -240,7 +240,7 @@ static BACKUPS: LazyLock<[Bytes; 2]> = LazyLock::new(|| {
 /// Clients, operators and leaders.
 struct Proposers {
     log: Log,
-    /// A removal that is on its way to the leader.
+    /// A removal that is proposed and not yet logged.
     removal: Option<(&'static str, Option<NumberBound>)>,
     unbounded_removals: Vec<(u64, &'static str)>,
 }

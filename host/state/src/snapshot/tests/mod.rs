@@ -2,9 +2,9 @@
 
 mod damage;
 mod dir;
-mod figures;
 mod golden;
 mod install;
+mod latency;
 mod round_trip;
 
 use std::sync::Arc;
