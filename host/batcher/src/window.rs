@@ -1,9 +1,9 @@
-//! Admission control for one of several modules. Whatever is logged must be applied by every node, and snapshots and
-//! divergence checks wait for it. So a node limits how many of a module's batches are proposed and not yet applied. The
+//! Admission control for one of several modules. Whatever is logged must be applied by every node, and snapshots
+//! wait for it. So a node limits how many of a module's batches are proposed and not yet applied. The
 //! rest waits here, where it can still be rejected.
 //!
-//! The cost of a batch is unknown before it has run. So the window holds two batches, plus as many as the module has
-//! just completed: a slow or previously idle module gets two, and a fast one soon gets enough to hide the commit latency.
+//! The cost of a batch is unknown before it has run. So the window holds one batch, plus as many as the module has
+//! just completed: a slow or previously idle module gets one, and a fast one soon gets enough to hide the commit latency.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::NO_PANIC;
 
-const BATCHES_MIN: usize = 2;
+const BATCHES_MIN: usize = 1;
 const BATCHES_MAX: usize = 64;
 /// A completed batch widens the window for this long, which is therefore the length of a fast module's queue.
 const RECENT: Duration = Duration::from_millis(200);

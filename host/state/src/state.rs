@@ -16,6 +16,8 @@ use crate::{ClusterState, Deployed, EntryContext, Mount, ROOT};
 
 /// How many results of changes are kept for their proposers.
 const DEPLOYED_MAX: usize = 256;
+/// How many request queues all combinations of modules share. Clients can make up far more combinations than fit in memory.
+const COMBINATION_QUEUES: u64 = 1024;
 
 /// The latest state of this node. It also signals when there is a newer one.
 pub type View = watch::Receiver<Arc<State>>;
@@ -136,15 +138,16 @@ impl State {
         Some(queue_key(&self.mounts[self.route(path)?.0]))
     }
 
-    /// The [`State::queue_key`] of a batch. A batch for several modules waits for the slowest of them, so each
-    /// combination of modules has a key of its own.
+    /// The [`State::queue_key`] of a batch. A batch for several modules waits for the slowest of them, so it uses none
+    /// of their queues, but one of [`COMBINATION_QUEUES`] others.
     pub fn queue_key_of_batch(&self, batch: &[u8]) -> Option<u64> {
         if self.mounts.len() < 2 {
             return None;
         }
         let requests = Batch::access(batch).ok()?.commands.iter();
         let positions: BTreeSet<usize> = requests.filter_map(|request| Some(self.route(&request.path)?.0)).collect();
-        positions.into_iter().map(|at| queue_key(&self.mounts[at])).reduce(u64::wrapping_add)
+        let key = positions.iter().map(|at| queue_key(&self.mounts[*at])).reduce(u64::wrapping_add)?;
+        Some(if positions.len() == 1 { key } else { key % COMBINATION_QUEUES })
     }
 
     /// The queue keys of all modules.
@@ -264,5 +267,6 @@ mod tests {
         };
         assert_eq!((Some(key(&["/a/1", "/a/2"])), key(&["/a", "/b"])), (state.queue_key("/a"), key(&["/b", "/a"])));
         assert!(!state.queue_keys().contains(&key(&["/a", "/b"])) && key(&["/a", "/b"]) != key(&["/a", "/c"]));
+        assert!(key(&["/a", "/b", "/c"]) < super::COMBINATION_QUEUES);
     }
 }

@@ -12,13 +12,13 @@ fn submit_batches(b: &Bench, module: u64, count: usize) -> Vec<JoinHandle<Result
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_module_has_two_batches_in_flight_and_none_times_out() {
+async fn a_slow_module_has_one_batch_in_flight_and_none_times_out() {
     let b = Bench::new(|_| {});
     let clients = submit_batches(&b, 1, 50);
     b.settle().await;
     let mut applied = 0;
     while applied < b.sizes().len() {
-        assert!(b.sizes().len() - applied <= 3, "two, and one for the batch that has just completed");
+        assert!(b.sizes().len() - applied <= 2, "one, and one for the batch that has just completed");
         tokio::time::sleep(Duration::from_secs(1)).await;
         b.apply(applied as u64);
         applied += 1;
@@ -39,22 +39,22 @@ async fn a_full_window_delays_no_other_module() {
     let b = Bench::new(|_| {});
     let _clients = [1, 2].map(|module| submit_batches(&b, module, 10));
     b.settle().await;
-    assert_eq!(b.sizes().len(), 4);
+    assert_eq!(b.sizes().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_window_of_a_fast_module_grows_up_to_a_limit_and_shrinks_when_it_is_idle() {
     let b = Bench::new(|_| {});
-    let _clients = submit_batches(&b, 1, 254);
+    let _clients = submit_batches(&b, 1, 255);
     let (mut applied, mut in_flight) = (0, Vec::new());
-    while applied < 254 {
+    while applied < 255 {
         tokio::time::sleep(Duration::from_millis(5)).await;
         let proposed = b.sizes().len();
         in_flight.push(proposed - applied);
         (applied..proposed).for_each(|sequence| b.apply(sequence as u64));
         applied = proposed;
     }
-    assert_eq!(in_flight, [2, 4, 8, 16, 32, 64, 64, 64]);
+    assert_eq!(in_flight, [1, 2, 4, 8, 16, 32, 64, 64, 64]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let _clients = submit_batches(&b, 1, 10);
     b.settle().await;
