@@ -1,12 +1,13 @@
 //! A slow module delays only its own clients. These tests cover what the scheduler's simulation can't: admission,
-//! readiness and deployments, on real nodes.
+//! readiness, the disk quota, migrations and deployments, on real nodes.
 
 use std::thread;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::encode;
 use raftlet_tests::process::run;
-use raftlet_tests::{Client, Cluster, wait};
+use raftlet_tests::snapshots::{purged, value};
+use raftlet_tests::{Client, Cluster, paths, wait};
 
 /// A batch with this body takes two seconds on the nodes that have the failpoint.
 const SLOW: &str = "failpoint:slow";
@@ -18,8 +19,8 @@ fn with_admin(mut options: Options) -> Options {
 }
 
 /// Three nodes, with a key-value module at `/` and another at `/slow`.
-fn cluster(slow_nodes: &[u64]) -> Cluster {
-    let mut cluster = Cluster::prepare(3, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
+fn cluster(slow_nodes: &[u64], options: Options) -> Cluster {
+    let mut cluster = Cluster::prepare(3, with_admin(options), Some(raftlet_tests::slots::take()));
     slow_nodes.iter().for_each(|id| cluster.set_variable(*id, "FAILPOINTS", "apply.slow=return"));
     cluster.restart_all();
     operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
@@ -53,17 +54,19 @@ fn burst(cluster: &Cluster, node: u64) -> Vec<Client> {
 
 #[test]
 fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
-    let mut cluster = cluster(&[1, 2, 3]);
+    let mut cluster = cluster(&[1, 2, 3], Options::default());
     let (leader, follower) = cluster.leader_and_follower();
-    let _clients = burst(&cluster, follower);
-    wait::until("the slow module is busy", wait::LONG, || (queued_tasks(&cluster, follower) >= 2).then_some(()));
+    let clients = burst(&cluster, follower);
+    wait::until("the slow module is busy", wait::LONG, || (queued_tasks(&cluster, follower) > 0).then_some(()));
     put(&cluster, follower, "/kv/before", "x");
-    // Two batches, one for a batch that has just completed, and perhaps a tick.
-    assert!(queued_tasks(&cluster, follower) <= 4, "the burst waits outside the log");
+    // One batch, one for a batch that has just completed, and perhaps a tick.
+    assert!(queued_tasks(&cluster, follower) <= 3, "the burst waits outside the log");
 
     cluster.pause(leader);
     put(&cluster, follower, "/kv/during", "x");
     cluster.kill(leader);
+    // After the removal, the rest of the burst would go to the module at `/`.
+    drop(clients);
     thread::scope(|scope| {
         scope.spawn(|| operate(&cluster, follower, &["module", "remove", "--at", "/slow"]));
         wait::until("the slow module is removed", wait::LONG, || {
@@ -77,9 +80,46 @@ fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
     cluster.wait_converged();
 }
 
+/// The log can be purged only after a snapshot, which waits for the slow module's admitted batches.
+#[test]
+fn other_modules_write_more_than_the_disk_quota_allows_the_log_during_a_burst() {
+    const QUOTA: usize = 64 << 20;
+    let mut options = Options::calm();
+    options.args.push(format!("--disk-quota={QUOTA}").into());
+    let cluster = cluster(&[1, 2, 3], options);
+    let (leader, before) = (cluster.leader(), purged(&cluster, 1));
+    let _clients: Vec<_> = cluster.ids().map(|node| burst(&cluster, node)).collect();
+    wait::until("the slow module is busy", wait::LONG, || (queued_tasks(&cluster, leader) >= 3).then_some(()));
+    // A batch from each node, and perhaps a tick.
+    assert!(queued_tasks(&cluster, leader) <= 4, "the bursts wait outside the log");
+    let (mut client, body) = (cluster.client(leader), (0..10).flat_map(value).collect::<Vec<u8>>());
+    // The log may grow by an eighth of the quota between two snapshots.
+    for _ in 0..QUOTA / 3 / body.len() {
+        let response = client.put("/kv/large", &body).expect("a response");
+        assert!(response.is_success(), "{response}");
+    }
+    wait::until("the log is purged", wait::LONG, || (purged(&cluster, 1) > before).then_some(()));
+}
+
+#[test]
+fn an_endless_migration_delays_no_other() {
+    let cluster = Cluster::start_with(1, Options::with_admin());
+    let file = |name| paths::guest(name).to_str().expect("text").to_owned();
+    for (path, counter) in [("/a", "endless"), ("/b", "finite")] {
+        operate(&cluster, 1, &["module", "deploy", &file("counter"), "--at", path]);
+        let added = cluster.client(1).request("POST", &format!("{path}/counter/{counter}"), &[], b"1");
+        assert!(added.expect("a response").is_success());
+        operate(&cluster, 1, &["module", "deploy", &file("counter2"), "--at", path]);
+    }
+    wait::until("only the endless migration is left", wait::LONG, || {
+        let modules = &cluster.client(1).get("/_/status").ok()?.json()["modules"];
+        (modules[1]["migration"]["steps"].as_u64()? > 10 && modules[2]["migration"].is_null()).then_some(())
+    });
+}
+
 #[test]
 fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
-    let mut cluster = cluster(&[3]);
+    let mut cluster = cluster(&[3], Options::default());
     (0..6).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
     (0..10).for_each(|_| put(&cluster, 1, "/slow/kv/a", "a few tasks would not count"));
     operate(&cluster, 1, &["module", "deploy", "--at", "/slow", "--limit", "store_bytes_max=1000000"]);

@@ -241,9 +241,7 @@ async fn drive_to_completion<P: Propose>(
         if tokio::time::timeout_at(deadline, lost).await.is_err() {
             return Refusal::Timeout { waited_ms: waited_ms() };
         }
-        // A busy module may be ready before the deadline.
-        let is_pointless = port.refusal(&archive).is_some_and(|refusal| !matches!(refusal, Refusal::ModuleBusy));
-        if Instant::now() + RETRY_PAUSE >= deadline || is_pointless {
+        if Instant::now() + RETRY_PAUSE >= deadline {
             return no_leader();
         }
         tokio::time::sleep(RETRY_PAUSE).await;

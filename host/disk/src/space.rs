@@ -31,7 +31,7 @@ pub struct SpaceState {
     pub free_bytes: u64,
     /// The disk space that the data directory uses.
     pub used_bytes: u64,
-    /// If set, writes and new batch entries must be rejected.
+    /// If set, no batch may be logged.
     pub shortage: Option<Shortage>,
 }
 
@@ -141,6 +141,10 @@ impl Space {
     fn growth(&self) -> Option<Shortage> {
         let (grown_bytes, max_bytes) = (self.log.since_snapshot(), self.limits.growth_max()?);
         (grown_bytes >= max_bytes).then_some(Shortage::Growth { grown_bytes, max_bytes })
+    }
+
+    pub fn has_quota(&self) -> bool {
+        self.limits.quota_bytes > 0
     }
 
     pub fn is_low(&self) -> bool {

@@ -59,6 +59,9 @@ const CATCH_UP_RETRY: Duration = Duration::from_millis(50);
 /// How long a module's oldest task may have waited before its further batches are held back.
 const BACKLOG_MAX: Duration = Duration::from_millis(200);
 
+/// How often a write checks whether the snapshot that it waits for has freed disk space.
+const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The log's directory, relative to the data directory.
 pub const LOG_DIR: &str = "raft-log";
 
@@ -356,6 +359,12 @@ impl Propose for Port {
     type Lost = Proposed;
 
     async fn propose(&self, sequence: u64, batch: Bytes, basis: u64) -> Result<Proposed, Refusal> {
+        while self.proposals.no_room().is_some() {
+            if let Some(why) = self.proposals.lasting_shortage() {
+                return Err(Refusal::DiskFull(why));
+            }
+            tokio::time::sleep(SHORTAGE_POLL_INTERVAL).await;
+        }
         let is_outdated = |state: &State, basis| state.is_outdated(basis, Kind::Batch, &batch);
         // Backpressure: the log must not grow faster than the module applies it. Also, until the module has applied its
         // last change, commands that were prepared again would only be outdated again.
@@ -384,7 +393,8 @@ fn is_changing(state: &State, batch: &[u8]) -> bool {
     state.is_outdated(state.context_of_batch(batch).log_id.index, Kind::Batch, batch)
 }
 
-/// How many batches of a slow module all nodes together admit (`batcher/src/window.rs`).
+/// How many batches of a slow module all nodes together admit at most: each node one, and one more just after a batch has
+/// completed (`batcher/src/window.rs`).
 pub fn admitted_tasks(state: &State) -> usize {
     2 * state.membership.nodes().count()
 }

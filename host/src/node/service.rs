@@ -128,7 +128,7 @@ impl Service {
 
     pub(super) fn open_to_commands(&self) -> Result<(), Refusal> {
         self.open(None)?;
-        match self.group.consensus.proposals.no_room() {
+        match self.group.consensus.proposals.lasting_shortage() {
             Some(why) => Err(Refusal::DiskFull(why)),
             None => Ok(()),
         }

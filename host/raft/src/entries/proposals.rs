@@ -176,7 +176,14 @@ impl Proposals {
         self.inner.disks.shortage(|| self.voters())
     }
 
-    /// Returns a reason if writes must be rejected because of low disk space, on this node or at the leader.
+    /// Like [`Proposals::no_room`], unless the shortage may end with the next snapshot. With a disk quota, that can be true
+    /// of any other node, because peers don't say why they are low on space.
+    pub fn lasting_shortage(&self) -> Option<String> {
+        let space = &self.inner.disks.space;
+        if space.has_quota() { space.state().lasting().map(|why| why.to_string()) } else { self.no_room() }
+    }
+
+    /// Returns a reason if no write can be logged now because of low disk space, on this node or at the leader.
     pub fn no_room(&self) -> Option<String> {
         let leads = self.inner.leader.borrow().is_some_and(|leader| leader.here);
         let here = self.inner.disks.space.state().shortage.map(|why| why.to_string());

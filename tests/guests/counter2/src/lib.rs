@@ -1,5 +1,6 @@
 //! `examples/counter` in a later version: it stores totals as text, migrates them in steps, and reads both forms until that
 //! is done. `GET /setting/NAME` reveals a setting; `GET /caller` and `GET /groups` return the caller's identity. A counter named `refuse`, `panic` or `forever` makes its migration step fail in that way.
+//! One named `endless` makes the migration start over.
 
 use raftlet_machine::guest::{Context, Entry, KeyRange, Machine, Store, StoreView};
 use raftlet_machine::{ArchivedRequest, Reply};
@@ -50,6 +51,7 @@ impl Machine for Counter {
                 b"forever" => loop {
                     store.set(name, b"again");
                 },
+                b"endless" => return Ok(Some(vec![0])),
                 // A command was faster.
                 _ if total.starts_with(TEXT) => {}
                 _ => write(store, name, number(total)),
