@@ -3,7 +3,8 @@
 //! writes are present, rejected writes are absent, the nodes agree, and no node has panicked or leaked file
 //! descriptors.
 //!
-//! `RAFTLET_KILLS`: the number of SIGKILLs, 15 by default. `RAFTLET_SEED` reproduces a run's random choices.
+//! `RAFTLET_KILLS`: the number of SIGKILLs, 15 by default. `RAFTLET_SEED` reproduces a run's random choices. Half
+//! of the clusters have a second, busy module; all do with `RAFTLET_SEVERAL_MODULES=1`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::thread::sleep;
@@ -45,7 +46,7 @@ fn killed_nodes_lose_nothing_acknowledged() {
     let began = Instant::now();
     let mut total = Stats::default();
     while total.kills < kills {
-        let is_busy = rng.bool();
+        let is_busy = rng.bool() || settings::number("RAFTLET_SEVERAL_MODULES", 0) > 0;
         let stats = Run::start(is_busy).until(KILLS_PER_CLUSTER.min(kills - total.kills), &mut rng);
         total.add(&stats);
         println!("{} s: {total}", began.elapsed().as_secs());
