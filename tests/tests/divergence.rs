@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use raftlet_tests::cluster::{ELECT_WITHIN, Options, START_WITHIN};
-use raftlet_tests::http::Outcome;
+use raftlet_tests::http::{Outcome, encode};
 use raftlet_tests::process::run;
 use raftlet_tests::snapshots::{purged, write};
-use raftlet_tests::{Cluster, Response, paths, slots, wait};
+use raftlet_tests::{Client, Cluster, Response, paths, slots, wait};
 use serde_json::Value;
 
 /// How long a divergence may take to be found and dealt with: some audits, and an election if it is the leader's.
@@ -321,6 +321,46 @@ fn two_nodes_that_disagree_are_suspended_until_the_third_decides() {
     let quarantine = wait_quarantined(&cluster, 2);
     says_why(&cluster, 2, &quarantine, "digest chain");
     go_on(&cluster, &[1, 3]);
+}
+
+/// Node 3 has the fault `corrupt-write`. A second module never finishes its first batch, so the cluster's digest chain
+/// stops before it.
+fn with_a_stuck_module() -> (Cluster, Client) {
+    const STUCK: &str = "apply.stuck=return";
+    let both = format!("{STUCK};apply.corrupt-write=return");
+    let cluster = cluster(&[(1, STUCK), (2, STUCK), (3, &both)], Options::with_admin());
+    cluster.cli(&["module", "deploy", "kv", "--at", "/stuck"]);
+    let mut client = cluster.client(1);
+    client.send(&encode("PUT", "/stuck/kv/a", &[], b"failpoint:stuck")).expect("it is sent");
+    for id in cluster.ids() {
+        wait::until("the module is stuck", FOUND_WITHIN, || {
+            (metric(&cluster, id, "raftlet_module_queued_tasks{module=\"/stuck\"}") > 0).then_some(())
+        });
+    }
+    put(&cluster, 1, "/kv/before", b"here");
+    (cluster, client)
+}
+
+#[test]
+fn a_diverged_module_is_found_while_another_module_is_stuck() {
+    let (cluster, _client) = with_a_stuck_module();
+    call_for(&cluster, 1, "corrupt-write");
+    let quarantine = wait_quarantined(&cluster, 3);
+    says_why(&cluster, 3, &quarantine, "digest chain");
+    refuses_all(&cluster, 3, "quarantined");
+    [1, 2].into_iter().for_each(|id| put(&cluster, id, "/kv/after", b"on"));
+}
+
+#[test]
+fn two_nodes_that_disagree_are_suspended_while_another_module_is_stuck() {
+    let (mut cluster, _client) = with_a_stuck_module();
+    cluster.kill(2);
+    put(&cluster, 1, "/kv/with-two", b"here");
+    call_for(&cluster, 1, "corrupt-write");
+    for id in [1, 3] {
+        wait_held(&cluster, id, "no-majority");
+        refuses_all(&cluster, id, "held");
+    }
 }
 
 #[test]

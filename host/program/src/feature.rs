@@ -50,6 +50,8 @@ pub enum Feature {
     IdempotencyLimits,
     /// An idempotency key of a certain form belongs to a client session, whose responses the client acknowledges.
     ClientSessions,
+    /// Each module has its own digest chain, so the divergence check doesn't wait for the slowest module.
+    ModuleDigests,
 }
 
 impl Feature {
@@ -61,7 +63,7 @@ impl Feature {
             ResultDigests | ModuleKeys | StoreQuotas | ModuleRestore | HostHeaders | TenantTokens | CountedStack => 3,
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
             | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
-            | ClientSessions => 4,
+            | ClientSessions | ModuleDigests => 4,
         }
     }
 

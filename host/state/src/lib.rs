@@ -40,6 +40,7 @@ pub use cluster::tokens::{Token, TokenChange, Tokens};
 pub use cluster::uploads::{CHUNK_BYTES, Upload, Uploads};
 pub use cluster::{ClusterState, EntryContext, Leading};
 pub use divergence::gate::Gate;
+pub use divergence::modules::{ModuleDigest, ModuleHistory, TaskId};
 pub use divergence::ring::{INDICES_MAX, Short};
 pub use divergence::{crash_marker, digest, health, skips};
 pub use module::activation::{Activation, Active, Change, Deployed, ROOT, check_path};

@@ -4,15 +4,16 @@
 //! A node is *in doubt* while it has suspended apply to wait for such a verdict. The protocol is level-triggered: if a
 //! message is lost, the next round sends it again, under this leader or the next.
 //!
-//! `round.rs` evaluates the members' reports, `majority.rs` picks the correct digest, and the apply gate is in
-//! `raftlet-state`. See also docs/internals/divergence.md.
+//! `round.rs` evaluates the members' reports, `majority.rs` picks the correct digest, and `modules.rs` compares single
+//! modules. The apply gate is in `raftlet-state`. See also docs/internals/divergence.md.
 
 mod majority;
+pub mod modules;
 mod progress;
 pub mod quarantine;
 pub mod round;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -64,6 +65,14 @@ pub struct NoMajority {
     pub digests: String,
 }
 
+impl NoMajority {
+    fn new(what: What, index: u64, held: &BTreeMap<Short, Vec<NodeId>>) -> NoMajority {
+        let digests: Vec<String> =
+            held.iter().map(|(digest, nodes)| format!("{} on nodes {nodes:?}", hex(digest))).collect();
+        NoMajority { what, index, digests: digests.join(", ") }
+    }
+}
+
 pub struct Audit {
     me: NodeId,
     dir: PathBuf,
@@ -79,8 +88,8 @@ pub struct Audit {
     progress: Mutex<QuorumProgress>,
 }
 
-/// The result of one audit round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The result of one audit round, in order of urgency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     /// All members agree. No further round is needed until more entries are applied.
     Settled,
@@ -148,6 +157,10 @@ impl Audit {
         if ours == right {
             return self.gate.cleared(what, index);
         }
+        self.enter_quarantine(what, index, ours, right).await;
+    }
+
+    async fn enter_quarantine(&self, what: What, index: u64, ours: Short, right: Short) {
         if self.gate.health().quarantine.is_none() {
             if self.leads() {
                 self.gate.doubt(Doubt { what, index, why: Why::Outvoted });
@@ -194,7 +207,7 @@ impl Audit {
         let mut leader = self.leader.clone();
         let mut last_round = Instant::now();
         let mut last_checkpoint = Instant::now();
-        // The leader, applied index and checkpoint of the last round in which all members agreed.
+        // The leader, applied index, task count and checkpoint of the last round in which all members agreed.
         let mut settled = None;
         let mut outcome = Outcome::Open;
         let mut leaderless = Instant::now();
@@ -223,7 +236,8 @@ impl Audit {
             self.stand(now_leads, leaderless);
             match now_leads {
                 Some(Leader { here: true, .. }) => {
-                    let question = (now_leads, self.gate.applied(), self.gate.contents().last().copied());
+                    let (tasks, checkpoint) = (self.gate.modules().recorded, self.gate.contents().last().copied());
+                    let question = (now_leads, self.gate.applied(), tasks, checkpoint);
                     if nudged || settled != Some(question) {
                         outcome = self.round().await;
                         settled = (outcome == Outcome::Settled).then_some(question);
@@ -290,9 +304,7 @@ impl Audit {
                 }
                 Decision::Split(held) => {
                     is_doubtful = true;
-                    let digests: Vec<String> =
-                        held.iter().map(|(digest, nodes)| format!("{} on nodes {nodes:?}", hex(digest))).collect();
-                    self.stop_all(&heard, NoMajority { what, index, digests: digests.join(", ") }).await;
+                    self.stop_all(&heard, NoMajority::new(what, index, &held)).await;
                 }
                 Decision::Unknown => is_settled = false,
             }
@@ -300,15 +312,16 @@ impl Audit {
         if self.leads() && !self.gate.is_open() && round.reports.len() > 1 {
             // This leader doesn't apply entries, so prefer one that does.
             is_settled = false;
-            if !round.sound_peers(self.me).is_empty() && self.gate.health().doubt.is_none() {
+            if round.sound_voters().any(|id| id != self.me) && self.gate.health().doubt.is_none() {
                 self.transfer_leadership().await;
             }
         }
-        match (is_doubtful, is_settled) {
+        let outcome = match (is_doubtful, is_settled) {
             (true, _) => Outcome::Doubtful,
             (false, true) => Outcome::Settled,
             (false, false) => Outcome::Open,
-        }
+        };
+        outcome.max(self.compare_modules(&round).await)
     }
 
     /// Sends the verdict to the nodes that have diverged or are in doubt. This node comes last, because it may have to

@@ -116,9 +116,10 @@ impl Round {
         unfit.map(|(id, _)| *id).collect()
     }
 
-    pub fn sound_peers(&self, me: NodeId) -> Vec<NodeId> {
+    /// The voters that responded and are applying entries.
+    pub fn sound_voters(&self) -> impl Iterator<Item = NodeId> {
         let unfit = self.unfit();
-        self.witnesses().map(|(id, _)| *id).filter(|id| *id != me && !unfit.contains(id)).collect()
+        self.witnesses().map(|(id, _)| *id).filter(move |id| !unfit.contains(id))
     }
 }
 

@@ -34,7 +34,7 @@ fn a_node_in_doubt_is_compared_where_it_stands_and_one_in_quarantine_nowhere() {
     let round = round(&[1, 2, 3, 4], &[(1, at(90)), (2, at(80)), (3, doubtful), (4, quarantined)]);
     assert_eq!(round.indices(), [50]);
     assert_eq!(round.unfit(), [3, 4].into());
-    assert_eq!(round.sound_peers(1), [2]);
+    assert!(round.sound_voters().filter(|id| *id != 1).eq([2]));
     assert_eq!(round.heard(|_| Some([1; 16])).iter().map(|(id, _)| *id).collect::<Vec<_>>(), [1, 2, 3]);
 }
 

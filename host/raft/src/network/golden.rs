@@ -19,10 +19,11 @@ use raftlet_entry::codec::log_id;
 use raftlet_entry::testing::{assert_golden, case, entry, membership};
 use raftlet_entry::{BatchId, Kind, Member, NodeId, SnapshotMeta, StoredMembership, Vote};
 use raftlet_state::health::{Quarantine, What};
-use raftlet_state::{Activation, skips};
+use raftlet_state::{Activation, TaskId, skips};
 use tokio::net::TcpListener;
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
+use crate::audit::modules::ModuleReport;
 use crate::audit::quarantine;
 use crate::audit::round::Report;
 use crate::audit::{NoMajority, Verdict};
@@ -187,6 +188,16 @@ fn messages_have_the_released_bytes() {
     assert_golden("messages", messages.map(line));
     let since_level_2 = [Message::Interrupted(vec![(5, 0xb007, 300)])];
     assert_golden("messages-2", since_level_2.map(line));
+    let task = TaskId::new(300, "/shop");
+    let since_level_4 = [
+        Message::Call(Call::AuditModules { tasks: vec![task] }),
+        Message::Call(Call::ModuleVerdict { task, right: [8; 16] }),
+        Message::Answer(PeerReply::ModuleReport(ModuleReport {
+            newest: vec![task],
+            digests: vec![Some([8; 16]), None],
+        })),
+    ];
+    assert_golden("messages-4", since_level_4.map(line));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use bytes::{Buf, Bytes};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use serde::{Deserialize, Serialize};
 
+use crate::audit::modules::ModuleReport;
 use crate::audit::round::Report;
 use crate::audit::{NoMajority, Verdict};
 use crate::entries::received::Sent;
@@ -19,7 +20,7 @@ use crate::snapshots::serving::Offer;
 use raftlet_entry::codec;
 use raftlet_entry::wire::{LogId, Vote};
 use raftlet_entry::{BatchId, Kind, TypeConfig};
-use raftlet_state::Activation;
+use raftlet_state::{Activation, Short, TaskId};
 
 /// The protocol version, which peers compare in the handshake. Changing a message's encoding requires a new one.
 pub const PROTOCOL: &str = "raftlet/2";
@@ -137,6 +138,15 @@ pub enum Call {
         vote: Vote,
         offer: Offer,
     },
+    /// Requests the digests of modules after these tasks. From feature level 4.
+    AuditModules {
+        tasks: Vec<TaskId>,
+    },
+    /// The digest that a majority of the voters has after a task. From feature level 4.
+    ModuleVerdict {
+        task: TaskId,
+        right: Short,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -162,6 +172,7 @@ pub enum PeerReply {
     },
     /// The fetched snapshot is damaged.
     SnapshotDamaged(String),
+    ModuleReport(ModuleReport),
 }
 
 #[derive(Debug)]

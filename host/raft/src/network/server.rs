@@ -348,6 +348,11 @@ async fn answer(call: Call, caller: &Caller, served: &Served) -> io::Result<Peer
             served.audit.judge(verdict).await;
             PeerReply::Done
         }
+        Call::AuditModules { tasks } => PeerReply::ModuleReport(served.audit.report_modules(&tasks)),
+        Call::ModuleVerdict { task, right } => {
+            served.audit.judge_module(task, right).await;
+            PeerReply::Done
+        }
         Call::Stop(split) => {
             served.audit.stop(split);
             PeerReply::Done

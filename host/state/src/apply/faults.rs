@@ -20,11 +20,15 @@ pub(super) struct Fault {
     corrupt_write: bool,
 }
 
-/// Called before a task runs. `apply.poison=return` kills the process, and `apply.slow=return` delays the module.
+/// Called before a task runs. `apply.poison=return` kills the process, `apply.slow=return` delays the module, and
+/// `apply.stuck=return` stops it forever.
 pub(super) fn before(task: &Task, index: u64) -> Fault {
     failpoint!("apply.before");
     let names = |fault: &[u8]| matches!(task, Task::Run(Some(batch), _) if batch.get().bytes().windows(fault.len()).any(|part| part == fault));
     if failpoint_hit!("apply.slow") && names(b"failpoint:slow") {
+        std::thread::sleep(SLOW);
+    }
+    while failpoint_hit!("apply.stuck") && names(b"failpoint:stuck") {
         std::thread::sleep(SLOW);
     }
     if failpoint_hit!("apply.poison") && names(b"failpoint:poison") {
@@ -52,7 +56,9 @@ impl Fault {
         }
         if self.corrupt_write {
             // As if the wrong value had been this task's write.
-            effects.links.push(Link::Digest([1; 32]));
+            let link = Link::Digest([1; 32]);
+            mount.digest = mount.digest.after(std::slice::from_ref(&link));
+            effects.links.push(link);
         }
         failpoint!("apply.after");
     }

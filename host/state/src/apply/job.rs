@@ -10,7 +10,7 @@ use raftlet_program::LocalFault;
 use super::feed::read_batch;
 use crate::digest::Link;
 use crate::module::task::{Effects, Outcome, Task};
-use crate::{Backlog, EntryContext, Mount, Tools};
+use crate::{Backlog, EntryContext, Feature, ModuleDigest, Mount, Tools};
 
 pub(super) struct Job {
     /// Identifies the module's queue. Ids are never reused.
@@ -40,6 +40,8 @@ pub(super) struct Completed {
     pub position: usize,
     pub links: Vec<Link>,
     pub outcome: Option<Outcome>,
+    /// The module's digest after the task, if the task has extended it.
+    pub digest: Option<ModuleDigest>,
 }
 
 impl Job {
@@ -73,7 +75,8 @@ impl Job {
         fault.after(&mut self.mount, &mut self.effects);
         tracing::debug!(index, "applied");
         let links = std::mem::take(&mut self.effects.links);
-        self.completed.push(Completed { index, position: *position, links, outcome });
+        let digest = (now.has(Feature::ModuleDigests) && !links.is_empty()).then_some(self.mount.digest);
+        self.completed.push(Completed { index, position: *position, links, outcome, digest });
         self.tasks.pop_front();
         Ok(true)
     }

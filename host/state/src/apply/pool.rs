@@ -220,6 +220,10 @@ impl Pool {
                     failpoint!("snapshot.before-swap");
                 }
                 Action::Settled(log_id, digest) => gate.settled(log_id, &digest),
+                Action::TasksFinished(digests) => {
+                    let mut history = gate.modules();
+                    digests.into_iter().for_each(|(task, digest)| history.record(task, digest));
+                }
                 Action::Publish(state, written) => {
                     view.send_replace(state);
                     match written {

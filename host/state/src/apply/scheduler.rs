@@ -18,7 +18,7 @@ use super::router::{Routed, route};
 use crate::divergence::gate::Pass;
 use crate::module::task::{Effects, Outcome, Task};
 use crate::query::subscribers::Written;
-use crate::{ConsistentState, Deployed, Lag, Mount, State, Tools};
+use crate::{ConsistentState, Deployed, Lag, ModuleDigest, Mount, State, TaskId, Tools};
 
 /// The maximum number of tasks in a job.
 const JOB_TASKS_MAX: usize = 64;
@@ -29,6 +29,8 @@ pub(super) enum Action {
     Replaced,
     /// This entry and all earlier ones are finished, and this is the digest chain.
     Settled(LogId, [u8; 32]),
+    /// These are the digests of modules after their tasks, which may not be settled yet.
+    TasksFinished(Vec<(TaskId, ModuleDigest)>),
     /// Make this state readable, and wake the subscribers of these writes; of all keys if there is no list.
     Publish(Arc<State>, Option<Vec<Written>>),
     Respond(Response),
@@ -72,7 +74,7 @@ pub(super) struct Scheduler {
     barriers: VecDeque<Barrier>,
     /// Removed modules whose last command number isn't known yet.
     removals: Vec<PendingRemoval>,
-    /// How much such removals have removal_excess `state.first_command`.
+    /// How much such removals have raised `state.first_command`.
     removal_excess: u64,
     announced_term: u64,
     output: Output,
@@ -122,6 +124,7 @@ struct Output {
     written: Vec<Written>,
     /// More may have changed than `written` lists.
     wakes_all: bool,
+    digests: Vec<(TaskId, ModuleDigest)>,
     responses: Vec<Response>,
     discarded: Vec<Arc<Mount>>,
 }
@@ -263,7 +266,7 @@ impl Scheduler {
 
     /// Event: a job has run some of its tasks.
     pub fn job_done(&mut self, Job { queue: id, mount, tasks, bytes, completed, effects }: Job, was_slow: bool) {
-        let (mount, turn) = (Arc::new(mount), self.next_ticket());
+        let (mount, turn, has_several_modules) = (Arc::new(mount), self.next_ticket(), self.has_several_modules());
         let Some(at) = self.queues.iter().position(|queue| queue.id == id) else {
             // A snapshot has replaced the state since the job began.
             return self.output.discarded.push(mount);
@@ -283,12 +286,17 @@ impl Scheduler {
                 barrier.state.mounts[at] = mount.clone();
             }
         }
+        // A module that is alone can't get ahead of the cluster's chain.
+        if has_several_modules {
+            let digest = |done: &Completed| Some((TaskId::new(done.index, mount.path()), done.digest?));
+            self.output.digests.extend(completed.iter().filter_map(digest));
+        }
         if at >= self.state.mounts.len() && queue.tasks.is_empty() {
             self.queues.remove(at);
             self.number_after(id, mount.first_command);
             self.output.discarded.push(mount);
         }
-        for Completed { index, position, links, outcome } in completed {
+        for Completed { index, position, links, outcome, .. } in completed {
             let finished = self.buffer.complete(index, Some(position), links, outcome);
             self.report(finished);
         }
@@ -365,7 +373,7 @@ impl Scheduler {
     /// - When a term is announced, every earlier batch has got its responses, is listed as unfinished, or was failed
     ///   because of a snapshot. The term rule depends on this (`raft/src/entries/proposed.rs`).
     pub fn actions(&mut self) -> Vec<Action> {
-        let Output { is_replaced, is_changed, written, wakes_all, responses, discarded } =
+        let Output { is_replaced, is_changed, written, wakes_all, digests, responses, discarded } =
             std::mem::take(&mut self.output);
         let (mut actions, mut reached) = (Vec::new(), Vec::new());
         if is_replaced {
@@ -381,6 +389,9 @@ impl Scheduler {
             }
             let Some(log_id) = self.buffer.settle() else { break };
             actions.push(Action::Settled(log_id, self.buffer.digest));
+        }
+        if !digests.is_empty() {
+            actions.push(Action::TasksFinished(digests));
         }
         if is_changed {
             actions.push(Action::Publish(self.readable_state(), (!wakes_all).then_some(written)));

@@ -16,7 +16,7 @@ use crate::crash_marker::{CrashMarker, DEATHS_MAX, Deaths};
 use crate::divergence::checkpoints::Checkpoints;
 use crate::divergence::ring::{Ring, Short, short};
 use crate::health::{Checksum, Doubt, Health, Poison, Quarantine, What, Why, hex};
-use crate::{ConsistentState, skips};
+use crate::{ConsistentState, ModuleHistory, skips};
 use raftlet_config::SkipEntry;
 use raftlet_entry::codec;
 use raftlet_entry::{Entry, Kind, LogId};
@@ -46,6 +46,7 @@ pub struct Gate {
     dir: PathBuf,
     health: watch::Sender<Health>,
     ring: Mutex<Ring>,
+    modules: Mutex<ModuleHistory>,
     checkpoints: Arc<Checkpoints>,
     markers: CrashMarker,
     deaths: Vec<Deaths>,
@@ -105,6 +106,7 @@ impl Gate {
             dir: dir.into(),
             health: watch::Sender::new(Health { quarantine, ..Health::default() }),
             ring: Mutex::default(),
+            modules: Mutex::default(),
             checkpoints: Arc::default(),
             markers,
             deaths,
@@ -347,6 +349,10 @@ impl Gate {
     /// The chain at an index. None: not applied yet, or too long ago.
     pub fn chain(&self, index: u64) -> Option<Short> {
         lock(&self.ring).get(index)
+    }
+
+    pub fn modules(&self) -> MutexGuard<'_, ModuleHistory> {
+        lock(&self.modules)
     }
 
     /// The content digests of the last checkpoints, oldest first.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use self::activation::{PATH_BYTES_MAX, ROOT};
 use crate::idempotency::IdempotencyTable;
 use crate::map::Map;
-use crate::{Activation, Active, EntryContext, Reach};
+use crate::{Activation, Active, EntryContext, ModuleDigest, Reach};
 
 /// A module at its path, with its data. Cloning is cheap.
 #[derive(Clone)]
@@ -31,6 +31,7 @@ pub struct Mount {
     pub idempotency: IdempotencyTable,
     /// The number of its next command.
     pub first_command: u64,
+    pub digest: ModuleDigest,
     /// None if all data is in the module's schema.
     pub migration: Option<Migration>,
     pub reach: Arc<Reach>,
@@ -128,6 +129,7 @@ impl Mount {
             map,
             idempotency,
             first_command,
+            digest: ModuleDigest::default(),
             migration: None,
             reach,
             taken: 0,

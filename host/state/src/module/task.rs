@@ -171,6 +171,21 @@ impl Mount {
         effects: &mut Effects,
     ) -> Result<Option<Outcome>, LocalFault> {
         let _span = self.span().entered();
+        let (digest, earlier_links) = (self.digest, effects.links.len());
+        let outcome = self.dispatch(now, task, tools, effects)?;
+        if now.has(Feature::ModuleDigests) {
+            self.digest = digest.after(&effects.links[earlier_links..]);
+        }
+        Ok(outcome)
+    }
+
+    fn dispatch(
+        &mut self,
+        now: &EntryContext,
+        task: &Task,
+        tools: &Tools,
+        effects: &mut Effects,
+    ) -> Result<Option<Outcome>, LocalFault> {
         let change = match task {
             Task::Run(batch, commands) => {
                 let batch = batch.as_ref().expect("the job has read it").get();

@@ -39,7 +39,7 @@ use raftlet_program::{Compiler, Credential, LocalFault};
 use serde::{Deserialize, Serialize};
 
 use super::digest::{self, Facts};
-use super::{ConsistentState, Leading, Reach, Retained, Token, Upload};
+use super::{ConsistentState, Leading, ModuleDigest, Reach, Retained, Token, Upload};
 use crate::Replica;
 use crate::module::activation::Activation;
 use crate::module::{Migration, Mount};
@@ -123,6 +123,9 @@ pub struct MountHead {
     /// See [`Mount::taken`]. Appended to the header from version 3.
     #[serde(skip)]
     pub taken: u64,
+    /// Appended to the header from version 4.
+    #[serde(skip)]
+    pub digest: ModuleDigest,
 }
 
 /// The metadata of an unfinished upload. Its bytes follow in the blocks.
@@ -220,7 +223,8 @@ impl Header {
             bytes.extend(postcard::to_allocvec(&(&self.secret, more, groups))?);
         }
         if self.level > 3 {
-            bytes.extend(postcard::to_allocvec(&self.retained)?);
+            let digests: Vec<ModuleDigest> = self.mounts.iter().map(|mount| mount.digest).collect();
+            bytes.extend(postcard::to_allocvec(&(&self.retained, digests))?);
         }
         Ok((self.level.min(VERSION), bytes))
     }
@@ -246,7 +250,9 @@ impl Header {
             }
         }
         if version > 3 {
-            (header.retained, rest) = postcard::take_from_bytes(rest)?;
+            let digests: Vec<ModuleDigest>;
+            ((header.retained, digests), rest) = postcard::take_from_bytes(rest)?;
+            header.mounts.iter_mut().zip(digests).for_each(|(mount, digest)| mount.digest = digest);
         }
         Ok((header, rest))
     }
@@ -286,6 +292,7 @@ impl MountHead {
             idempotency_keys: mount.idempotency.records().len(),
             reach: Reach::clone(&mount.reach),
             taken: mount.taken,
+            digest: mount.digest,
         }
     }
 }

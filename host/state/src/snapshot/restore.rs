@@ -45,6 +45,7 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &[Arc<Mount>]) -
             migration: head.migration,
             reach: Arc::new(head.reach),
             taken: head.taken,
+            digest: head.digest,
             ..Mount::new(Installed { active: new, program, previous }, head.first_command, header.last.index)
         };
         mounts.push(Arc::new(mount));

@@ -20,7 +20,7 @@ use super::super::scheduler::{Action, Budgets, Scheduler};
 use super::*;
 use crate::query::subscribers::Written;
 use crate::snapshot::write_module;
-use crate::{Mount, NumberBound, Removal, RestoreOrder, State, Step, TokenChange, digest};
+use crate::{Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, digest};
 
 const SEEDS: u64 = 2_000;
 const EVENTS: usize = 120;
@@ -42,6 +42,8 @@ pub(super) struct Node {
     /// The indices of the batches that are routed and have no responses yet.
     pub awaited: BTreeSet<u64>,
     pub settled: Option<u64>,
+    /// The tasks whose digests the divergence check knows.
+    comparable: BTreeSet<TaskId>,
     /// The last announced term, with the indices of the entries that were unfinished then.
     pub term: (u64, Vec<u64>),
     barriers: Vec<(u64, Receiver<ConsistentState>)>,
@@ -51,8 +53,9 @@ impl Node {
     pub fn new(log: &Log, budgets: Budgets) -> Node {
         let tools = TestCompiler::default().tools();
         let (scheduler, epoch) = (Scheduler::new(tools.clone(), budgets), Instant::now());
-        let (jobs, stuck, view, awaited, settled, term, barriers) = Default::default();
-        Node { log: log.clone(), scheduler, tools, epoch, jobs, stuck, view, awaited, settled, term, barriers }
+        let (jobs, stuck, view, awaited, settled, comparable, term, barriers) = Default::default();
+        let log = log.clone();
+        Node { log, scheduler, tools, epoch, jobs, stuck, view, awaited, settled, comparable, term, barriers }
     }
 
     /// Commits up to this many entries.
@@ -133,6 +136,14 @@ impl Node {
                     assert_eq!(digest, self.log.lock().entries[index as usize].state.digest, "the digest at {index}");
                     self.settled = Some(index);
                 }
+                Action::TasksFinished(digests) => {
+                    for (task, digest) in digests {
+                        let expected = self.log.state(task.index);
+                        let mount = expected.mounts.iter().find(|mount| TaskId::new(task.index, mount.path()) == task);
+                        assert_eq!(mount.map(|mount| mount.digest), Some(digest), "the digest after {task:?}");
+                        self.comparable.insert(task);
+                    }
+                }
                 Action::Publish(state, written) => {
                     self.check_view(&state, written.as_deref());
                     self.view = state;
@@ -184,6 +195,9 @@ impl Node {
         for path in self.modules_of(index) {
             let readable = self.view.find_context(&path).map_or(u64::MAX, |applied| applied.log_id.index);
             assert!(readable >= index, "{index} is acknowledged before it is readable");
+            let is_comparable = Some(index) <= self.settled || self.comparable.contains(&TaskId::new(index, &path));
+            let is_expected = self.log.state(index).has(Feature::ModuleDigests) && self.view.mounts.len() > 1;
+            assert!(is_comparable || !is_expected, "the divergence check of {index} waits for another module");
         }
     }
 
@@ -220,7 +234,7 @@ impl Node {
 }
 
 fn is_same(mount: &Mount, expected: &Mount) -> bool {
-    let facts = |mount: &Mount| (mount.first_command, mount.taken, *mount.module.program.digest());
+    let facts = |mount: &Mount| (mount.first_command, mount.taken, mount.digest, *mount.module.program.digest());
     facts(mount) == facts(expected) && mount.migration == expected.migration && mount.map.iter().eq(expected.map.iter())
 }
 

@@ -61,6 +61,7 @@ fn only_a_raised_level_needs_a_newer_program() {
             state.state.cluster.tokens = Arc::new([([1; 32], Token { caller, created_ms: 1, used_ms: None })].into());
         }
         if level > 3 {
+            Arc::make_mut(&mut state.state.mounts[1]).digest = crate::ModuleDigest([4; 16]);
             let limits = raftlet_program::Limits { store_bytes_max: 7, fuel_frame: 8, ..Default::default() };
             state.state.cluster.retained =
                 Arc::new([("/gone".into(), crate::Retained::new(limits, Default::default(), true))].into());
