@@ -41,13 +41,18 @@ pub fn build_go(sh: &Shell, name: &str, package: &str) -> Result<PathBuf> {
 }
 
 /// A child process that is stopped on drop.
-struct Process(Child);
+pub struct Process(Child);
 
 impl Process {
-    fn start(mut command: Command, log: &Path) -> Result<Process> {
+    pub fn start(mut command: Command, log: &Path) -> Result<Process> {
         let log = File::create(log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(Process(command.spawn().with_context(|| format!("{command:?}"))?))
+    }
+
+    /// Sends the signal with this name, unless the process has exited.
+    pub fn signal(&self, name: &str) {
+        drop(Command::new("kill").args([format!("-{name}"), self.0.id().to_string()]).status());
     }
 
     /// Resident memory of the process or, for `raftlet cluster start`, of the nodes that it has started.
@@ -69,8 +74,8 @@ fn memory_bytes(pid: u32) -> u64 {
 impl Drop for Process {
     fn drop(&mut self) {
         // SIGTERM, so that `raftlet cluster start` stops its nodes too.
-        let pid = self.0.id().to_string();
-        drop(Command::new("kill").args(["-TERM", &pid]).status());
+        self.signal("TERM");
+        self.signal("CONT");
         let begun = Instant::now();
         while matches!(self.0.try_wait(), Ok(None)) {
             if begun.elapsed() > STOP_WITHIN {
@@ -147,6 +152,11 @@ impl Cluster {
             wait_until(&format!("{url} is ready"), is_ready)?;
         }
         Ok(Some(cluster))
+    }
+
+    pub fn deploy(&self, sh: &Shell, programs: &Programs, module: &Path, path: &str) -> Result<()> {
+        let (raftlet, directory) = (&programs.raftlet, &self.directory);
+        Ok(cmd!(sh, "{raftlet} module deploy {module} --at {path} --dir {directory}").read().map(drop)?)
     }
 
     /// Deploys etcd modules with the host names `etcd-0.localhost`, `etcd-1.localhost` and so on.

@@ -2,10 +2,12 @@
 //! several interleaved rounds. Writes the last part of `docs/reference/benchmarks.md` and its charts.
 //!
 //! `scenarios.rs` defines the loads, `cluster.rs` starts the clusters, and `report.rs` and `charts.rs` present the results.
-//! `ratios.rs` measures the first table of the page.
+//! `ratios.rs` measures the first table of the page. `exactly_once.rs` and `parallel.rs` compare Raftlet with itself.
 
 mod charts;
 mod cluster;
+mod exactly_once;
+mod parallel;
 mod ratios;
 mod report;
 mod scenarios;
@@ -31,8 +33,14 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', value_name = "NAME,NAME")]
     only: Vec<String>,
     /// Measure and print only the table "Compared with etcd" of the benchmarks page
-    #[arg(long, conflicts_with_all = ["only", "list"])]
+    #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
     ratios: bool,
+    /// Compare only exactly-once writes with plain writes, for 15 minutes
+    #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
+    exactly_once: bool,
+    /// Compare only two CPU-bound modules with one
+    #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
+    parallel_modules: bool,
     /// Run one short round, and print the results instead of writing the benchmarks page
     #[arg(long)]
     quick: bool,
@@ -75,7 +83,14 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
         return Ok(());
     }
     let rounds = if options.quick { 1 } else { options.rounds as usize };
-    let mut programs = Programs { raftlet: binary(sh)?, etcd: cluster::build_etcd(sh)?, baseline: None };
+    let mut programs = Programs { raftlet: binary(sh)?, etcd: None, baseline: None };
+    if options.exactly_once {
+        return exactly_once::run(sh, &programs, options.quick);
+    }
+    if options.parallel_modules {
+        return parallel::run(sh, &programs, rounds, options.quick);
+    }
+    programs.etcd = cluster::build_etcd(sh)?;
     if options.ratios {
         return ratios::run(sh, &programs, rounds, options.quick);
     }

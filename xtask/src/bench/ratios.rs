@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
 use super::cluster::{self, Cluster, Programs};
-use super::report::{Setup, grouped, median};
+use super::report::{Setup, grouped, median, median_and_range};
 use super::scenarios::{LIKE_ETCD, Side, THREE};
 
 /// The size of the loads.
@@ -172,11 +172,7 @@ impl Row {
         let [raftlet, etcd] = samples.each_ref().map(|rounds| median(rounds, |value| *value));
         let (ratio, unit) =
             if self.measure == Measure::Latency { (etcd / raftlet, " µs") } else { (raftlet / etcd, "/s") };
-        let [raftlet, etcd] = samples.each_ref().map(|rounds| {
-            let extreme = |pick: fn(f64, f64) -> f64| grouped(rounds.iter().copied().fold(f64::NAN, pick));
-            let middle = grouped(median(rounds, |value| *value));
-            format!("{middle}{unit} ({} to {})", extreme(f64::min), extreme(f64::max))
-        });
+        let [raftlet, etcd] = samples.each_ref().map(|rounds| median_and_range(rounds, unit));
         format!("| {} | {} | {ratio:.1}× | {raftlet} | {etcd} |", self.load, self.protocol.name())
     }
 }

@@ -238,6 +238,12 @@ pub fn median<T>(rounds: &[T], pick: impl Fn(&T) -> f64) -> f64 {
     (values[(values.len() - 1) / 2] + values[middle]) / 2.0
 }
 
+/// The median and the range of these values.
+pub fn median_and_range(values: &[f64], unit: &str) -> String {
+    let extreme = |pick: fn(f64, f64) -> f64| grouped(values.iter().copied().fold(f64::NAN, pick));
+    format!("{}{unit} ({} to {})", grouped(median(values, |value| *value)), extreme(f64::min), extreme(f64::max))
+}
+
 /// Rounds to three significant digits, and adds thousands separators.
 pub fn grouped(value: f64) -> String {
     let unit = 10f64.powf((value.max(1.0).log10().floor() - 2.0).max(0.0));

@@ -55,7 +55,7 @@ pub struct Scenario {
 }
 
 pub const THREE: Side = Side::Raftlet { nodes: 3, settings: &[] };
-const ONE: Side = Side::Raftlet { nodes: 1, settings: &[] };
+pub const ONE: Side = Side::Raftlet { nodes: 1, settings: &[] };
 /// Three nodes that run the etcd module.
 pub const LIKE_ETCD: Side = Side::Raftlet { nodes: 3, settings: &["--module", "etcd"] };
 

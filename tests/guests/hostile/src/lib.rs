@@ -12,6 +12,7 @@
 //! | `/alloc` | grows its memory until that fails, then traps |
 //! | `/alloc/{n}` | holds n MiB, then replies |
 //! | `/chase/{n}` | reads n MiB in an order that defeats the caches, forever |
+//! | `/compute/{n}` | multiplies n times |
 //! | `/static` | replies with a static counter: 1 for the first command of an instance |
 //! | `/scan/{n}` | scans the whole store n times; replies with the entries seen |
 //! | `/delete-range` | deletes the whole store; replies with how many keys |
@@ -98,6 +99,7 @@ fn read(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
         "dive" => Reply::text(200, dive(number(rest) as u64)),
         "alloc" => Reply::text(200, alloc(if rest.is_empty() { usize::MAX } else { number(rest) })),
         "chase" => chase(number(rest) << 20),
+        "compute" => Reply::text(200, (0..number(rest)).fold(1, |x: usize, n| black_box(x.wrapping_mul(n | 1)))),
         "static" => Reply::text(200, COUNTER.fetch_add(1, Ordering::Relaxed) + 1),
         "scan" => {
             let seen: usize = (0..number(rest)).map(|_| store.scan(&KeyRange::all(), u32::MAX, u32::MAX).len()).sum();
