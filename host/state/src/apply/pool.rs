@@ -2,7 +2,7 @@
 //! the event to the scheduler, and performs the resulting actions, so actions never overtake each other. Jobs run
 //! without the lock.
 //!
-//! With one module, the thread `apply` runs the jobs itself, which saves a context switch. With several, workers do:
+//! With one module, the thread `apply` runs short jobs itself, which saves a context switch. With several, workers do:
 //! one per CPU, and more while long jobs keep others waiting.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,6 +29,9 @@ use crate::{Applied, Backlog, Gate, Mount, State, Subscribers, Tools};
 const TIME_SLICE: Duration = Duration::from_millis(5);
 /// A job that takes this long is slow, and no longer counts as occupying a CPU: the kernel then shares that with others.
 const SLOW: Duration = Duration::from_millis(10);
+/// After this long, the thread `apply` leaves the only module's jobs to a worker, so that it can route another module's
+/// deployment.
+const INLINE_MAX: Duration = Duration::from_millis(200);
 /// Workers that modules with slow jobs can't have.
 const RESERVED_WORKERS: usize = 2;
 /// Instances that workers must leave for others: precompilation, snapshot installation and dry runs.
@@ -146,9 +149,11 @@ impl Pool {
                     None
                 }
             };
+            let began = Instant::now();
             // Reading a batch from the log again can fail until this thread has installed a snapshot.
             while !shared.scheduler.has_several_modules()
                 && !shared.scheduler.has_batches_in_log()
+                && began.elapsed() < INLINE_MAX
                 && let Some(job) = shared.scheduler.start_job(true, self.ports.subscribers.are_there())
             {
                 shared = self.run(shared, job, APPLY_THREAD)?;
