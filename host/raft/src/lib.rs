@@ -49,6 +49,7 @@ use snapshots::install::Installer;
 use snapshots::serving::Serving;
 use snapshots::suspended::SuspendedApply;
 
+pub use audit::progress::AppliedByQuorum;
 pub use audit::quarantine;
 pub use contact::Contact;
 pub use entries::clock;
@@ -385,8 +386,8 @@ impl Consensus {
         if node == *self.raft.node_id() { builds.client_url.get().cloned() } else { builds.client_url_of(node) }
     }
 
-    /// An index that all modules of a quorum had applied at least `ago` before now, or 0.
-    pub fn applied_by_quorum(&self, ago: Duration) -> u64 {
+    /// How far a quorum had applied the log at least `ago` before now.
+    pub fn applied_by_quorum(&self, ago: Duration) -> AppliedByQuorum {
         self.audit.applied_by_quorum(ago)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use raftlet_entry::{Member, NodeId, Role};
 use raftlet_http::{DiskStatus, MemberRole, QuarantineStatus, Status, UnreadyStatus};
 use raftlet_program::{Compiler as _, Refusal, Scope};
+use raftlet_raft::AppliedByQuorum;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{Mount, State};
 use sd_notify::NotifyState;
@@ -29,13 +30,14 @@ fn lag(state: &State, mount: &Mount, commit_index: u64) -> u64 {
     commit_index.max(state.applied_index()).saturating_sub(applied)
 }
 
-/// Whether a module has yet to apply the entry `expected`, which a quorum has. A few tasks don't count, however long they
-/// take: the nodes never finish those of a slow module at the same time.
-fn is_far_behind(state: &State, expected: u64) -> bool {
+/// Whether a module has yet to apply an entry that a quorum has. A few tasks don't count, however long they take: the
+/// nodes never finish those of a slow module at the same time.
+fn is_far_behind(state: &State, expected: &AppliedByQuorum) -> bool {
     let admitted = raftlet_group::admitted_tasks(state);
-    let mut lags = state.mounts.iter().filter_map(|mount| mount.lag);
-    expected.saturating_sub(state.applied_index()) > admitted as u64
-        || lags.any(|lag| lag.applied.log_id.index < expected && lag.tasks > admitted)
+    let lags = |mount: &Mount| {
+        mount.lag.is_some_and(|lag| lag.tasks > admitted && lag.applied.log_id.index < expected.of_module(mount.path()))
+    };
+    expected.all.saturating_sub(state.applied_index()) > admitted as u64 || state.mounts.iter().any(|mount| lags(mount))
 }
 
 impl Service {
@@ -140,7 +142,7 @@ impl Service {
         }
         let tolerance = self.process.config.settings.limits.request_timeout / 2;
         let expected = self.group.consensus.applied_by_quorum(tolerance);
-        if is_far_behind(&state, expected) {
+        if is_far_behind(&state, &expected) {
             // Without the path, because anybody may read this.
             return Err(format!(
                 "a module on this node is more than {} behind the other nodes; see module_lag in /_/status",

@@ -9,13 +9,13 @@
 
 mod majority;
 pub mod modules;
-mod progress;
+pub mod progress;
 pub mod quarantine;
 pub mod round;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::audit::majority::{Decision, decide};
-use crate::audit::progress::QuorumProgress;
+use crate::audit::progress::{AppliedByQuorum, QuorumProgress};
 use crate::audit::round::{Comparison, Report, Round};
 use crate::entries::clock::now_ms;
 use crate::leadership::Leadership;
@@ -127,13 +127,17 @@ impl Audit {
     }
 
     /// See [`QuorumProgress::applied`].
-    pub fn applied_by_quorum(&self, ago: Duration) -> u64 {
-        self.progress.lock().expect("no code panics under this lock").applied(ago)
+    pub fn applied_by_quorum(&self, ago: Duration) -> AppliedByQuorum {
+        self.progress().applied(ago)
+    }
+
+    fn progress(&self) -> MutexGuard<'_, QuorumProgress> {
+        self.progress.lock().expect("no code panics under this lock")
     }
 
     pub fn report(&self, at: &[u64]) -> Report {
         if let Some(index) = at.iter().max() {
-            self.progress.lock().expect("no code panics under this lock").record(*index);
+            self.progress().record(*index);
         }
         let health = self.gate.health();
         Report {

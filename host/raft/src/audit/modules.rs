@@ -24,11 +24,16 @@ pub struct ModuleReport {
 }
 
 impl Audit {
-    pub fn report_modules(&self, tasks: &[TaskId]) -> ModuleReport {
+    /// Returns None if this node is in quarantine, which it may have entered in this round.
+    pub fn report_modules(&self, tasks: &[TaskId], finished: &[TaskId]) -> Option<ModuleReport> {
+        if self.gate.health().quarantine.is_some() {
+            return None;
+        }
         let settled = self.gate.applied().unwrap_or(0);
+        self.progress().record_modules(finished, settled);
         let history = self.gate.modules();
         let digests = tasks.iter().map(|task| history.get(*task)).collect();
-        ModuleReport { newest: history.newest_after(settled), digests }
+        Some(ModuleReport { newest: history.newest_after(settled), digests })
     }
 
     /// Enters quarantine if this node's digest after the task isn't the majority's.
@@ -45,12 +50,17 @@ impl Audit {
         if self.gate.modules().recorded == 0 {
             return Outcome::Settled;
         }
-        let newest = self.ask_modules(round, &[]).await.into_values().flat_map(|report| report.newest);
-        let tasks = Vec::from_iter(newest.collect::<BTreeSet<_>>());
+        let first = self.ask_modules(round, &[], &[]).await;
+        let tasks: BTreeSet<TaskId> = first.values().flat_map(|report| &report.newest).copied().collect();
+        let tasks = Vec::from_iter(tasks);
         if tasks.is_empty() {
             return Outcome::Settled;
         }
-        let reports = self.ask_modules(round, &tasks).await;
+        let reports = self.ask_modules(round, &tasks, &finished_by_quorum(&first, &round.voters)).await;
+        let sound_voters: BTreeSet<NodeId> = round.sound_voters().collect();
+        let can_break_tie = |id: &NodeId, heard: &[(NodeId, Short)]| {
+            sound_voters.contains(id) && heard.iter().all(|(other, _)| other != id)
+        };
         let (mut verdicts, mut split) = (BTreeMap::new(), None);
         for (at, task) in tasks.into_iter().enumerate() {
             let digest = |(id, report): (&NodeId, &ModuleReport)| Some((*id, (*report.digests.get(at)?)?));
@@ -61,7 +71,7 @@ impl Audit {
                     verdicts.extend(heard.iter().filter(|(_, own)| *own != right).map(|(id, _)| (*id, (task, right))));
                 }
                 // A voter that has responded can break the tie once it has finished the task.
-                Decision::Split(_) if round.sound_voters().count() > of_voters.len() => {}
+                Decision::Split(_) if reports.keys().any(|id| can_break_tie(id, &heard)) => {}
                 Decision::Split(held) => {
                     split = split.or(Some((heard, NoMajority::new(What::Chain, task.index, &held))))
                 }
@@ -82,17 +92,34 @@ impl Audit {
         Outcome::Doubtful
     }
 
-    async fn ask_modules(&self, round: &Round, tasks: &[TaskId]) -> BTreeMap<NodeId, ModuleReport> {
+    async fn ask_modules(
+        &self,
+        round: &Round,
+        tasks: &[TaskId],
+        finished: &[TaskId],
+    ) -> BTreeMap<NodeId, ModuleReport> {
         let ask = async |id: NodeId| {
             if id == self.me {
-                return Some((id, self.report_modules(tasks)));
+                return Some((id, self.report_modules(tasks, finished)?));
             }
-            match self.calls.call(id, Call::AuditModules { tasks: tasks.to_vec() }).await {
-                Ok(PeerReply::ModuleReport(report)) => Some((id, report)),
+            match self.calls.call(id, Call::AuditModules { tasks: tasks.to_vec(), finished: finished.to_vec() }).await {
+                Ok(PeerReply::ModuleReport(report)) => Some((id, report?)),
                 _ => None,
             }
         };
-        let members = round.reports.iter().filter(|(_, report)| !report.quarantined);
-        join_all(members.map(|(id, _)| ask(*id))).await.into_iter().flatten().collect()
+        join_all(round.reports.keys().map(|id| ask(*id))).await.into_iter().flatten().collect()
     }
+}
+
+/// For each module, the newest task that a majority of the voters has finished.
+fn finished_by_quorum(reports: &BTreeMap<NodeId, ModuleReport>, voters: &BTreeSet<NodeId>) -> Vec<TaskId> {
+    let mut by_module: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
+    for task in voters.iter().filter_map(|id| reports.get(id)).flat_map(|report| &report.newest) {
+        by_module.entry(task.module).or_default().push(*task);
+    }
+    let of_majority = |mut tasks: Vec<TaskId>| {
+        tasks.sort_unstable();
+        tasks.into_iter().nth_back(voters.len() / 2)
+    };
+    by_module.into_values().filter_map(of_majority).collect()
 }

@@ -190,12 +190,12 @@ fn messages_have_the_released_bytes() {
     assert_golden("messages-2", since_level_2.map(line));
     let task = TaskId::new(300, "/shop");
     let since_level_4 = [
-        Message::Call(Call::AuditModules { tasks: vec![task] }),
+        Message::Call(Call::AuditModules { tasks: vec![task], finished: vec![task] }),
         Message::Call(Call::ModuleVerdict { task, right: [8; 16] }),
-        Message::Answer(PeerReply::ModuleReport(ModuleReport {
+        Message::Answer(PeerReply::ModuleReport(Some(ModuleReport {
             newest: vec![task],
             digests: vec![Some([8; 16]), None],
-        })),
+        }))),
     ];
     assert_golden("messages-4", since_level_4.map(line));
 }

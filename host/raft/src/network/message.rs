@@ -141,6 +141,8 @@ pub enum Call {
     /// Requests the digests of modules after these tasks. From feature level 4.
     AuditModules {
         tasks: Vec<TaskId>,
+        /// Each module's newest task that a quorum has finished.
+        finished: Vec<TaskId>,
     },
     /// The digest that a majority of the voters has after a task. From feature level 4.
     ModuleVerdict {
@@ -172,7 +174,7 @@ pub enum PeerReply {
     },
     /// The fetched snapshot is damaged.
     SnapshotDamaged(String),
-    ModuleReport(ModuleReport),
+    ModuleReport(Option<ModuleReport>),
 }
 
 #[derive(Debug)]

@@ -348,7 +348,9 @@ async fn answer(call: Call, caller: &Caller, served: &Served) -> io::Result<Peer
             served.audit.judge(verdict).await;
             PeerReply::Done
         }
-        Call::AuditModules { tasks } => PeerReply::ModuleReport(served.audit.report_modules(&tasks)),
+        Call::AuditModules { tasks, finished } => {
+            PeerReply::ModuleReport(served.audit.report_modules(&tasks, &finished))
+        }
         Call::ModuleVerdict { task, right } => {
             served.audit.judge_module(task, right).await;
             PeerReply::Done
