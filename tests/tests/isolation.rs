@@ -6,7 +6,7 @@ use std::thread;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::encode;
 use raftlet_tests::process::run;
-use raftlet_tests::snapshots::{purged, value};
+use raftlet_tests::snapshots::{metric, purged, value};
 use raftlet_tests::{Client, Cluster, paths, wait};
 
 /// A batch with this body takes two seconds on the nodes that have the failpoint.
@@ -39,17 +39,25 @@ fn put(cluster: &Cluster, node: u64, path: &str, body: &str) {
 }
 
 fn queued_tasks(cluster: &Cluster, node: u64) -> u64 {
-    let text = String::from_utf8(cluster.client(node).get("/_/metrics").expect("metrics").body).expect("text");
-    let value = text.lines().find_map(|line| line.strip_prefix("raftlet_module_queued_tasks{module=\"/slow\"} "));
-    value.expect("the metric").parse().expect("a number")
+    metric(cluster, node, "raftlet_module_queued_tasks{module=\"/slow\"}")
 }
 
-/// Sends a minute of work for the slow module, without waiting for the responses.
+/// A write to the module at this path, as a line of a batch request.
+fn line(module: &str, body: &str) -> String {
+    format!("{{\"method\":\"PUT\",\"path\":\"{module}/kv/a\",\"body\":\"{body}\"}}\n")
+}
+
+/// Doesn't wait for the response.
+fn send_batch(cluster: &Cluster, node: u64, lines: &str) -> Client {
+    let request = encode("POST", "/_/batch", &[("content-type", "application/x-ndjson")], lines.as_bytes());
+    let mut client = cluster.client(node);
+    client.send(&request).expect("it is sent");
+    client
+}
+
+/// Sends a minute of work for the slow module.
 fn burst(cluster: &Cluster, node: u64) -> Vec<Client> {
-    let line = format!("{{\"method\":\"PUT\",\"path\":\"/slow/kv/a\",\"body\":\"{SLOW}\"}}\n");
-    let request = encode("POST", "/_/batch", &[("content-type", "application/x-ndjson")], line.as_bytes());
-    let send = |mut client: Client| client.send(&request).map(|()| client).expect("it is sent");
-    (0..30).map(|_| send(cluster.client(node))).collect()
+    (0..30).map(|_| send_batch(cluster, node, &line("/slow", SLOW))).collect()
 }
 
 #[test]
@@ -99,6 +107,56 @@ fn other_modules_write_more_than_the_disk_quota_allows_the_log_during_a_burst() 
         assert!(response.is_success(), "{response}");
     }
     wait::until("the log is purged", wait::LONG, || (purged(&cluster, 1) > before).then_some(()));
+}
+
+#[test]
+fn batches_for_many_combinations_of_modules_wait_outside_the_log() {
+    let cluster = cluster(&[1, 2, 3], Options::calm());
+    let others = ["/a", "/b", "/c", "/d", "/e"];
+    others.iter().for_each(|path| operate(&cluster, 1, &["module", "deploy", "kv", "--at", path]));
+    let combination = |bits: usize| {
+        let chosen = others.iter().enumerate().filter(|(at, _)| bits >> at & 1 == 1);
+        send_batch(&cluster, 1, &[line("/slow", SLOW), chosen.map(|(_, path)| line(path, "x")).collect()].concat())
+    };
+    let _clients: Vec<Client> = (1..32).map(combination).collect();
+    wait::until("a batch has been applied", wait::LONG, || {
+        let queued = queued_tasks(&cluster, 1);
+        assert!(queued <= 8, "{queued} batches are in the log");
+        cluster.client(1).get("/slow/kv/a?consistency=stale").ok().filter(|response| response.is_success())
+    });
+}
+
+#[test]
+fn a_second_module_is_deployed_while_the_only_one_works_through_a_burst() {
+    let mut cluster = Cluster::prepare(1, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
+    cluster.set_variable(1, "FAILPOINTS", "apply.slow=return");
+    cluster.restart_all();
+    let before = cluster.status(1).expect("a status").last_log_index.expect("an index");
+    let _clients: Vec<Client> = (0..100).map(|_| send_batch(&cluster, 1, &line("", SLOW))).collect();
+    wait::until("the burst is logged", wait::LONG, || (cluster.status(1)?.last_log_index? > before + 20).then_some(()));
+    operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/new"]);
+    put(&cluster, 1, "/new/kv/a", "x");
+    assert!(
+        metric(&cluster, 1, "raftlet_module_queued_tasks{module=\"/\"}") > 0,
+        "the deployment waited for the burst"
+    );
+}
+
+#[test]
+fn a_module_that_is_stuck_everywhere_does_not_hide_one_that_is_behind_on_one_node() {
+    let mut cluster = Cluster::prepare(3, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
+    for (id, more) in [(1, ""), (2, ""), (3, ";apply.slow=return")] {
+        cluster.set_variable(id, "FAILPOINTS", &format!("apply.stuck=return{more}"));
+    }
+    cluster.restart_all();
+    operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
+    let _client = send_batch(&cluster, 1, &line("", "failpoint:stuck"));
+    wait::until("the module is stuck", wait::LONG, || {
+        (metric(&cluster, 1, "raftlet_module_queued_tasks{module=\"/\"}") > 0).then_some(())
+    });
+    (0..300).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
+    cluster.wait_said(3, 0, BEHIND);
+    assert!([1, 2].into_iter().all(|id| !cluster.log(id).contains(BEHIND)));
 }
 
 #[test]

@@ -5,13 +5,13 @@ use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-use raftlet_program::Refusal;
+use raftlet_program::{MIXED_QUEUES, Refusal};
 use tokio::sync::watch;
 
 use super::NO_PANIC;
 
 /// With several modules, a module may use no more than it leaves free, so that it can't starve the others. Its first
-/// request is exempt from that rule.
+/// request is exempt from that rule. All batches for several modules count as one module.
 pub(super) struct Budget {
     pub used: AtomicUsize,
     limit: usize,
@@ -37,7 +37,7 @@ impl Budget {
         if *self.is_closed.borrow() {
             return Err(Refusal::ShuttingDown);
         }
-        let used = self.used.fetch_add(bytes, Relaxed);
+        let (used, module) = (self.used.fetch_add(bytes, Relaxed), module.map(|key| key.max(MIXED_QUEUES)));
         let share = module.map_or(0, |module| {
             let mut shares = self.shares.lock().expect(NO_PANIC);
             let share = shares.entry(module).or_default();
@@ -73,10 +73,12 @@ mod tests {
     #[test]
     fn every_module_has_its_own_share_until_its_requests_are_done() {
         let budget = Budget::new(10_000);
-        let greedy: Vec<Reservation> = std::iter::from_fn(|| budget.take(100, Some(0)).ok()).collect();
+        let greedy: Vec<Reservation> = std::iter::from_fn(|| budget.take(100, Some(u64::MAX)).ok()).collect();
         assert_eq!(greedy.len(), 50);
-        assert!((1..1_000).all(|other| budget.take(1_000, Some(other)).is_ok()));
-        drop(greedy);
+        assert!((1..1_000).all(|other| budget.take(1_000, Some(other << 32)).is_ok()));
+        let mixed: Vec<Reservation> = (0..MIXED_QUEUES).filter_map(|key| budget.take(100, Some(key)).ok()).collect();
+        assert_eq!(mixed.len(), 25);
+        drop((greedy, mixed));
         assert!(budget.shares.lock().unwrap().is_empty());
     }
 }

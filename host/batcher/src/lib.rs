@@ -4,12 +4,14 @@
 //! Each module has its own queue. A batch is *sealed* (closed and serialized) when no other batch of the module is in
 //! flight from this node, when one is and at least as many commands are waiting, or at `max_ops`, `max_bytes` or
 //! `max_delay`. So a single client waits only for its commit, and batches grow with the load. A batch that a client has
-//! assembled is proposed immediately and unchanged. With several modules, `window.rs` also limits the batches in flight.
+//! assembled is proposed immediately and unchanged. With several modules, `window.rs` and `mixed.rs` also limit the
+//! batches in flight.
 //!
 //! A sealed batch goes to `raft/src/entries/proposals.rs`, and its responses come back through `pending.rs` (step 8).
 //! `reads.rs` batches queries. This crate never inspects a module's response and doesn't know the log.
 
 mod budget;
+mod mixed;
 mod pending;
 mod pipe;
 mod queues;
@@ -32,6 +34,7 @@ use raftlet_config::BatchingConfig;
 use raftlet_metrics::Metrics;
 use raftlet_program::{Answer, BatchAnswer, Refusal};
 
+pub use mixed::MixedWindows;
 pub use pending::PendingBatches;
 pub use reads::{Ran, ReadPort, Reads};
 
@@ -44,7 +47,7 @@ use sealer::Sealer;
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 const NO_PANIC: &str = "no code panics under this lock";
 
-/// The batcher's interface to consensus. `group/src/lib.rs` implements it with `raft/src/entries/proposals.rs`.
+/// The batcher's interface to consensus. `group/src/port.rs` implements it with `raft/src/entries/proposals.rs`.
 pub trait Propose: Send + Sync + 'static {
     /// Resolves when the batch can certainly never be applied.
     type Lost: Future<Output = ()> + Send;

@@ -438,9 +438,9 @@ async fn batches_of_others_and_of_earlier_starts_are_not_ours() {
 #[tokio::test(start_paused = true)]
 async fn one_of_several_modules_leaves_room_for_the_others() {
     let b = Bench::with_queue(10_000, |_| {});
-    let submit = |module, bytes| {
+    let submit = |module: u64, bytes| {
         let (batcher, request) = (b.batcher.clone(), request(&vec![0; bytes]));
-        tokio::spawn(async move { batcher.submit(request, Some(module), 0).await })
+        tokio::spawn(async move { batcher.submit(request, Some(module << 32), 0).await })
     };
     // The third would leave less free than its module has.
     let greedy = [1, 1, 1].map(|module| submit(module, 2_000));

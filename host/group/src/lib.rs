@@ -13,35 +13,35 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
-use raftlet_batcher::{Batcher, PendingBatches, Propose, Ran, ReadPort, Reads};
+use raftlet_batcher::{Batcher, MixedWindows, PendingBatches, ReadPort, Reads};
 use raftlet_config::NodeConfig;
 use raftlet_disk::Space;
-use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, Kind, LEVEL, LogId};
+use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, LEVEL, LogId};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_machine::Request;
 use raftlet_metrics::Metrics;
-use raftlet_program::{Answer, BatchReplies, Compiler, Refusal, Run};
+use raftlet_program::{Answer, BatchReplies, Compiler, Refusal};
 use raftlet_raft::identity::{Identity, random};
-use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, Proposals, Proposed, StateSummary, quarantine};
+use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, StateSummary, quarantine};
 use raftlet_state::health::Health;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{
-    Applied, ApplyControl, ApplyFault, Backlog, Gate, Lag, Queries, State, StateHandles, StateMachine, Subscribers,
-    Uploads, View,
+    Applied, ApplyControl, ApplyFault, Backlog, Gate, Queries, State, StateHandles, StateMachine, Subscribers, Uploads,
+    View,
 };
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
 
 use bootstrap::{other_module, plan};
 pub use built_in::{built_in_digest, read_module};
 pub use deploy::{Deployer, NewModule};
 use dry_run::RecentStates;
+use port::Port;
+pub use port::admitted_tasks;
 pub use settings::{Sealing, changed, seal};
 
 mod bootstrap;
@@ -49,18 +49,13 @@ mod built_in;
 mod deploy;
 mod dry_run;
 mod migrations;
+mod port;
 mod settings;
 mod ticker;
 mod upgrade;
 
 /// Delay between attempts to get the commit index from the leader.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(50);
-
-/// How long a module's oldest task may have waited before its further batches are held back.
-const BACKLOG_MAX: Duration = Duration::from_millis(200);
-
-/// How often a write checks whether the snapshot that it waits for has freed disk space.
-const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The log's directory, relative to the data directory.
 pub const LOG_DIR: &str = "raft-log";
@@ -194,11 +189,13 @@ impl Group {
             queries,
             pending: pending.clone(),
             gate: gate.clone(),
+            mixed: MixedWindows::default(),
             deadline,
         });
         let batching = config.settings.batching.clone();
         let batcher = Batcher::start(batching, queue_bytes_max, deadline, port.clone(), pending, metrics.clone());
         let reads = Reads::start(port.clone(), queue_bytes_max, deadline, metrics.clone());
+        let freeing = tokio::spawn(free_queues(batcher.clone(), reads.clone(), port.clone()));
         let needed = Arc::new(OnceLock::new());
         let (contact, known) = (consensus.contact.clone(), needed.clone());
         let committed = log.clone().read_committed().await?.map_or(0, |committed| committed.index);
@@ -221,7 +218,6 @@ impl Group {
         let ticking = tokio::spawn(deployer.clone().tick());
         let polling = tokio::spawn(deployer.clone().poll_peers());
         let marking = tokio::spawn(mark(log.clone(), view.clone()));
-        let freeing = tokio::spawn(free_queues(batcher.clone(), reads.clone(), view.clone(), deadline));
         let tasks =
             [catching_up, remembering, migrating, ticking, polling, marking, freeing].map(|task| task.abort_handle());
         Ok(Group {
@@ -330,115 +326,19 @@ async fn mark(log: SledLog, mut view: View) {
     }
 }
 
-/// Background task: frees the request queues of removed modules and of combinations of modules, once the deadlines of their last requests have passed.
-async fn free_queues(batcher: Batcher, reads: Reads, view: View, deadline: Duration) {
+/// Background task: frees the request queues of removed modules and of combinations of modules, once the deadlines of
+/// their last requests have passed.
+async fn free_queues(batcher: Batcher, reads: Reads, port: Arc<Port>) {
     loop {
         let mut removed = [batcher.queue_keys(), reads.queue_keys()].concat();
-        let current = view.borrow().queue_keys();
+        let current = port.view.borrow().queue_keys();
+        port.mixed.retain(&current);
         removed.retain(|key| !current.contains(key));
-        tokio::time::sleep(2 * deadline).await;
+        tokio::time::sleep(2 * port.deadline).await;
         for key in removed {
             batcher.free_queue(key);
             reads.free_queues(key);
         }
-    }
-}
-
-/// Connects the batcher to Raft and the state machine.
-struct Port {
-    proposals: Proposals,
-    view: View,
-    queries: Queries,
-    pending: Arc<PendingBatches>,
-    gate: Arc<Gate>,
-    /// The request timeout.
-    deadline: Duration,
-}
-
-impl Propose for Port {
-    type Lost = Proposed;
-
-    async fn propose(&self, sequence: u64, batch: Bytes, basis: u64) -> Result<Proposed, Refusal> {
-        while self.proposals.no_room().is_some() {
-            if let Some(why) = self.proposals.lasting_shortage() {
-                return Err(Refusal::DiskFull(why));
-            }
-            tokio::time::sleep(SHORTAGE_POLL_INTERVAL).await;
-        }
-        let is_outdated = |state: &State, basis| state.is_outdated(basis, Kind::Batch, &batch);
-        // Backpressure: the log must not grow faster than the module applies it. Also, until the module has applied its
-        // last change, commands that were prepared again would only be outdated again.
-        let is_ready = |state: &Arc<State>| {
-            !(is_backlogged(state, &batch) || is_outdated(state, basis) && is_changing(state, &batch))
-        };
-        let mut view = self.view.clone();
-        let checked =
-            view.wait_for(is_ready).await.map(|state| (!is_outdated(&state, basis)).then(|| state.applied_index()));
-        let basis = checked.map_err(|_| Refusal::ShuttingDown)?.ok_or(Refusal::Outdated)?;
-        let proposed = self.proposals.propose_at(self.pending.id(sequence), Kind::Batch, batch, Some(basis)).await;
-        proposed.map_err(|_| Refusal::ShuttingDown)
-    }
-
-    fn refusal(&self, batch: &[u8]) -> Option<Refusal> {
-        let is_busy = || {
-            let state = self.view.borrow();
-            is_backlogged(&state, batch) || is_changing(&state, batch)
-        };
-        self.proposals.no_room().map(Refusal::DiskFull).or_else(|| is_busy().then_some(Refusal::ModuleBusy))
-    }
-}
-
-/// Whether a module of this batch has yet to apply a change, such as its deployment.
-fn is_changing(state: &State, batch: &[u8]) -> bool {
-    state.is_outdated(state.context_of_batch(batch).log_id.index, Kind::Batch, batch)
-}
-
-/// How many batches of a slow module all nodes together admit at most: each node one, and one more just after a batch has
-/// completed (`batcher/src/window.rs`).
-pub fn admitted_tasks(state: &State) -> usize {
-    2 * state.membership.nodes().count()
-}
-
-/// Whether a module of this batch has a longer queue than admission control allows. Either earlier batches have timed
-/// out, or this node is behind the others.
-fn is_backlogged(state: &State, batch: &[u8]) -> bool {
-    let is_long = |lag: Lag| lag.since.elapsed() > BACKLOG_MAX && lag.tasks >= admitted_tasks(state);
-    state.any_module_of(batch, |mount| mount.lag.is_some_and(is_long))
-}
-
-impl ReadPort for Port {
-    async fn read_index(&self) -> Option<u64> {
-        self.proposals.read_index().await
-    }
-
-    fn module(&self, path: &str) -> Option<u64> {
-        self.view.borrow().queue_key(path)
-    }
-
-    async fn applied(&self, index: u64, paths: &[&str]) {
-        // An error means that the state machine has stopped. The caller's deadline then ends the wait.
-        if self.view.clone().wait_for(|state| state.covers(paths, index)).await.is_err() {
-            std::future::pending().await
-        }
-    }
-
-    async fn run(&self, batch: Bytes, run: Run) -> Result<Ran, Refusal> {
-        let mut view = self.view.clone();
-        let can_run = |state: &Arc<State>| !state.any_module_of(&batch, |mount| !mount.is_compiled());
-        let waited_ms = self.deadline.as_millis() as u64;
-        let state = timeout(self.deadline, view.wait_for(can_run))
-            .await
-            .map_err(|_| Refusal::Lagging { waited_ms })?
-            .map_err(|_| Refusal::ShuttingDown)?
-            .clone();
-        let LogId { leader_id, index } = state.context_of_batch(&batch).log_id;
-        let (replies, read_sets) = self.queries.run(state, batch, run).await.map_err(|why| {
-            tracing::error!("this node failed to run queries: {why}");
-            Refusal::LocalFault(why)
-        })?;
-        // Checked after the read, because divergence may have been detected while the queries ran.
-        doubts(&self.gate)?;
-        Ok(Ran { index, term: leader_id.term, replies, read_sets })
     }
 }
 

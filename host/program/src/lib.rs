@@ -26,3 +26,7 @@ pub use program::{
 pub use read_set::{Observed, ReadSet, RecordedReads, Span};
 pub use secret::{Randomness, Secret, Secrets};
 pub use store::{CommandStore, KeyRange, Order, ReadStore, head};
+
+/// Batches with commands for several modules use the request queues whose keys are below this. Clients can make up far
+/// more combinations of modules than fit in memory.
+pub const MIXED_QUEUES: u64 = 1024;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlet_machine::Batch;
-use raftlet_program::Route;
+use raftlet_program::{MIXED_QUEUES, Route};
 use tokio::sync::watch;
 
 use crate::module::{find, serving};
@@ -16,8 +16,6 @@ use crate::{ClusterState, Deployed, EntryContext, Mount, ROOT};
 
 /// How many results of changes are kept for their proposers.
 const DEPLOYED_MAX: usize = 256;
-/// How many request queues all combinations of modules share. Clients can make up far more combinations than fit in memory.
-const COMBINATION_QUEUES: u64 = 1024;
 
 /// The latest state of this node. It also signals when there is a newer one.
 pub type View = watch::Receiver<Arc<State>>;
@@ -139,15 +137,19 @@ impl State {
     }
 
     /// The [`State::queue_key`] of a batch. A batch for several modules waits for the slowest of them, so it uses none
-    /// of their queues, but one of [`COMBINATION_QUEUES`] others.
+    /// of their queues, but one of [`MIXED_QUEUES`] others.
     pub fn queue_key_of_batch(&self, batch: &[u8]) -> Option<u64> {
-        if self.mounts.len() < 2 {
-            return None;
-        }
-        let requests = Batch::access(batch).ok()?.commands.iter();
+        let modules = self.queue_keys_of_batch(batch);
+        let key = modules.iter().copied().reduce(u64::wrapping_add)?;
+        Some(if modules.len() == 1 { key } else { key % MIXED_QUEUES })
+    }
+
+    /// The [`State::queue_key`] of each module that serves a request of this batch.
+    pub fn queue_keys_of_batch(&self, batch: &[u8]) -> BTreeSet<u64> {
+        let batch = (self.mounts.len() > 1).then(|| Batch::access(batch).ok()).flatten();
+        let requests = batch.into_iter().flat_map(|batch| batch.commands.iter());
         let positions: BTreeSet<usize> = requests.filter_map(|request| Some(self.route(&request.path)?.0)).collect();
-        let key = positions.iter().map(|at| queue_key(&self.mounts[*at])).reduce(u64::wrapping_add)?;
-        Some(if positions.len() == 1 { key } else { key % COMBINATION_QUEUES })
+        positions.into_iter().map(|at| queue_key(&self.mounts[at])).collect()
     }
 
     /// The queue keys of all modules.
@@ -267,6 +269,6 @@ mod tests {
         };
         assert_eq!((Some(key(&["/a/1", "/a/2"])), key(&["/a", "/b"])), (state.queue_key("/a"), key(&["/b", "/a"])));
         assert!(!state.queue_keys().contains(&key(&["/a", "/b"])) && key(&["/a", "/b"]) != key(&["/a", "/c"]));
-        assert!(key(&["/a", "/b", "/c"]) < super::COMBINATION_QUEUES);
+        assert!(key(&["/a", "/b", "/c"]) < super::MIXED_QUEUES);
     }
 }
