@@ -10,7 +10,7 @@ use std::time::Duration;
 use raftlet_tests::cluster::{CALM, ELECT_WITHIN, Options, START_WITHIN, STOP_WITHIN};
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::run;
-use raftlet_tests::{Client, Cluster, Response, needs, paths, slots, wait};
+use raftlet_tests::{Client, Cluster, Response, needs, paths, slots, snapshots, wait};
 
 /// How long a node may take to look at its disk.
 const SEEN_WITHIN: Duration = wait::LONG;
@@ -78,6 +78,16 @@ fn a_node_without_disk_space_rejects_writes_serves_reads_and_recovers() {
     wait_low(&cluster, 1, false);
     put_until_done(&cluster, 1, "after");
     assert_eq!(cluster.client(1).get("/kv/refused").unwrap().status, 404);
+}
+
+#[test]
+fn the_smallest_quota_is_enough_for_any_number_of_overwrites() {
+    let cluster = Cluster::start_with(1, Options { args: vec!["--disk-quota=32MiB".into()], ..Options::default() });
+    let (mut client, body) = (cluster.client(1), (0..10).flat_map(snapshots::value).collect::<Vec<u8>>());
+    for _ in 0..400 {
+        let response = client.put("/kv/large", &body).expect("a response");
+        assert!(response.is_success(), "{response}");
+    }
 }
 
 #[test]

@@ -88,15 +88,22 @@ impl Stored {
     /// Opens and verifies the log and the snapshots. If `is_member`, the log must exist: a member that started with an
     /// empty one would have forgotten entries that it acknowledged.
     pub async fn open(config: &NodeConfig, is_member: bool, metrics: &Arc<Metrics>) -> anyhow::Result<Stored> {
-        let observed = metrics.clone();
+        let (observed, quota_bytes) = (metrics.clone(), config.settings.disk.quota_bytes);
         let options = LogOptions {
             create: !is_member,
             on_commit: Some(Arc::new(move |commit| observed.fsync_seconds.observe(commit.fsync_us as f64 / 1e6))),
-            ..LogOptions::default()
+            ..LogOptions::within(quota_bytes)
         };
         let log_dir = config.dir.join(LOG_DIR);
         let opened = tokio::task::spawn_blocking(move || SledLog::open(&log_dir, options)).await?;
         let log = opened.context("can't open the log")?;
+        if (1..log.quota_bytes_min()).contains(&quota_bytes) {
+            tracing::warn!(
+                "this node's log was created for a larger --disk-quota, and its file may fill the quota permanently; \
+                 raise the quota to at least {} MiB",
+                log.quota_bytes_min() >> 20
+            );
+        }
         let dir = config.dir.clone();
         let snapshots = tokio::task::spawn_blocking(move || Snapshots::open(&dir)).await??;
         Ok(Stored { log, snapshots })

@@ -150,6 +150,16 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
+    /// The options for a data directory with this quota, or without one if it is 0. sled's file takes about five segments
+    /// even for a short log, so a small quota needs small segments.
+    pub fn within(quota_bytes: u64) -> LogOptions {
+        let mut options = LogOptions::default();
+        while options.segment_bytes > 2 << 20 && (1..32 * options.segment_bytes as u64).contains(&quota_bytes) {
+            options.segment_bytes /= 2;
+        }
+        options
+    }
+
     fn check(&self) -> Result<(), String> {
         check_sizes(self.segment_bytes, self.chunk_bytes)?;
         let units = self.queue_bytes_max / QUEUE_UNIT_BYTES;
@@ -226,6 +236,11 @@ impl SledLog {
         let writer = Writer::new(shared.clone(), receiver, start).map_err(failed)?;
         std::thread::Builder::new().name("log-writer".into()).spawn(move || writer.run()).map_err(failed)?;
         Ok(SledLog { shared, queue, queue_budget })
+    }
+
+    /// The smallest disk quota that leaves this log's file enough space under any load.
+    pub fn quota_bytes_min(&self) -> u64 {
+        16 * lock(&self.shared.marker).segment_bytes as u64
     }
 
     /// Compacts a stopped node's log file. Returns its size in bytes before and after.

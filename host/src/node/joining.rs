@@ -61,7 +61,7 @@ pub async fn complete(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
         tracing::info!("joining the cluster with the peer address {address}");
         // Create the log first: a member without one is assumed to have lost it.
         create_durably(&config.dir)?;
-        let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::default())?;
+        let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::within(config.settings.disk.quota_bytes))?;
         log.close().await?;
         joining::join(&config.dir, invitation, &address).await.context("this node can't join the cluster")?;
     }
