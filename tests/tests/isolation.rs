@@ -156,6 +156,8 @@ fn a_module_that_is_stuck_everywhere_does_not_hide_one_that_is_behind_on_one_nod
     });
     (0..300).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
     cluster.wait_said(3, 0, BEHIND);
+    let status = run(&["cluster", "status", "--dir", cluster.data(3).to_str().expect("text")], wait::LONG);
+    assert!(status.stdout.contains("On node 3, the module at /"), "{status:?}");
     assert!([1, 2].into_iter().all(|id| !cluster.log(id).contains(BEHIND)));
 }
 

@@ -218,7 +218,7 @@ problems! {
         "The module was redeployed repeatedly while the write was waiting."
         "Retry.",
     IdempotencyKeyUnverifiable 500 "idempotency-key-unverifiable" "The retry can't be verified"
-        "A request with this `Idempotency-Key` was applied before a deployment, restore, key rotation or upgrade. The node can no longer compare it with this one, or can't decrypt its response. This request was not executed."
+        "A request with this `Idempotency-Key` was applied before a deployment, restore, key rotation or upgrade. The node can no longer compare it with this one, or can't decrypt its response. In a client session, this request may also differ from that one. This request was not executed."
         "Read the current state to learn the outcome of the first request.",
     ClientSessionExpired 500 "client-session-expired" "The client session has ended"
         "The write's [client session](http.md#client-sessions) has expired, began before the module was created or restored, or belongs to another cluster or caller. Or the client has already acknowledged this write. This request was not executed, but an earlier attempt may have been."

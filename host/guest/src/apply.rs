@@ -329,7 +329,7 @@ impl<'a> BatchRun<'a> {
         let path = request.path.replace(char::is_control, " ");
         let id = self.id.at(batch.place(position as usize)).to_string();
         let limit = match failure {
-            Failure::OutOfFuel => format!(" (fuel_per_command is {})", limits.fuel_per_command),
+            Failure::OutOfFuel => format!(" (the limit from fuel_per_command is {})", limits.fuel_per_command),
             Failure::OutOfMemory => format!(" (memory_bytes_max is {})", limits.memory_bytes_max),
             _ => String::new(),
         };

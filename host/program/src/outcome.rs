@@ -353,8 +353,8 @@ impl fmt::Display for Failure {
             Failure::KeyReused => write!(f, "this Idempotency-Key was used for another request"),
             Failure::KeyUnverifiable => write!(
                 f,
-                "a request with this Idempotency-Key was applied before a deployment, restore, rekey or upgrade, and this one can't \
-                 be matched with its response; read the current state to learn the outcome"
+                "a request with this Idempotency-Key was applied, and this one differs from it, or can't be matched with it after \
+                 a deployment, restore, rekey or upgrade; read the current state to learn the outcome"
             ),
             Failure::SessionExpired => write!(
                 f,

@@ -26,6 +26,8 @@ use raftlet_http::{Member, ModuleStatus, Status};
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Hexadecimal digits of a digest that are shown in the table.
 const DIGEST_DIGITS: usize = 12;
+/// A node's slowest module is named if it lags by this many entries.
+const MODULE_LAG_MIN: u64 = 10;
 
 /// Show the role, health and replication progress of each node
 ///
@@ -217,6 +219,14 @@ fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
             }
             Ok(_) => {}
             Err(why) => text.push_str(&format!("\nNode {} is unreachable: {}", member.id, one_line(why))),
+        }
+        let lags = answer.iter().flat_map(|status| &status.module_lag);
+        if let Some((path, lag)) = lags.max_by_key(|(_, lag)| **lag).filter(|(_, lag)| **lag >= MODULE_LAG_MIN) {
+            text.push_str(&format!(
+                "\nOn node {}, the module at {} is {lag} entries behind.",
+                member.id,
+                one_line(path)
+            ));
         }
     }
     let ahead = Duration::from_secs(first.clock_ahead_ms / 1_000);
