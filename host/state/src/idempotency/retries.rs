@@ -20,7 +20,7 @@ impl State {
         let seen = mount.archive(self.level, Batch::access(&logged).ok()?, 0..1);
         let command = &Batch::access(&seen).ok()?.commands[0];
         let limits = &mount.module.active.activation.idempotency;
-        let mut rules = applied.record_rules(mount);
+        let mut rules = applied.record_rules(mount, applied.secrets_of(mount));
         // The command would be in a later entry.
         rules.sessions.iter_mut().for_each(|sessions| sessions.index += 1);
         mount.idempotency.recorded(command, now_ms.max(applied.time_ms), limits, rules)

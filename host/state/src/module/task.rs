@@ -99,8 +99,9 @@ impl EntryContext {
         self.secret.map(|cluster| secret::of_module(cluster, mount.path(), mount.taken))
     }
 
-    pub(crate) fn record_rules(&self, mount: &Mount) -> RecordRules {
-        let key = self.secrets_of(mount).filter(|_| self.has(Feature::SealedResponses)).map(|own| own.key);
+    /// `secrets` are the module's.
+    pub(crate) fn record_rules(&self, mount: &Mount, secrets: Option<Secrets>) -> RecordRules {
+        let key = secrets.filter(|_| self.has(Feature::SealedResponses)).map(|own| own.key);
         let sessions = SessionRules { cluster: self.cluster_id, since: mount.taken, index: self.log_id.index };
         RecordRules {
             has_marks: self.has(Feature::HostHeaders),
@@ -240,7 +241,7 @@ impl Mount {
         let context = now.guest_context(self);
         let limits = self.module.active.activation.idempotency;
         let mut idempotency = self.idempotency.clone();
-        let plan = idempotency.plan(batch.get(), now.time_ms, &limits, now.record_rules(self));
+        let plan = idempotency.plan(batch.get(), now.time_ms, &limits, now.record_rules(self, context.own));
         let run = plan.as_ref().map_or(&[][..], |plan| plan.run());
         let to_run = if plan.is_some() { run.len() } else { count };
         let started = Instant::now();
