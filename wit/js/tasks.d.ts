@@ -4,7 +4,7 @@ import type { Env } from './index.js';
 export interface Task<T = any> {
   /** A globally unique ID that is the same in every attempt. Use it as the idempotency key for external services. */
   id: string;
-  /** The number of this attempt, starting at 1. */
+  /** The number of this attempt, starting at 1. It includes attempts that don't count against `maxAttempts`. */
   attempt: number;
   /** The data that was passed to `Tasks.add`. */
   data: T;
@@ -18,20 +18,27 @@ export type Done<T = any, R = any> = (task: Task<T>, result: R, env: Env) => Res
 
 export interface TasksOptions {
   /**
-   * After this many attempts, a task is kept as failed until someone retries it. Default: 20, over about eight hours.
+   * After this many failed attempts, a task is kept as failed until someone retries it. Default: 20, over about eight
+   * hours. An attempt doesn't count if its worker shuts down, or crashes while it may be running other tasks. So even
+   * with a limit of 1, a task can be executed more than once.
    */
   maxAttempts?: number;
   /** If a worker doesn't renew its lease within this time, another worker can claim the task. Default: one minute. */
   leaseMs?: number;
+  /**
+   * How long one attempt may take. After that, the worker aborts it, and it counts as a failure. Default: one hour, or
+   * `leaseMs` if that is longer.
+   */
+  timeoutMs?: number;
   /** The backoff after the first failure. It doubles after each further one. Default: one second. */
   backoffMs?: number;
-  /** The longest. Default: an hour. */
+  /** The maximum backoff. Default: one hour. */
   backoffMaxMs?: number;
   /** The former name of `maxAttempts`. */
   attempts?: number;
   /** The former name of `backoffMs`. */
   pauseMs?: number;
-  /** The maximum backoff. Default: one hour. */
+  /** The former name of `backoffMaxMs`. */
   pauseMaxMs?: number;
 }
 

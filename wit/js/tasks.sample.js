@@ -17,6 +17,12 @@ export const machine = {
     const { pathname } = new URL(request.url);
     if (pathname === '/send') return Response.json((await request.json()).map((text) => mail.add(env, text)));
     if (pathname === '/sent') return Response.json(Object.fromEntries(env.store.list({ prefix: 'sent/' })));
+    if (pathname === '/keys') return Response.json([...env.store.list({ prefix: 'raftlet-' }).keys()]);
+    if (pathname === '/damage') {
+      const [id, value] = await request.json();
+      const key = `raftlet-tasks/%2Fmail/${id}`;
+      return Response.json(value ? (env.store.put(key, value) ?? true) : env.store.delete(key));
+    }
     if (pathname.startsWith('/unsend/')) return Response.json(mail.cancel(env, pathname.slice(8)));
     return mail.fetch(request, env, sent) ?? new Response('', { status: 404 });
   },

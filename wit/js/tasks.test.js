@@ -80,13 +80,16 @@ test('what fails comes again later, and in the end stays', async () => {
     assert.equal((await shop.claim('one', 1)).length, 0);
     await shop.host.advance(1);
   }
-  await shop.claim('one', 1);
-  await shop.host.advance(LEASE);
+  // Only the third expiry counts, when the task has run alone.
+  for (let expiries = 0; expiries < 3; expiries++) {
+    assert.equal((await shop.claim('one', 1)).length, 1);
+    await shop.host.advance(LEASE);
+  }
   assert.equal((await shop.claim('one', 1)).length, 0);
   await shop.host.advance(3_600 * SECOND);
   assert.equal((await shop.claim('one', 1)).length, 0);
   const [failed] = (await shop.ask('GET /mail/failed')).body.items;
-  assert.deepEqual([failed.id, failed.attempts], [shop.ids[0], 3]);
+  assert.deepEqual([failed.id, failed.attempts], [shop.ids[0], 5]);
   assert.match(failed.error, /lease/);
   assert.equal(await shop.status(`POST /mail/${failed.id}/retry`), 200);
   const [again] = await shop.claim('one', 1);
@@ -120,6 +123,29 @@ test('customers see and claim nothing', async () => {
   await shop.host.advance(SECOND);
   assert.equal(await workOnce(shop.host, '/mail', send), 1);
   assert.deepEqual(await shop.sent(), { 'sent/a': 1 });
+});
+
+test('damaged tasks are set aside', async () => {
+  const shop = await Shop.with(...'abc');
+  await shop.ask('POST /damage', [shop.ids[0], 'no task']);
+  await shop.ask('POST /damage', [shop.ids[1], null]);
+  assert.equal(await workOnce(shop.host, '/mail', () => 'me'), 1);
+  const [failed] = (await shop.ask('GET /mail/failed')).body.items;
+  assert.ok(failed.id === shop.ids[0] && failed.error.includes('damaged'));
+  assert.deepEqual([(await shop.ask(`POST /unsend/${failed.id}`)).body, (await shop.ask('GET /keys')).body], [true, []]);
+});
+
+test('large tasks are claimed and listed in parts, and renewed without copying', async () => {
+  const shop = await Shop.with(...Array(6).fill('x'.repeat(1 << 20)));
+  const held = await shop.claim('one', 16);
+  assert.equal(held.length, 1);
+  // Rewriting the record would move its index entry.
+  const before = (await shop.ask('GET /keys')).body;
+  await shop.host.advance(SECOND);
+  assert.deepEqual([(await shop.ask('POST /mail/renew', held)).body, (await shop.ask('GET /keys')).body], [[], before]);
+  const first = (await shop.ask('GET /mail')).body;
+  const rest = (await shop.ask(`GET /mail?after=${first.next}`)).body;
+  assert.deepEqual([first.items.length, rest.items.length, rest.items[1].due_ms], [4, 2, shop.host.timeMs + LEASE]);
 });
 
 /** Starts it, and returns its URL. */

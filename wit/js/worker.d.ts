@@ -2,15 +2,27 @@ import type { Task as ModuleTask } from './tasks.js';
 import type { TestHost } from './test.js';
 
 export interface Task<T = any> extends ModuleTask<T> {
-  /** Aborted when the worker shuts down and releases the task: `fetch(url, { signal: task.signal })`. */
+  /**
+   * The data that the module gave the task. An integer from a Rust module that is outside the safe range of a number
+   * (`Number.isSafeInteger`) is a `bigint`. `stringify` can serialize it.
+   */
+  data: T;
+  /**
+   * Aborted when the attempt exceeds the queue's timeout, or when the worker shuts down and releases the task:
+   * `fetch(url, { signal: task.signal })`.
+   */
   signal: AbortSignal;
 }
 
 /**
- * Executes a task. The result is reported to the module as JSON. After an exception, the task is retried later,
- * possibly by another worker. So return a permanent failure, such as a declined card, as a result.
+ * Executes a task. The result is reported to the module as JSON, in which a `bigint` is a number. After an exception,
+ * the task is retried later, possibly by another worker. So return a permanent failure, such as a declined card, as a
+ * result.
  */
 export type Handle<T = any, R = any> = (task: Task<T>) => R | Promise<R>;
+
+/** Like `JSON.stringify`, but writes a `bigint` as a number with all its digits, and `undefined` as `null`. */
+export function stringify(value: unknown): string;
 
 export interface ClientOptions {
   /** The access token, as printed by `raftlet token create`. */
