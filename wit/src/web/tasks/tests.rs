@@ -1,9 +1,11 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use serde_json::{Value, json};
 
+use super::worker::ClaimedTask;
 use super::*;
-use crate::guest::{Answer, TestHost};
+use crate::guest::{Answer, KeyRange, TestHost};
 
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(10);
@@ -24,7 +26,15 @@ async fn unsend(mut store: Store, Path(id): Path<String>) -> StatusCode {
 }
 
 fn router() -> Router {
-    Router::new().route("/send", post(send)).route("/unsend/{id}", post(unsend)).merge(MAIL.router(sent))
+    let damage = async |mut store: Store, Json((id, value)): Json<(String, Option<String>)>| {
+        let key = format!("raftlet-tasks\0/mail\0{id}\0").into_bytes();
+        assert!(if let Some(value) = value { store.set(&key, value.as_bytes()) } else { store.delete(&key) });
+    };
+    Router::new()
+        .route("/damage", post(damage))
+        .route("/send", post(send))
+        .route("/unsend/{id}", post(unsend))
+        .merge(MAIL.router(sent))
 }
 
 crate::serve!(router);
@@ -38,19 +48,19 @@ impl Shop {
         (Shop(host), serde_json::from_value(ids).unwrap())
     }
 
-    fn claim(&mut self, worker: &str, most: usize) -> Vec<StoredTask> {
+    fn claim(&mut self, worker: &str, most: usize) -> Vec<ClaimedTask> {
         self.0.caller = Some(worker.into());
         let claimed = self.0.call("POST /mail/claim", json!({ "most": most }));
         serde_json::from_value(claimed.json()["tasks"].take()).unwrap()
     }
 
-    fn done(&mut self, task: &StoredTask) -> u16 {
+    fn done(&mut self, task: &ClaimedTask) -> u16 {
         self.0.call(&format!("POST /mail/{}/done", task.id), "me").status()
     }
 
     /// `how`: failed, release
-    fn give(&mut self, task: &StoredTask, how: &str) -> Answer {
-        let by = task.claim.as_ref().unwrap();
+    fn give(&mut self, task: &ClaimedTask, how: &str) -> Answer {
+        let by = &task.claim;
         self.0.call(&format!("POST /mail/{}/{how}?claim={by}", task.id), json!({ "error": "no route" }))
     }
 
@@ -64,8 +74,8 @@ impl Shop {
     }
 }
 
-fn texts(tasks: &[StoredTask]) -> Vec<&str> {
-    tasks.iter().map(|task| task.data.as_str().unwrap()).collect()
+fn texts(tasks: &[ClaimedTask]) -> Vec<&str> {
+    tasks.iter().map(|task| task.data.get().trim_matches('"')).collect()
 }
 
 #[test]
@@ -81,7 +91,7 @@ fn workers_share_tasks_and_the_oldest_come_first() {
     let open = shop.0.call("GET /mail", ()).json();
     assert_eq!(open["items"].as_array().unwrap().len(), 4);
     assert_eq!(open["items"][1]["worker"], "two");
-    assert_eq!(<Service as crate::guest::Machine>::routes().len(), 11);
+    assert_eq!(<Service as crate::guest::Machine>::routes().len(), 12);
 }
 
 #[test]
@@ -141,15 +151,17 @@ fn what_fails_comes_again_later_and_in_the_end_stays() {
         assert!(shop.claim("one", 1).is_empty());
         shop.0.advance(Duration::from_millis(1));
     }
-    // The last worker says nothing more.
-    shop.claim("one", 1);
-    shop.0.advance(LEASE);
+    // Only the third expiry counts, when the task has run alone.
+    for _ in 0..3 {
+        assert_eq!(shop.claim("one", 1).len(), 1);
+        shop.0.advance(LEASE);
+    }
     assert_eq!(shop.0.call("GET /mail/failed", ()).json()["items"], json!([]));
     assert!(shop.claim("one", 1).is_empty());
     shop.0.advance(Duration::from_secs(3_600));
     assert!(shop.claim("one", 1).is_empty());
     let failed = shop.0.call("GET /mail/failed", ()).json()["items"][0].clone();
-    assert_eq!((&failed["id"], &failed["attempts"]), (&json!(ids[0]), &json!(3)));
+    assert_eq!((&failed["id"], &failed["attempts"]), (&json!(ids[0]), &json!(5)));
     assert!(failed["error"].as_str().unwrap().contains("lease"), "{failed}");
     assert_eq!(shop.0.call(&format!("POST /mail/{}/retry", ids[0]), ()).status(), 200);
     let again = shop.claim("one", 1).remove(0);
@@ -191,4 +203,36 @@ fn customers_see_and_claim_nothing() {
     assert_eq!(host.caller, None);
     host.advance(SECOND);
     assert_eq!(host.work("/mail", |_: Task<String>| Ok::<_, String>("me")), 1);
+}
+
+#[test]
+fn damaged_tasks_are_set_aside() {
+    let (mut shop, ids) = Shop::with(&["a", "b", "c"]);
+    shop.0.caller = Some("operator".into());
+    assert_eq!(shop.0.call("POST /damage", json!([ids[0], "{"])).status(), 200);
+    assert_eq!(shop.0.call("POST /damage", json!([ids[1], null])).status(), 200);
+    assert_eq!(shop.0.work("/mail", |_: Task<String>| Ok::<_, String>("me")), 1);
+    let failed = shop.0.call("GET /mail/failed", ()).json()["items"].take();
+    assert!(failed[0]["id"] == ids[0] && failed[0]["error"].as_str().unwrap().contains("damaged"), "{failed}");
+    assert_eq!(shop.0.call(&format!("POST /unsend/{}", ids[0]), ()).status(), 204);
+    assert_eq!(shop.0.store().count(&KeyRange::prefix(b"raftlet-")), 0);
+}
+
+#[test]
+fn large_tasks_are_claimed_and_listed_in_parts_and_renewed_without_copying() {
+    let (mut shop, _) = Shop::with(&[]);
+    for _ in 0..6 {
+        shop.0.call("POST /send", ["x".repeat(1 << 20)]);
+    }
+    let held = shop.claim("one", 16);
+    assert_eq!(held.len(), 1);
+    let records = |shop: &Shop| shop.0.store().scan(&KeyRange::prefix(b"raftlet-tasks\0"), 1, 1).remove(0).value;
+    let before = records(&shop);
+    shop.0.advance(SECOND);
+    assert_eq!(shop.0.call("POST /mail/renew", json!([{ "id": held[0].id, "claim": held[0].claim }])).text(), "[]");
+    assert!(records(&shop) == before);
+    let first = shop.0.call("GET /mail", ()).json();
+    let rest = shop.0.call(&format!("GET /mail?after={}", first["next"].as_str().unwrap()), ()).json();
+    assert_eq!([&first, &rest].map(|page| page["items"].as_array().unwrap().len()), [4, 2]);
+    assert_eq!(rest["items"][1]["due_ms"], json!((SECOND + LEASE).as_millis()));
 }

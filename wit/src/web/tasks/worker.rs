@@ -2,12 +2,26 @@
 
 use std::fmt::Display;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
+use serde_json::value::RawValue;
 
-use super::{StoredTask, Task};
+use super::Task;
 use crate::guest::{Machine, TestHost};
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Claimed {
+    pub(super) tasks: Vec<ClaimedTask>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ClaimedTask {
+    pub(super) id: String,
+    pub(super) claim: String,
+    pub(super) attempts: u32,
+    pub(super) data: Box<RawValue>,
+}
 
 impl<M: Machine> TestHost<M> {
     /// Acts as a worker for the queue at `path`: executes tasks with `work` until none is due, and returns their
@@ -26,10 +40,16 @@ impl<M: Machine> TestHost<M> {
         loop {
             let claimed = self.call(&format!("POST {path}/claim"), json!({ "most": 1 }));
             assert_eq!(claimed.status(), 200, "{}", claimed.text());
-            let mut tasks: Vec<StoredTask> = serde_json::from_value(claimed.json()["tasks"].take()).expect("tasks");
-            let Some(task) = tasks.pop() else { break };
-            let (id, claim) = (task.id.clone(), task.claim.clone().expect("it was just claimed"));
-            let report = match work(Task::of(task).unwrap_or_else(|why| panic!("{why}"))) {
+            let Claimed { mut tasks } = serde_json::from_slice(&claimed.0.body).expect("the response to a claim");
+            let Some(ClaimedTask { id, claim, attempts, data }) = tasks.pop() else {
+                // A claim may spend its budget on expired leases.
+                if self.call(&format!("GET {path}/next"), ()).json().is_null() {
+                    break;
+                }
+                continue;
+            };
+            let task = Task::parse(&id, attempts, data.get().as_bytes()).unwrap_or_else(|why| panic!("{why}"));
+            let report = match work(task) {
                 Ok(result) => self.call(&format!("POST {path}/{id}/done?claim={claim}"), result),
                 Err(why) => {
                     self.call(&format!("POST {path}/{id}/failed?claim={claim}"), json!({ "error": why.to_string() }))
