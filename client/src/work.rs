@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::client::Client;
 use crate::error::Error;
 use crate::reply::Reply;
-use queue::{ClaimedTask, Queue, accepted, read};
+use queue::{Claimed, ClaimedTask, Queue, accepted, read};
 
 /// The delay before a retry, after no response or an error from the module.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ const RELEASE_WITHIN: Duration = Duration::from_secs(3);
 pub struct Task<T> {
     /// A globally unique ID that is the same in every attempt. Use it as the idempotency key for external services.
     pub id: String,
-    /// The number of this attempt, starting at 1.
+    /// The number of this attempt, starting at 1. It includes attempts that don't count against the queue's limit.
     pub attempt: u32,
     /// The data that the module gave the task.
     pub data: T,
@@ -52,7 +52,7 @@ impl Client {
     ///
     /// The result of `task` is reported to the module as JSON. After an error or a panic, the task is retried later,
     /// possibly by another worker. So return a permanent failure, such as a declined card, as a result and not as an
-    /// error.
+    /// error. If `task` exceeds the queue's timeout, its future is dropped, and the attempt has failed.
     ///
     /// At shutdown, running tasks get 25 s to finish, and the rest are released. A second signal stops the worker
     /// immediately.
@@ -149,7 +149,7 @@ impl Client {
             () = stop_at_once => {}
         }
         drop(running);
-        drop(timeout(RELEASE_WITHIN, queue.release()).await);
+        drop(timeout(RELEASE_WITHIN, queue.release_all()).await);
         Ok(())
     }
 }
@@ -186,19 +186,18 @@ where
     E: Display,
     F: AsyncFn(Task<T>) -> Result<R, E>,
 {
-    let ClaimedTask { id, attempts, data, .. } = given;
-    let result = match serde_json::from_value(data) {
+    let result = match serde_json::from_str(given.data.get()) {
         Err(error) => Err(format!("can't deserialize the task: {error}")),
         Ok(data) => {
-            let task = Task { id: id.clone(), attempt: attempts, data };
-            match AssertUnwindSafe(async { work(task).await }).catch_unwind().await {
-                Ok(result) => result.map_err(|error| format!("{error:#}")),
-                Err(panic) => Err(format!("the worker panicked: {}", panic_message(&*panic))),
+            let (task, limit) = (Task { id: given.id.clone(), attempt: given.attempts, data }, queue.timeout());
+            match timeout(limit, AssertUnwindSafe(async { work(task).await }).catch_unwind()).await {
+                Ok(Ok(result)) => result.map_err(|error| format!("{error:#}")),
+                Ok(Err(panic)) => Err(format!("the worker panicked: {}", panic_message(&*panic))),
+                Err(_) => Err(format!("the task timed out after {} ms", limit.as_millis())),
             }
         }
     };
-    queue.report(&id, result).await;
-    queue.claims().remove(&id);
+    queue.report(&given, result).await;
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
@@ -209,11 +208,14 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// Waits for tasks, and claims one for each free slot.
 struct Finder<'a, S> {
     queue: &'a Queue,
+    at_once: usize,
     free: Arc<Semaphore>,
     /// A subscription to the next claimable task.
     next: S,
-    /// The last claim filled all slots, so more tasks are probably due.
+    /// The last claim wasn't empty, so more tasks may be due.
     has_more: bool,
+    /// The next task needs an idle worker.
+    is_draining: bool,
 }
 
 type Found = Vec<(ClaimedTask, OwnedSemaphorePermit)>;
@@ -224,7 +226,7 @@ impl<'a> Finder<'a, ()> {
         at_once: usize,
     ) -> Result<Finder<'a, impl Stream<Item = Result<Reply, Error>> + Send + Unpin + use<>>, Error> {
         let next = queue.client.subscribe(&format!("{}/next", queue.path))?;
-        Ok(Finder { queue, free: Arc::new(Semaphore::new(at_once)), next, has_more: true })
+        Ok(Finder { queue, at_once, free: Arc::new(Semaphore::new(at_once)), next, has_more: true, is_draining: false })
     }
 }
 
@@ -235,17 +237,24 @@ impl<'a, S: Stream<Item = Result<Reply, Error>> + Unpin> Finder<'a, S> {
     }
 
     async fn find(&mut self) -> Result<Found, Error> {
-        let free = || self.free.clone().acquire_owned();
-        let mut slots = vec![free().await.expect("it isn't closed")];
+        if self.is_draining {
+            // Another worker may take that task first, so don't wait for a long one here.
+            drop(timeout(PAUSE, self.free.acquire_many(u32::try_from(self.at_once).unwrap_or(u32::MAX))).await);
+        }
+        let mut slots = vec![self.free.clone().acquire_owned().await.expect("it isn't closed")];
         if !self.has_more {
             self.wait().await?;
         }
         slots.extend(std::iter::from_fn(|| self.free.clone().try_acquire_owned().ok()));
         self.queue.is_claiming.store(true, Relaxed);
-        let tasks = self.queue.claim(slots.len()).await;
+        let claimed = self.queue.claim(slots.len(), self.at_once - slots.len()).await;
         self.queue.is_claiming.store(false, Relaxed);
-        let tasks = tasks?;
-        self.has_more = tasks.len() == slots.len();
+        let Claimed { tasks, alone, drain, .. } = claimed?;
+        (self.has_more, self.is_draining) = (drain || !tasks.is_empty(), drain);
+        if alone {
+            // The task occupies all slots.
+            slots.split_off(1).into_iter().for_each(|slot| slots[0].merge(slot));
+        }
         Ok(tasks.into_iter().zip(slots).collect())
     }
 

@@ -136,7 +136,9 @@ test('damaged tasks are set aside', async () => {
 });
 
 test('large tasks are claimed and listed in parts, and renewed without copying', async () => {
-  const shop = await Shop.with(...Array(6).fill('x'.repeat(1 << 20)));
+  const shop = await Shop.with('small', ...Array(6).fill('x'.repeat(1 << 20)));
+  const small = await shop.claim('one', 16);
+  assert.deepEqual([small.length, await shop.done(small[0])], [1, 200]);
   const held = await shop.claim('one', 16);
   assert.equal(held.length, 1);
   // Rewriting the record would move its index entry.

@@ -1,16 +1,16 @@
 //! A worker's requests to the module: claims, renewals and reports. Each is retried with the same idempotency key until
 //! it gets a response.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::join_all;
 use raftlet_machine::{Header, Method};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -23,40 +23,84 @@ use crate::request::request;
 use crate::session::{Lease, with_blank_key};
 use crate::worker::Shared;
 
+/// The module keeps no more of an error message.
+const ERROR_CHARS_MAX: usize = 1_000;
+/// The maximum number of leases per renewal, which bounds its fuel.
+const RENEWAL_LEASES_MAX: usize = 100;
+/// The status of `store-full`.
+const STORE_FULL: u16 = 507;
+
 /// A task, as the module returns it from a claim.
 #[derive(Deserialize)]
 pub(super) struct ClaimedTask {
     pub(super) id: String,
     claim: String,
     pub(super) attempts: u32,
-    pub(super) data: Value,
+    /// Parsed later, so that unreadable data fails only its own task.
+    pub(super) data: Box<RawValue>,
 }
 
+impl ClaimedTask {
+    fn lease(&self) -> Held {
+        Held { id: self.id.clone(), claim: self.claim.clone() }
+    }
+}
+
+/// The response to a claim. Modules of release 0.3.0 send only the first two fields.
 #[derive(Deserialize)]
-struct Claimed {
+pub(super) struct Claimed {
     lease_ms: u64,
-    tasks: Vec<ClaimedTask>,
+    pub(super) tasks: Vec<ClaimedTask>,
+    timeout_ms: Option<u64>,
+    /// The task may have crashed a worker, so no other task may run next to it.
+    #[serde(default)]
+    pub(super) alone: bool,
+    /// The next task is such a one, and only an idle worker gets it.
+    #[serde(default)]
+    pub(super) drain: bool,
+}
+
+/// A lease on a task. After an expiry, a worker can claim a task that it is still running, so the ID isn't enough.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize)]
+struct Held {
+    id: String,
+    claim: String,
 }
 
 /// A task queue, and the tasks that this worker holds.
 pub(super) struct Queue {
     pub(super) client: Client,
     pub(super) path: String,
-    /// The claim of each held task, by task ID.
-    claims: Mutex<HashMap<String, String>>,
+    held: Mutex<HashSet<Held>>,
     lease_ms: AtomicU64,
+    timeout_ms: AtomicU64,
     pub(super) is_claiming: AtomicBool,
 }
 
 impl Queue {
     pub(super) fn new(client: Client, path: &str) -> Queue {
-        let path = path.trim_end_matches('/').to_owned();
-        let (claims, lease_ms, is_claiming) = (Mutex::default(), AtomicU64::new(3_000), AtomicBool::new(false));
-        Queue { client, path, claims, lease_ms, is_claiming }
+        Queue {
+            client,
+            path: path.trim_end_matches('/').to_owned(),
+            held: Mutex::default(),
+            // Short until a claim tells the real duration, so that the first renewal is in time.
+            lease_ms: AtomicU64::new(300),
+            timeout_ms: AtomicU64::new(u64::MAX),
+            is_claiming: AtomicBool::new(false),
+        }
     }
 
-    pub(super) fn claims(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    fn held(&self) -> MutexGuard<'_, HashSet<Held>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lease(&self) -> Duration {
+        Duration::from_millis(self.lease_ms.load(Relaxed))
+    }
+
+    /// How long one attempt may take.
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms.load(Relaxed))
     }
 
     /// Sends a command, and retries it with the same idempotency key until it gets a response.
@@ -99,20 +143,27 @@ impl Queue {
         }
     }
 
-    pub(super) async fn claim(&self, most: usize) -> Result<Vec<ClaimedTask>, Error> {
+    /// Claims up to `most` tasks, for a worker that is running `running` others.
+    pub(super) async fn claim(&self, mut most: usize, running: usize) -> Result<Claimed, Error> {
         loop {
             let asked = Instant::now();
-            let why = match self.send("/claim", &json!({ "most": most })).await.and_then(accepted) {
+            let why = match self.send("/claim", &json!({ "most": most, "running": running })).await.and_then(accepted) {
                 Ok(reply) => {
-                    let Claimed { lease_ms, tasks } = read(&reply)?;
-                    self.lease_ms.store(lease_ms, Relaxed);
-                    if asked.elapsed() < Duration::from_millis(lease_ms) {
-                        self.claims().extend(tasks.iter().map(|task| (task.id.clone(), task.claim.clone())));
-                        return Ok(tasks);
+                    let claimed: Claimed = read(&reply)?;
+                    self.lease_ms.store(claimed.lease_ms, Relaxed);
+                    self.timeout_ms.store(claimed.timeout_ms.unwrap_or(u64::MAX), Relaxed);
+                    if asked.elapsed() < self.lease() {
+                        self.held().extend(claimed.tasks.iter().map(ClaimedTask::lease));
+                        return Ok(claimed);
+                    }
+                    for task in &claimed.tasks {
+                        self.release(&task.lease()).await;
                     }
                     "the leases expired before the response arrived".to_owned()
                 }
                 Err(Error::Rejected(why) | Error::Unknown(why)) if why.status.is_some_and(|status| status >= 500) => {
+                    // The module may have too little fuel or space for several tasks.
+                    most = 1;
                     why.to_string()
                 }
                 Err(error) => return Err(error),
@@ -125,56 +176,76 @@ impl Queue {
     /// Renews all leases three times per lease, so that one failed attempt loses no task. Never returns.
     pub(super) async fn renew(self: Arc<Self>) {
         loop {
-            sleep(Duration::from_millis(self.lease_ms.load(Relaxed) / 3)).await;
-            let held: Vec<Value> =
-                self.claims().iter().map(|(id, claim)| json!({ "id": id, "claim": claim })).collect();
-            if held.is_empty() {
-                continue;
-            }
-            let lost =
-                self.send("/renew", &held).await.and_then(accepted).and_then(|reply| read::<Vec<String>>(&reply));
-            match lost {
-                Ok(lost) => {
-                    // Some have been reported meanwhile.
-                    let lost: Vec<String> = lost.into_iter().filter(|id| self.claims().contains_key(id)).collect();
-                    if !lost.is_empty() {
-                        tracing::warn!("{}: the leases of {} have expired", self.path, lost.join(", "));
-                    }
+            sleep(self.lease() / 3).await;
+            let held: Vec<Held> = self.held().iter().cloned().collect();
+            join_all(held.chunks(RENEWAL_LEASES_MAX).map(|held| self.renew_some(held))).await;
+        }
+    }
+
+    async fn renew_some(&self, held: &[Held]) {
+        match self.send("/renew", &held).await.and_then(accepted).and_then(|reply| read::<Vec<String>>(&reply)) {
+            Ok(lost) => {
+                // Some have been reported meanwhile.
+                let lost = held.iter().filter(|held| lost.contains(&held.id) && self.held().contains(held));
+                let lost: Vec<&str> = lost.map(|held| &*held.id).collect();
+                if !lost.is_empty() {
+                    tracing::warn!("{}: the leases of {} have expired", self.path, lost.join(", "));
                 }
-                Err(error) => tracing::warn!("{}: can't renew leases: {error}", self.path),
+            }
+            Err(error) => tracing::warn!("{}: can't renew leases: {error}", self.path),
+        }
+    }
+
+    /// Reports a task's result or failure, and stops renewing its lease.
+    pub(super) async fn report(&self, task: &ClaimedTask, result: Result<impl Serialize, String>) {
+        let held = task.lease();
+        let reported = match result {
+            Ok(result) => self.report_result(&held, result).await,
+            Err(why) => Err(why),
+        };
+        if let Err(why) = reported {
+            let Held { id, claim } = &held;
+            tracing::warn!("{}: {id} has failed: {why}", self.path);
+            let failure = json!({ "error": why.chars().take(ERROR_CHARS_MAX).collect::<String>() });
+            if let Err(error) = self.send(&format!("/{id}/failed?claim={claim}"), &failure).await.and_then(accepted) {
+                tracing::warn!("{}: {id} will be retried when its lease expires: {error}", self.path);
+            }
+        }
+        self.held().remove(&held);
+    }
+
+    /// Returns an error if the task has failed because the module rejects its result.
+    async fn report_result(&self, held: &Held, result: impl Serialize) -> Result<(), String> {
+        let (id, began) = (&held.id, Instant::now());
+        loop {
+            match self.send(&format!("/{id}/done"), &result).await.and_then(accepted) {
+                Ok(_) => return Ok(()),
+                Err(Error::Rejected(Refusal { status: Some(410), detail, .. })) => {
+                    tracing::warn!("{}: the result of {id} arrived too late: {detail}", self.path);
+                    return Ok(());
+                }
+                // A full store isn't the task's failure. Other tasks may free space, so the slot isn't held for ever.
+                Err(Error::Rejected(Refusal { status: Some(STORE_FULL), detail, .. })) => {
+                    tracing::warn!("{}: can't report the result of {id}: {detail}", self.path);
+                    if began.elapsed() >= self.lease().min(self.timeout() / 2) {
+                        self.release(held).await;
+                        return Ok(());
+                    }
+                    sleep(PAUSE).await;
+                }
+                Err(error) => return Err(format!("the result was rejected: {error}")),
             }
         }
     }
 
-    /// Reports a task's result or failure.
-    pub(super) async fn report(&self, id: &str, result: Result<impl Serialize, String>) {
-        let why = match result {
-            Ok(result) => match self.send(&format!("/{id}/done"), &result).await.and_then(accepted) {
-                Ok(_) => return,
-                Err(Error::Rejected(Refusal { status: Some(410), detail, .. })) => {
-                    tracing::warn!("{}: the result of {id} arrived too late: {detail}", self.path);
-                    return;
-                }
-                Err(error) => format!("the result was rejected: {error}"),
-            },
-            Err(why) => why,
-        };
-        tracing::warn!("{}: {id} has failed: {why}", self.path);
-        let Some(claim) = self.claims().get(id).cloned() else { return };
-        if let Err(error) =
-            self.send(&format!("/{id}/failed?claim={claim}"), &json!({ "error": why })).await.and_then(accepted)
-        {
-            tracing::warn!("{}: {id} will be retried when its lease expires: {error}", self.path);
-        }
+    async fn release(&self, Held { id, claim }: &Held) {
+        drop(self.send(&format!("/{id}/release?claim={claim}"), &Value::Null).await);
     }
 
     /// Releases all held tasks.
-    pub(super) async fn release(&self) {
-        let held = std::mem::take(&mut *self.claims());
-        let released = held.iter().map(|(id, claim)| async move {
-            drop(self.send(&format!("/{id}/release?claim={claim}"), &Value::Null).await);
-        });
-        released.collect::<FuturesUnordered<_>>().for_each(|()| async {}).await;
+    pub(super) async fn release_all(&self) {
+        let held = std::mem::take(&mut *self.held());
+        join_all(held.iter().map(|held| self.release(held))).await;
     }
 }
 

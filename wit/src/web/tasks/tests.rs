@@ -220,10 +220,12 @@ fn damaged_tasks_are_set_aside() {
 
 #[test]
 fn large_tasks_are_claimed_and_listed_in_parts_and_renewed_without_copying() {
-    let (mut shop, _) = Shop::with(&[]);
+    let (mut shop, _) = Shop::with(&["small"]);
     for _ in 0..6 {
         shop.0.call("POST /send", ["x".repeat(1 << 20)]);
     }
+    let small = shop.claim("one", 16);
+    assert_eq!((small.len(), shop.done(&small[0])), (1, 200));
     let held = shop.claim("one", 16);
     assert_eq!(held.len(), 1);
     let records = |shop: &Shop| shop.0.store().scan(&KeyRange::prefix(b"raftlet-tasks\0"), 1, 1).remove(0).value;

@@ -1,0 +1,132 @@
+//! The task worker against a scripted module. `wit/js/worker.test.js` has the same tests.
+#![cfg(test)]
+
+use std::collections::VecDeque;
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+
+use raftlet_client::{Client, Task};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+#[derive(Default)]
+struct Module {
+    /// The responses to the next claims.
+    claims: Mutex<VecDeque<String>>,
+    is_full: bool,
+    /// The field `running` of each scripted claim.
+    running: watch::Sender<Vec<u64>>,
+    /// The path and body of each report.
+    reports: watch::Sender<Vec<String>>,
+}
+
+fn claimed(tasks: &[(&str, &str)], more: &str) -> String {
+    let task = |(id, data): &(&str, &str)| format!(r#"{{"id":"{id}","data":{data},"attempts":1,"claim":"c"}}"#);
+    format!(r#"{{"lease_ms":60000,"tasks":[{}]{more}}}"#, tasks.iter().map(task).collect::<Vec<_>>().join(","))
+}
+
+impl Module {
+    fn with(claims: impl Into<VecDeque<String>>) -> Module {
+        Module { claims: Mutex::new(claims.into()), ..Module::default() }
+    }
+
+    async fn respond(&self, path: &str, body: &str) -> (u16, String) {
+        match path {
+            "/_/status" => (200, r#"{"node_id":1,"role":"leader","leader_id":1,"term":1,"level":3}"#.into()),
+            "/q/next" => pending().await,
+            "/q/renew" => (200, "[]".into()),
+            "/q/claim" => {
+                let Some(response) = self.claims.lock().unwrap().pop_front() else { return (200, claimed(&[], "")) };
+                let running = serde_json::from_str::<Value>(body).unwrap()["running"].as_u64().unwrap();
+                self.running.send_modify(|seen| seen.push(running));
+                (200, response)
+            }
+            _ => {
+                self.reports.send_modify(|seen| seen.push(format!("{} {body}", &path["/q/".len()..])));
+                if self.is_full && path.ends_with("/done") {
+                    return (507, r#"{"type":"/_/problems/store-full","detail":"full","outcome":"rejected"}"#.into());
+                }
+                (200, String::new())
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, stream: TcpStream) -> Option<()> {
+        let mut stream = BufReader::new(stream);
+        loop {
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                stream.read_line(&mut head).await.ok().filter(|&bytes| bytes > 0)?;
+            }
+            let length =
+                head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+            let mut body = vec![0; length.unwrap_or(0)];
+            stream.read_exact(&mut body).await.ok()?;
+            let (status, body) = self.respond(head.split([' ', '?']).nth(1)?, &String::from_utf8_lossy(&body)).await;
+            let headers = match status {
+                200 => "raftlet-index: 1\r\nraftlet-term: 1",
+                _ => "content-type: application/problem+json",
+            };
+            let response = format!("HTTP/1.1 {status} X\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.ok()?;
+        }
+    }
+
+    /// Runs a worker until `count` reports have arrived, and returns them.
+    async fn work(self, count: usize, task: impl AsyncFn(Task<Value>) -> Result<Value, String>) -> Vec<String> {
+        let (mut reports, module) = (self.reports.subscribe(), Arc::new(self));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::builder([format!("http://{}", listener.local_addr().unwrap())]).batching(false);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(module.clone().serve(stream));
+            }
+        });
+        let stop = async { drop(reports.wait_for(|reports| reports.len() >= count).await) };
+        client.build().unwrap().work_until("/q", 4, task, stop).await.unwrap();
+        reports.borrow().clone()
+    }
+}
+
+#[tokio::test]
+async fn unreadable_data_fails_only_its_own_task() {
+    let deep = "[".repeat(50_000) + &"]".repeat(50_000);
+    let module = Module::with([claimed(&[("a", &deep), ("b", "18446744073709551615")], "")]);
+    let mut reports = module.work(2, async |task| Ok(task.data)).await;
+    reports.sort();
+    assert!(reports[0].starts_with("a/failed") && reports[1] == "b/done 18446744073709551615", "{reports:?}");
+}
+
+#[tokio::test]
+async fn a_handler_that_hangs_fails() {
+    let module = Module::with([claimed(&[("a", "0")], r#","timeout_ms":1"#)]);
+    assert_eq!(
+        module.work(1, async |_| pending().await).await,
+        [r#"a/failed {"error":"the task timed out after 1 ms"}"#]
+    );
+}
+
+#[tokio::test]
+async fn a_result_that_finds_the_store_full_is_no_failure() {
+    let module = Module { is_full: true, ..Module::with([claimed(&[("a", "1")], r#","timeout_ms":1000"#)]) };
+    let mut reports = module.work(2, async |task| Ok(task.data)).await;
+    reports.dedup();
+    assert_eq!(reports, ["a/done 1", "a/release null"]);
+}
+
+#[tokio::test]
+async fn an_isolated_task_runs_alone() {
+    let one = |id, more| claimed(&[(id, "0")], more);
+    let module =
+        Module::with([one("a", ""), claimed(&[], r#","drain":true"#), one("b", r#","alone":true"#), one("c", "")]);
+    let running = module.running.subscribe();
+    // The first task runs until the worker was told to drain.
+    let task = async |task: Task<Value>| {
+        drop(running.clone().wait_for(|claims| claims.len() >= 2).await);
+        Ok(task.data)
+    };
+    module.work(3, task).await;
+    assert_eq!(*running.borrow(), [0, 1, 0, 0]);
+}
