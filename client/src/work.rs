@@ -186,7 +186,7 @@ where
     E: Display,
     F: AsyncFn(Task<T>) -> Result<R, E>,
 {
-    let result = match serde_json::from_str(given.data.get()) {
+    let result = match serde_json::from_str(given.data.as_ref().map_or("null", |data| data.get())) {
         Err(error) => Err(format!("can't deserialize the task: {error}")),
         Ok(data) => {
             let (task, limit) = (Task { id: given.id.clone(), attempt: given.attempts, data }, queue.timeout());

@@ -18,7 +18,7 @@ struct Module {
     is_full: bool,
     /// The field `running` of each scripted claim.
     running: watch::Sender<Vec<u64>>,
-    /// The path and body of each report.
+    /// The path and body of each accepted report.
     reports: watch::Sender<Vec<String>>,
 }
 
@@ -44,10 +44,10 @@ impl Module {
                 (200, response)
             }
             _ => {
-                self.reports.send_modify(|seen| seen.push(format!("{} {body}", &path["/q/".len()..])));
                 if self.is_full && path.ends_with("/done") {
                     return (507, r#"{"type":"/_/problems/store-full","detail":"full","outcome":"rejected"}"#.into());
                 }
+                self.reports.send_modify(|seen| seen.push(format!("{} {body}", &path["/q/".len()..])));
                 (200, String::new())
             }
         }
@@ -110,10 +110,9 @@ async fn a_handler_that_hangs_fails() {
 
 #[tokio::test]
 async fn a_result_that_finds_the_store_full_is_no_failure() {
-    let module = Module { is_full: true, ..Module::with([claimed(&[("a", "1")], r#","timeout_ms":1000"#)]) };
-    let mut reports = module.work(2, async |task| Ok(task.data)).await;
-    reports.dedup();
-    assert_eq!(reports, ["a/done 1", "a/release null"]);
+    let claims = [&[("a", "1")][..], &[]].map(|tasks| claimed(tasks, r#","timeout_ms":1000"#));
+    let module = Module { is_full: true, ..Module::with(claims) };
+    assert_eq!(module.work(1, async |task| Ok(task.data)).await, ["a/release null"]);
 }
 
 #[tokio::test]

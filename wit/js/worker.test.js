@@ -8,7 +8,7 @@ const task = (id, data = '0') => `{"queue":"/q","id":"${id}","data":${data},"att
 const claimed = (tasks, more = '') => `{"lease_ms":60000,"tasks":[${tasks}]${more}}`;
 
 /**
- * Runs a worker until `reports` reports have arrived, and returns them. `respond` returns the body of a claim's response
+ * Runs a worker until `reports` reports were accepted, and returns them. `respond` returns the body of a claim's response
  * or the status of a report's.
  */
 async function work(reports, respond, handle) {
@@ -18,8 +18,9 @@ async function work(reports, respond, handle) {
     if (path === 'next') return once(signal, 'abort').then(() => signal.throwIfAborted());
     if (path === 'renew') return Response.json([]);
     if (path === 'claim') return new Response(respond(path, JSON.parse(body)) ?? claimed([]));
-    if (seen.push(`${path} ${body}`) === reports) stop.abort();
-    return new Response('', { status: respond(path) ?? 200 });
+    const status = respond(path) ?? 200;
+    if (status === 200 && seen.push(`${path} ${body}`) === reports) stop.abort();
+    return new Response('', { status });
   };
   await client.work('/q', 4, handle, { signal: stop.signal });
   return seen;
@@ -51,9 +52,9 @@ test('a handler that hangs is aborted and fails', async () => {
 });
 
 test('a result that finds the store full is no failure', async () => {
-  const claim = claims(claimed([task('a')], ',"timeout_ms":1000'));
-  const seen = await work(2, (path) => (path === 'a/done' ? 507 : claim(path)), () => 1);
-  assert.deepEqual([...new Set(seen)], ['a/done 1', 'a/release null']);
+  const claim = claims(...[[task('a')], []].map((tasks) => claimed(tasks, ',"timeout_ms":1000')));
+  const seen = await work(1, (path) => (path === 'a/done' ? 507 : claim(path)), () => 1);
+  assert.deepEqual(seen, ['a/release null']);
 });
 
 test('an isolated task runs alone', async () => {

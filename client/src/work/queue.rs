@@ -36,8 +36,8 @@ pub(super) struct ClaimedTask {
     pub(super) id: String,
     claim: String,
     pub(super) attempts: u32,
-    /// Parsed later, so that unreadable data fails only its own task.
-    pub(super) data: Box<RawValue>,
+    /// Parsed later, so that unreadable data fails only its own task. A JavaScript module omits `undefined`.
+    pub(super) data: Option<Box<RawValue>>,
 }
 
 impl ClaimedTask {
