@@ -1,7 +1,7 @@
 //! Task queues (a transactional outbox). A module has no network, so external workers make its outbound calls.
 //!
-//! This file has the public API and the routes, `queue.rs` the rules, and `stored.rs` the format. `model.rs` checks
-//! their invariants:
+//! This file has the public API and the routes, `tasks/queue.rs` the rules, and `tasks/stored.rs` the format.
+//! `tasks/model.rs` checks their invariants:
 //!
 //! 1. A queue with a live worker makes progress, also in a full store.
 //! 2. Every task ends as done or failed.
