@@ -128,6 +128,7 @@ const JS_SDK: &Files = &[
     ("simulation.js", include_str!("../../sdk/js/simulation.js")),
     ("subtle-keys.js", include_str!("../../sdk/js/subtle-keys.js")),
     ("subtle.js", include_str!("../../sdk/js/subtle.js")),
+    ("tasks-stored.js", include_str!("../../sdk/js/tasks-stored.js")),
     ("tasks.d.ts", include_str!("../../sdk/js/tasks.d.ts")),
     ("tasks.js", include_str!("../../sdk/js/tasks.js")),
     ("test-subtle.js", include_str!("../../sdk/js/test-subtle.js")),
@@ -136,6 +137,7 @@ const JS_SDK: &Files = &[
     ("url.js", include_str!("../../sdk/js/url.js")),
     ("web.js", include_str!("../../sdk/js/web.js")),
     ("webhook.js", include_str!("../../sdk/js/webhook.js")),
+    ("worker-queue.js", include_str!("../../sdk/js/worker-queue.js")),
     ("worker.d.ts", include_str!("../../sdk/js/worker.d.ts")),
     ("worker.js", include_str!("../../sdk/js/worker.js")),
 ];
