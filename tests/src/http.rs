@@ -11,6 +11,7 @@ use serde_json::Value;
 use socket2::SockRef;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const HOOK_RETRIES: usize = 10;
 /// The response timeout. It exceeds all of the server's own timeouts, so that those fire first.
 const ANSWER_WITHIN: Duration = crate::wait::LONG;
 
@@ -75,7 +76,8 @@ impl Client {
     }
 
     /// Sends one request and reads its response. A GET or HEAD on a kept connection that the server has closed is
-    /// repeated once on a new one (RFC 9110 §9.2.2).
+    /// repeated once on a new one (RFC 9110 §9.2.2). A POST is retried if its hook ran out of time, as a password hash
+    /// can on a busy machine.
     pub fn request(
         &mut self,
         method: &str,
@@ -85,7 +87,16 @@ impl Client {
     ) -> Result<Response, Failure> {
         let bytes = encode(method, target, headers, body);
         let reused = self.stream.is_some();
-        match self.exchange(&bytes, method == "HEAD") {
+        let is_timeout = |response: &Response| {
+            response.status == 503 && String::from_utf8_lossy(&response.body).contains("/_/problems/query-timeout")
+        };
+        let mut result = self.exchange(&bytes, method == "HEAD");
+        for _ in 0..HOOK_RETRIES {
+            if method == "POST" && result.as_ref().is_ok_and(is_timeout) {
+                result = self.exchange(&bytes, false);
+            }
+        }
+        match result {
             Err(Failure::Broken(_)) if reused && matches!(method, "GET" | "HEAD") => {
                 self.exchange(&bytes, method == "HEAD")
             }
