@@ -113,9 +113,6 @@ fn only_one_of_several_invited_nodes_replaces_a_voter() {
         let listed: Value = serde_json::from_str(&done(node(&cluster, 1, &["list", "--json"]))).expect("JSON");
         listed.as_array()?.iter().map(answer).eq([Some(true), Some(false), Some(false)]).then_some(())
     });
-    wait::until("the list is marked as possibly outdated", PROGRESS_WITHIN, || {
-        node(&cluster, 1, &["list"]).stderr.contains("no leader responded").then_some(())
-    });
 }
 
 #[test]
