@@ -83,19 +83,24 @@ impl Authenticator {
         is_public: bool,
     ) -> Result<Identity, Problem> {
         let token = token(headers);
-        let known = match &token {
+        let identify = || match &token {
             Some(token) => self.identify(*blake3::hash(token.as_bytes()).as_bytes()),
             None => peer.certificate.as_deref().and_then(|presented| self.identify_certificate(presented)),
         };
+        let known = identify();
         if known.is_some() || is_public {
             return Ok(Identity(known));
         }
         // An `Authorization` header without a cluster token may be meant for a module.
         let has_credential = token.is_some() || peer.certificate.is_some();
-        let is_cluster_token = token.is_some_and(|token| token.starts_with(TOKEN_PREFIX));
+        let is_cluster_token = token.as_ref().is_some_and(|token| token.starts_with(TOKEN_PREFIX));
         if is_cluster_token || self.requires_credentials && has_credential {
             self.failures.record(peer.address);
             tokio::time::sleep(FAILURE_DELAY).await;
+            // A node that lags or has just restarted may have applied the token's entry meanwhile.
+            if let known @ Some(_) = identify() {
+                return Ok(Identity(known));
+            }
             return Err(Problem::unauthorized(
                 "the token or client certificate is not valid for this cluster; it may have been revoked",
             ));
@@ -172,4 +177,20 @@ fn token(headers: &HeaderMap) -> Option<String> {
     }
     let pair = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
     pair.split_once(':').map(|(_, password)| password.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_token_that_the_node_learns_of_a_moment_later_is_accepted() {
+        let applied_at = tokio::time::Instant::now() + FAILURE_DELAY / 2;
+        let caller = Caller::new("new", Access::Read, "/").ok();
+        let known = move |_: &Credential| caller.clone().filter(|_| tokio::time::Instant::now() >= applied_at);
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, "Bearer raftlet_new".parse().unwrap())]);
+        let peer = Peer { address: ([127, 0, 0, 1], 1).into(), certificate: None };
+        let identity = Authenticator::new(None, true, known).authenticate(&headers, &peer, false).await;
+        assert!(identity.is_ok_and(|identity| identity.caller().is_some()));
+    }
 }
