@@ -317,7 +317,7 @@ export class Worker {
         this.#log(`${this.#path}: can't report the result of ${held.id}: ${messageOf(error)}`);
         if (error.status === GONE) break;
       }
-      // A full store isn't the task's failure. Other tasks may free space, so the slot isn't held for ever.
+      // A full store isn't the task's failure. Other tasks may free space, so the slot isn't held forever.
       if (Date.now() >= until) {
         await this.#release(held);
         break;

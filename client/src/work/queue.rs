@@ -224,7 +224,7 @@ impl Queue {
                     tracing::warn!("{}: the result of {id} arrived too late: {detail}", self.path);
                     return Ok(());
                 }
-                // A full store isn't the task's failure. Other tasks may free space, so the slot isn't held for ever.
+                // A full store isn't the task's failure. Other tasks may free space, so the slot isn't held forever.
                 Err(Error::Rejected(Refusal { status: Some(STORE_FULL), detail, .. })) => {
                     tracing::warn!("{}: can't report the result of {id}: {detail}", self.path);
                     if began.elapsed() >= self.lease().min(self.timeout() / 2) {
