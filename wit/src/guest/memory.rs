@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::bindings::raftlet::machine::store::{Entry, Order, ScanRange};
 use crate::Request;
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+#[cfg(feature = "axum")]
+use crate::web::records;
 
 /// Clones share the same data, as in WebAssembly.
 #[derive(Default, Clone)]
@@ -20,6 +22,9 @@ struct State {
     /// The times of these requests, by name.
     times: Table<String, u64>,
     is_query: bool,
+    /// After an upgrade, the record types whose indexes have been updated.
+    #[cfg(feature = "axum")]
+    verified: Option<Vec<&'static records::Table>>,
 }
 
 /// A map that can be rolled back to the start of the command.
@@ -96,6 +101,31 @@ impl Map {
         key.or_else(|| {
             different(&ours.scheduled.now, &theirs.scheduled.now).map(|(_, name)| format!("the scheduled {name}"))
         })
+    }
+
+    #[cfg(feature = "axum")]
+    pub fn verified(&self) -> Vec<&'static records::Table> {
+        self.state().verified.clone().unwrap_or_default()
+    }
+
+    #[cfg(feature = "axum")]
+    pub fn set_verified(&self, verified: Option<Vec<&'static records::Table>>) {
+        self.state().verified = verified;
+    }
+
+    /// Lets `verify` change a copy, and takes over its entries. That works in a query too, and no rollback undoes it.
+    #[cfg(feature = "axum")]
+    pub fn verify_once(&self, table: &'static records::Table, verify: impl FnOnce(Map)) {
+        let is_same = |known: &&records::Table| known.name == table.name && (known.is_saved || !table.is_saved);
+        if self.state().verified.as_ref().is_none_or(|verified| verified.iter().any(is_same)) {
+            return;
+        }
+        let copy = self.copy();
+        copy.forbid_writes(false);
+        verify(copy.clone());
+        let mut state = self.state();
+        state.entries.now = std::mem::take(&mut copy.state().entries.now);
+        state.verified.get_or_insert_default().push(table);
     }
 
     fn to_write(&self) -> MutexGuard<'_, State> {

@@ -126,6 +126,14 @@ pub(super) fn schedule(name: String, time_ms: u64, request: Request) {
     with_innermost(|savepoint| savepoint.scheduled.push((name, time_ms, request)));
 }
 
+/// Runs `work` as if no savepoint were open.
+#[cfg(all(not(target_arch = "wasm32"), feature = "axum"))]
+pub(super) fn suspended(work: impl FnOnce()) {
+    let open = SAVEPOINTS.take();
+    work();
+    SAVEPOINTS.set(open);
+}
+
 /// Clears all undo logs after the whole command was rolled back.
 pub(super) fn forget() {
     SAVEPOINTS
