@@ -1,6 +1,8 @@
 //! The host's cryptography in built modules of both SDKs, on a real cluster: `wit/js/sample` with the default limits, and
-//! `tests/guests/crypto-rust`.
+//! `tests/guests/crypto-rust`. The same JavaScript module also compares its runtime with Node.js and with the SDK's test host.
 
+use std::path::Path;
+use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftlet_machine::crypto::{self, Hash};
@@ -53,6 +55,17 @@ fn both_sdks_use_the_cryptography_of_the_host() {
     hono_middleware(client, &vectors);
     digests(client);
     webhooks(client);
+    javascript_runtime(&format!("http://{}/js", cluster.address(1)));
+}
+
+fn javascript_runtime(module_url: &str) {
+    let output = Command::new(needs::program(needs::NODE, "node"))
+        .args(["--import", "../register.js", "checks/cluster.js"])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../wit/js/sample"))
+        .env("MODULE_URL", module_url)
+        .output()
+        .expect("Node.js starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
 
 fn json_web_tokens(client: &mut Client, vectors: &Value) {

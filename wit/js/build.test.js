@@ -1,6 +1,6 @@
-// Which modules import the host's cryptography, and so need feature level 4.
+// Which modules import the host's cryptography, and so need feature level 4, and what the build says about a module's top level.
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
+import { spawnSync } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -9,13 +9,18 @@ import { fileURLToPath } from 'node:url';
 
 const here = (file) => fileURLToPath(new URL(file, import.meta.url));
 
-/** Builds a module whose handler has this expression. */
-function importsCrypto(t, expression, ...options) {
+/** Builds a module that runs `topLevel`, and whose handler has this expression. */
+function build(t, topLevel, expression, ...options) {
   const cwd = mkdtempSync(join(tmpdir(), 'raftlet-build-'));
   t.after(() => rmSync(cwd, { recursive: true }));
   writeFileSync(join(cwd, 'package.json'), JSON.stringify({ name: 'built', main: 'index.js' }));
-  writeFileSync(join(cwd, 'index.js'), `import * as sdk from ${JSON.stringify(here('auth.js'))}; export default { fetch: (...values) => ${expression} };`);
-  execFileSync(process.execPath, [here('build.js'), ...options], { cwd });
+  writeFileSync(join(cwd, 'index.js'), `import * as sdk from ${JSON.stringify(here('auth.js'))}; ${topLevel}; export default { fetch: (...values) => ${expression} };`);
+  return { cwd, ...spawnSync(process.execPath, [here('build.js'), ...options], { cwd, encoding: 'utf8' }) };
+}
+
+function importsCrypto(t, expression, ...options) {
+  const { cwd, status, stderr } = build(t, '', expression, ...options);
+  assert.deepEqual([status, stderr], [0, '']);
   return readFileSync(join(cwd, 'dist/built.wasm')).includes('raftlet:machine/crypto');
 }
 
@@ -30,4 +35,16 @@ test('crypto.subtle is found under another name', (t) => {
 test('a module that is built for feature level 3 computes everything itself', (t) => {
   const everything = `[crypto.subtle, sdk.hashPassword, sdk.verifyWebhook, sdk.checkIdToken]`;
   assert.equal(importsCrypto(t, everything, '--feature-level', '3'), false);
+});
+
+test('random bytes at the top level fail the build', (t) => {
+  const { status, stderr } = build(t, 'const key = crypto.getRandomValues(new Uint8Array(32))', 'key');
+  assert.equal(status, 1);
+  assert.match(stderr, /top level failed: .*crypto\.getRandomValues.*context\.secret/);
+});
+
+test('the clock, Math.random and a caught request for random bytes at the top level are warnings', (t) => {
+  const { status, stderr } = build(t, 'const made = [new Date(), Math.random()]; try { crypto.randomUUID(); } catch {}', 'made');
+  assert.equal(status, 0);
+  assert.match(stderr, /^warning: .*clock.*\nwarning: .*Math\.random.*\nwarning: .*random bytes.*\n$/);
 });

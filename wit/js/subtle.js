@@ -1,6 +1,7 @@
 // `crypto.subtle` (W3C Web Cryptography) on top of the host's functions: digests, HMAC, and the verification of signatures. Everything
 // else is rejected with `NotSupportedError`.
 import { constantTimeEqual, withoutZeros } from './bytes.js';
+import { rejectAtTopLevel } from './globals.js';
 import * as primitives from './primitives.js';
 import { dataError, fromJwk, fromRaw, fromSpki, notSupported } from './subtle-keys.js';
 /**
@@ -179,7 +180,11 @@ export const subtle = {
   deriveKey: unsupported('deriveKey'),
   encrypt: unsupported('encrypt'),
   exportKey: unsupported('exportKey'),
-  generateKey: unsupported('generateKey'),
+  generateKey() {
+    // A rejected promise wouldn't fail the build.
+    rejectAtTopLevel('crypto.subtle.generateKey');
+    return Promise.reject(notSupported('crypto.subtle.generateKey'));
+  },
   unwrapKey: unsupported('unwrapKey'),
   wrapKey: unsupported('wrapKey'),
 };

@@ -3,7 +3,7 @@ import { KeyObject } from 'node:crypto';
 import { types } from 'node:util';
 import { CryptoKey, subtle } from './subtle.js';
 
-// The top level of a module runs before a test host exists, so keys that it imports there are Node's.
+// Without `raftlet/register`, a module's top level runs with Node's globals, so keys that it imports there are Node's.
 Object.defineProperty(CryptoKey, Symbol.hasInstance, { value: (/** @type {any} */ key) => key?.[Symbol.toStringTag] === 'CryptoKey' });
 
 /** @type {(key: any, use: (key: CryptoKey) => Promise<unknown>) => Promise<unknown>} */
@@ -12,16 +12,10 @@ const withOwn = (key, use) => {
   return subtle.importKey('jwk', KeyObject.from(key).export({ format: 'jwk' }), key.algorithm, key.extractable, key.usages).then(use);
 };
 
-const adopting = {
+export const adoptingSubtle = {
   ...subtle,
   /** @type {(...values: Parameters<typeof subtle.sign>) => unknown} */
   sign: (algorithm, key, data) => withOwn(key, (own) => subtle.sign(algorithm, own, data)),
   /** @type {(...values: Parameters<typeof subtle.verify>) => unknown} */
   verify: (algorithm, key, signature, data) => withOwn(key, (own) => subtle.verify(algorithm, own, signature, data)),
 };
-
-/** @type {[object: object, name: string, value: unknown][]} */
-export const SUBTLE_GLOBALS = [
-  [crypto, 'subtle', adopting],
-  [globalThis, 'CryptoKey', CryptoKey],
-];

@@ -1,13 +1,9 @@
 // What modules get of the web behaves as Node's own.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-
-// The engine has them, and older versions of Node don't.
-Uint8Array.fromBase64 ??= (text) => new Uint8Array(Buffer.from(text, 'base64'));
-Uint8Array.prototype.toBase64 ??= function () {
-  return Buffer.from(this).toString('base64');
-};
-const ours = await import('./web.js');
+import './test-builtins.js';
+import { utf8 } from './text.js';
+import { WEB_GLOBALS as ours } from './web.js';
 
 /** Runs `use` with both, and compares what it returns or throws. */
 async function same(use) {
@@ -22,9 +18,9 @@ async function same(use) {
 }
 
 // As in a module, whose host does it.
-const slow = { ...ours.utf8 };
+const slow = { ...utf8 };
 const [encoder, decoder] = [new TextEncoder(), new TextDecoder('utf-8', { ignoreBOM: true })];
-Object.assign(ours.utf8, { encode: (text) => encoder.encode(text), decode: (bytes) => decoder.decode(bytes) });
+Object.assign(utf8, { encode: (text) => encoder.encode(text), decode: (bytes) => decoder.decode(bytes) });
 
 const TEXTS = ['', 'a', 'ß', '€', '😀', 'aß€😀', '{"a":[1,2]}', '%41+&=', '\0\x7f\x80\xff', '\ud800', 'x'.repeat(20_000), 'ä'.repeat(20_000)];
 
@@ -38,6 +34,7 @@ test('text', async () => {
     assert.equal(slow.decode(encoder.encode(text)), text);
   }
   for (const bytes of [[0xff], [0x61, 0xc3], [0xed, 0xa0, 0x80], [0xef, 0xbb, 0xbf, 0x61]]) {
+    assert.equal(slow.decode(Uint8Array.from(bytes)), decoder.decode(Uint8Array.from(bytes)));
     for (const options of [undefined, { fatal: true }, { ignoreBOM: true }]) {
       await same(({ TextDecoder }) => new TextDecoder('utf-8', options).decode(Uint8Array.from(bytes)));
     }

@@ -1,9 +1,11 @@
 // Uses all of the host's cryptography: through Hono's middleware, through `crypto.subtle`, and through passwords and webhooks.
+// `checks/` adds routes that compare the runtime with Node.js.
 import { Hono } from 'hono';
 import { basicAuth } from 'hono/basic-auth';
 import { bearerAuth } from 'hono/bearer-auth';
 import { jwt, sign, verify } from 'hono/jwt';
 import { verifyWebhook, checkPassword, hashPassword, loggedIn } from '../auth.js';
+import { checks } from './checks/routes.js';
 /**
  * @import { FindHash } from '../auth.js'
  * @import { Env } from '../index.js'
@@ -22,7 +24,8 @@ const find = (name, { store }) => store.get(`hashes/${name.toLowerCase()}`);
 const save = (name, hash, { store }) => store.put(`hashes/${name.toLowerCase()}`, hash);
 
 export const before = { '/signup': hashPassword, '/login': checkPassword(find, { rehash: true }) };
-export const headers = ['authorization', 'stripe-signature', 'webhook-id', 'webhook-timestamp', 'webhook-signature'];
+export const queries = ['/checks/probe'];
+export const headers = ['accept-encoding', 'authorization', 'cookie', 'origin', 'stripe-signature', 'webhook-id', 'webhook-timestamp', 'webhook-signature'];
 
 /** @type {Hono<{ Bindings: Env }>} */
 const app = new Hono();
@@ -43,4 +46,5 @@ app.on('POST', ['/signup', '/import'], async (c) => {
   return c.text(password, 201);
 });
 app.post('/login', async (c) => c.text(find(await loggedIn(c.req.raw, c.env, find, save), c.env) ?? ''));
+app.route('/checks', checks);
 export default app;

@@ -1,0 +1,175 @@
+// Gives a module under test the globals of the cluster. While its code runs, they are exchanged for those of Node.js.
+//
+// A module has no I/O and no timers, so a request is one macrotask and the microtasks that follow from it. Each request starts in a
+// macrotask of its own, so the test's code never runs in between.
+import './test-builtins.js';
+import { createRequire } from 'node:module';
+import process from 'node:process';
+import { runInNewContext } from 'node:vm';
+import { MEMBERS, PLAIN_GLOBALS } from './engine-members.js';
+import { crypto, enterTopLevel, replacements } from './globals.js';
+import { CryptoKey } from './subtle.js';
+import { adoptingSubtle } from './test-subtle.js';
+import { utf8 } from './text.js';
+import { NEVER_SETTLES } from './unsupported.js';
+import { WEB_GLOBALS } from './web.js';
+/**
+ * @typedef {[object: any, name: string, other: PropertyDescriptor | undefined]} Slot `other` is what isn't in place at the moment.
+ * @typedef {(level: string, message: string) => unknown} Log
+ */
+
+/** Node's variants of packages use these where the variants for modules don't. */
+const NODE_GLOBALS = ['Buffer', 'clearImmediate', 'global', 'process', 'setImmediate'];
+const { setImmediate } = globalThis;
+const globals = /** @type {any} */ (globalThis);
+const wordsOf = (text = '') => text.match(/\S+/g) ?? /** @type {string[]} */ ([]);
+
+const [encoder, decoder] = [new TextEncoder(), new TextDecoder('utf-8', { ignoreBOM: true })];
+Object.assign(utf8, { encode: encoder.encode.bind(encoder), decode: decoder.decode.bind(decoder) });
+Object.assign(crypto, { subtle: adoptingSubtle });
+
+/** @type {Log} */
+let currentLog = () => undefined;
+
+/** @param {Slot[]} slots */
+function exchange(slots) {
+  // All are read first, because reading one can make Node.js load code that needs the others.
+  const current = slots.map(([object, name]) => Object.getOwnPropertyDescriptor(object, name));
+  slots.forEach((slot, at) => {
+    const [object, name, other] = slot;
+    if (other) Object.defineProperty(object, name, other);
+    else delete object[name];
+    slot[2] = current[at];
+  });
+}
+
+/** core-js returns the native classes if it finds them. */
+function urlClasses() {
+  /** @type {Slot[]} */
+  const hidden = ['URL', 'URLSearchParams', 'Headers', 'Request', 'fetch'].map((name) => [globalThis, name, undefined]);
+  const require = createRequire(import.meta.url);
+  exchange(hidden);
+  try {
+    return { URL: require('core-js-pure/web/url.js'), URLSearchParams: require('core-js-pure/web/url-search-params.js') };
+  } finally {
+    exchange(hidden);
+  }
+}
+
+/**
+ * The members of built-ins that V8 has and the engine lacks. A fresh context tells them from those that packages have added.
+ * @returns {Slot[]}
+ */
+function extraMembers() {
+  const fresh = runInNewContext('globalThis');
+  /** @type {(realm: any, name: string) => any[]} */
+  const objectsOf = (realm, name) => {
+    const type = name === 'TypedArray' ? Object.getPrototypeOf(realm.Uint8Array) : realm[name];
+    return [type, type?.prototype];
+  };
+  return Object.entries(MEMBERS).flatMap(([name, members]) =>
+    objectsOf(fresh, name).flatMap((object, at) => {
+      const [own, known] = [objectsOf(globals, name)[at], ['length', 'name', 'prototype', 'constructor', ...wordsOf(members.split('|')[at])]];
+      const extra = Object.getOwnPropertyNames(object ?? {}).filter((member) => !known.includes(member) && Object.getOwnPropertyDescriptor(own, member)?.configurable);
+      return extra.map((member) => /** @type {Slot} */ ([own, member, undefined]));
+    }),
+  );
+}
+
+/** @returns {Slot[]} */
+function allSlots() {
+  const added = Object.entries({ ...WEB_GLOBALS, ...urlClasses(), CryptoKey }).map(([name, value]) => /** @type {const} */ ([globalThis, name, value]));
+  const replaced = [...added, ...replacements((level, message) => currentLog(level, message))];
+  const kept = [...wordsOf(PLAIN_GLOBALS), ...Object.keys(MEMBERS), ...replaced.filter(([object]) => object === globalThis).map(([, name]) => name)];
+  // What a package or the test has assigned to a global stays.
+  const isNodes = (/** @type {string} */ name) => {
+    const { enumerable, configurable, get } = Object.getOwnPropertyDescriptor(globalThis, name) ?? {};
+    return configurable && !name.startsWith('__') && (!enumerable || get || NODE_GLOBALS.includes(name));
+  };
+  const hidden = Object.getOwnPropertyNames(globalThis).filter((name) => !kept.includes(name) && isNodes(name));
+  return [
+    ...replaced.map(([object, name, value]) => /** @type {Slot} */ ([object, name, { value, writable: true, configurable: true, enumerable: false }])),
+    ...hidden.map((name) => /** @type {Slot} */ ([globalThis, name, undefined])),
+    ...extraMembers(),
+  ];
+}
+
+const SLOTS = allSlots();
+
+/**
+ * For a module that Node.js has loaded by its own rules: packages and Node's own code still see these globals, and the author's code doesn't.
+ * @type {Slot[]}
+ */
+const PACKAGE_SLOTS = NODE_GLOBALS.map((name) => {
+  const value = globals[name];
+  const get = () => (/node_modules|[ (]node:/.test(new Error().stack?.split('\n')[2] ?? '') ? value : undefined);
+  return [globalThis, name, { get, configurable: true }];
+});
+
+/** The number of requests that have begun and not ended. It exceeds 1 only if a handler waits for its test. */
+let depth = 0;
+let restore = () => {};
+
+/**
+ * Installs the globals of a module, and returns a function that removes them.
+ * @type {(log: Log, isBundled: boolean) => () => void}
+ */
+function install(log, isBundled) {
+  currentLog = log;
+  if (depth++ === 0) {
+    const zone = process.env.TZ;
+    const isUtc = new Date(0).toString().endsWith('(Coordinated Universal Time)');
+    const more = isBundled ? [] : PACKAGE_SLOTS;
+    if (!isUtc) process.env.TZ = 'UTC';
+    [SLOTS, more].forEach(exchange);
+    restore = () => {
+      [more, SLOTS].forEach(exchange);
+      if (isUtc) return;
+      if (zone === undefined) delete process.env.TZ;
+      else process.env.TZ = zone;
+    };
+  }
+  let isInstalled = true;
+  return () => {
+    if (isInstalled && --depth === 0) restore();
+    isInstalled = false;
+  };
+}
+
+/** The default exports of the modules that `register.js` has bundled. */
+const bundled = new WeakSet();
+
+/**
+ * A bundle calls this first, and the result last.
+ * @returns {(machine?: object) => void}
+ */
+export function beginTopLevel() {
+  const uninstall = install(() => {}, true);
+  enterTopLevel();
+  // In case the top level throws.
+  queueMicrotask(uninstall);
+  return (machine) => {
+    if (machine) bundled.add(machine);
+    uninstall();
+  };
+}
+
+const nextMacrotask = () => new Promise((resolve) => setImmediate(resolve));
+
+/**
+ * Runs `work`, which calls the module with the default export `machine`. Console output goes to `log`.
+ * @type {<T>(machine: object, log: Log, work: () => T | Promise<T>) => Promise<T>}
+ */
+export async function inModule(machine, log, work) {
+  await nextMacrotask();
+  const isBundled = bundled.has(machine);
+  const uninstall = install(log, isBundled);
+  try {
+    const result = work();
+    // Any other module may hold promises of Node.js, which take longer.
+    if (!isBundled) return await result;
+    return await Promise.race([result, nextMacrotask().then(() => Promise.reject(new Error(NEVER_SETTLES)))]);
+  } finally {
+    uninstall();
+  }
+}
