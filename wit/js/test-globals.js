@@ -20,7 +20,8 @@ import { WEB_GLOBALS } from './web.js';
 
 /** Node's variants of packages use these where the variants for modules don't. */
 const NODE_GLOBALS = ['Buffer', 'clearImmediate', 'global', 'process', 'setImmediate'];
-const { setImmediate } = globalThis;
+const [{ setImmediate }, { nextTick }] = [globalThis, process];
+const zoneText = Date.prototype.toTimeString;
 const globals = /** @type {any} */ (globalThis);
 const wordsOf = (text = '') => text.match(/\S+/g) ?? /** @type {string[]} */ ([]);
 
@@ -76,25 +77,27 @@ function extraMembers() {
   );
 }
 
+/** @type {(object: object, name: string, value: unknown) => Slot} */
+const slotOf = (object, name, value) => [object, name, { value, writable: true, configurable: true, enumerable: false }];
+
+/** The clock, random numbers, cryptography and so on. They stay until the request ends. */
+const REQUEST_SLOTS = [...replacements((level, message) => currentLog(level, message)).map((replacement) => slotOf(...replacement)), slotOf(globalThis, 'CryptoKey', CryptoKey)];
+
 /** @returns {Slot[]} */
-function allSlots() {
-  const added = Object.entries({ ...WEB_GLOBALS, ...urlClasses(), CryptoKey }).map(([name, value]) => /** @type {const} */ ([globalThis, name, value]));
-  const replaced = [...added, ...replacements((level, message) => currentLog(level, message))];
-  const kept = [...wordsOf(PLAIN_GLOBALS), ...Object.keys(MEMBERS), ...replaced.filter(([object]) => object === globalThis).map(([, name]) => name)];
+function runtimeSlots() {
+  const web = Object.entries({ ...WEB_GLOBALS, ...urlClasses() }).map(([name, value]) => slotOf(globalThis, name, value));
+  const kept = [...wordsOf(PLAIN_GLOBALS), ...Object.keys(MEMBERS), ...[...web, ...REQUEST_SLOTS].filter(([object]) => object === globalThis).map(([, name]) => name)];
   // What a package or the test has assigned to a global stays.
   const isNodes = (/** @type {string} */ name) => {
     const { enumerable, configurable, get } = Object.getOwnPropertyDescriptor(globalThis, name) ?? {};
     return configurable && !name.startsWith('__') && (!enumerable || get || NODE_GLOBALS.includes(name));
   };
   const hidden = Object.getOwnPropertyNames(globalThis).filter((name) => !kept.includes(name) && isNodes(name));
-  return [
-    ...replaced.map(([object, name, value]) => /** @type {Slot} */ ([object, name, { value, writable: true, configurable: true, enumerable: false }])),
-    ...hidden.map((name) => /** @type {Slot} */ ([globalThis, name, undefined])),
-    ...extraMembers(),
-  ];
+  return [...web, ...hidden.map((name) => /** @type {Slot} */ ([globalThis, name, undefined])), ...extraMembers()];
 }
 
-const SLOTS = allSlots();
+/** The web classes, and what modules lack. Node's own code needs the originals, so these never stay until the next macrotask. */
+const RUNTIME_SLOTS = runtimeSlots();
 
 /**
  * For a module that Node.js has loaded by its own rules: packages and Node's own code still see these globals, and the author's code doesn't.
@@ -106,34 +109,44 @@ const PACKAGE_SLOTS = NODE_GLOBALS.map((name) => {
   return [globalThis, name, { get, configurable: true }];
 });
 
+/** @type {(action: () => void) => () => void} */
+function once(action) {
+  let isDone = false;
+  return () => {
+    if (!isDone) action();
+    isDone = true;
+  };
+}
+
 /** The number of requests that have begun and not ended. It exceeds 1 only if a handler waits for its test. */
-let depth = 0;
-let restore = () => {};
+let openRequests = 0;
 
 /**
- * Installs the globals of a module, and returns a function that removes them.
- * @type {(log: Log, isBundled: boolean) => () => void}
+ * Returns a function that undoes it.
+ * @param {Log} log
  */
-function install(log, isBundled) {
+function installRequest(log) {
   currentLog = log;
-  if (depth++ === 0) {
-    const zone = process.env.TZ;
-    const isUtc = new Date(0).toString().endsWith('(Coordinated Universal Time)');
-    const more = isBundled ? [] : PACKAGE_SLOTS;
-    if (!isUtc) process.env.TZ = 'UTC';
-    [SLOTS, more].forEach(exchange);
-    restore = () => {
-      [more, SLOTS].forEach(exchange);
-      if (isUtc) return;
-      if (zone === undefined) delete process.env.TZ;
-      else process.env.TZ = zone;
-    };
-  }
-  let isInstalled = true;
-  return () => {
-    if (isInstalled && --depth === 0) restore();
-    isInstalled = false;
-  };
+  if (openRequests++ === 0) exchange(REQUEST_SLOTS);
+  return once(() => void (--openRequests === 0 && exchange(REQUEST_SLOTS)));
+}
+
+/**
+ * Returns a function that undoes it.
+ * @param {boolean} isBundled
+ */
+function installRuntime(isBundled) {
+  const zone = process.env.TZ;
+  const isUtc = zoneText.call(new Date(0)).endsWith('(Coordinated Universal Time)');
+  const more = isBundled ? [] : PACKAGE_SLOTS;
+  if (!isUtc) process.env.TZ = 'UTC';
+  [RUNTIME_SLOTS, more].forEach(exchange);
+  return once(() => {
+    [more, RUNTIME_SLOTS].forEach(exchange);
+    if (isUtc) return;
+    if (zone === undefined) delete process.env.TZ;
+    else process.env.TZ = zone;
+  });
 }
 
 /** The default exports of the modules that `register.js` has bundled. */
@@ -144,7 +157,8 @@ const bundled = new WeakSet();
  * @returns {(machine?: object) => void}
  */
 export function beginTopLevel() {
-  const uninstall = install(() => {}, true);
+  const undo = [installRuntime(true), installRequest(() => {})];
+  const uninstall = () => undo.forEach((one) => one());
   enterTopLevel();
   // In case the top level throws.
   queueMicrotask(uninstall);
@@ -154,22 +168,25 @@ export function beginTopLevel() {
   };
 }
 
-const nextMacrotask = () => new Promise((resolve) => setImmediate(resolve));
-
 /**
  * Runs `work`, which calls the module with the default export `machine`. Console output goes to `log`.
  * @type {<T>(machine: object, log: Log, work: () => T | Promise<T>) => Promise<T>}
  */
 export async function inModule(machine, log, work) {
-  await nextMacrotask();
+  await new Promise((resolve) => setImmediate(resolve));
   const isBundled = bundled.has(machine);
-  const uninstall = install(log, isBundled);
+  const [uninstallRuntime, uninstallRequest] = [installRuntime(isBundled), installRequest(log)];
   try {
-    const result = work();
-    // Any other module may hold promises of Node.js, which take longer.
-    if (!isBundled) return await result;
-    return await Promise.race([result, nextMacrotask().then(() => Promise.reject(new Error(NEVER_SETTLES)))]);
+    return await new Promise((resolve, reject) => {
+      // This runs when no microtask is left. A module that isn't bundled may still hold promises of Node.js, which take longer.
+      nextTick(() => {
+        uninstallRuntime();
+        if (isBundled) reject(new Error(NEVER_SETTLES));
+      });
+      Promise.resolve(work()).then(resolve, reject);
+    });
   } finally {
-    uninstall();
+    uninstallRuntime();
+    uninstallRequest();
   }
 }

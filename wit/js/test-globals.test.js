@@ -37,8 +37,9 @@ test('code of the test that runs concurrently with requests keeps its globals', 
 
 test("a handler may return a response of Node's, and wait for its test", async () => {
   const response = new Response('made outside', { status: 201 });
-  const gate = new Promise((resolve) => setImmediate(() => setImmediate(resolve)));
-  const reply = await new TestHost({ fetch: () => gate.then(() => response) }).fetch('/');
+  const { setImmediate } = globalThis;
+  const fetch = () => new Promise((resolve) => setImmediate(() => resolve(typeof WebAssembly === 'object' ? response : new Response("Node's globals are missing"))));
+  const reply = await new TestHost({ fetch }).fetch('/');
   assert.deepEqual([reply instanceof Response, reply.status, await reply.text()], [true, 201, 'made outside']);
 });
 

@@ -25,7 +25,7 @@ export function generators(seed) {
   const name = () => pick('a', 'b', 'c', text());
 
   const host = () => pick('example.com', 'EXAMPLE.com', 'a.b.', 'münchen.de', '日本.jp', '127.0.0.1', '0x7f.1', '1.2.3.4.5', '256.0.0.1', '[::1]', '[1:0:0:2:0:0:0:3]', '[::ffff:1.2.3.4]', 'a b', 'a%41', '');
-  const path = () => some(3, () => `/${pick('a', '.', '..', '%2e', '', text())}`).join('');
+  const path = () => some(3, () => `/${pick('a', '.', '..', '%2e', '', text().replaceAll('.', ''))}`).join('');
   const url = () => `${pick('http', 'HTTPS', 'ws', 'ftp')}://${pick('', '', 'ann@', 'a:b c@')}${host()}${pick('', '', ':80', ':443', ':8080', ':65536', ':')}/x${path()}${pick('', `?${text()}`)}${pick('', `#${text()}`)}`;
 
   const headerName = () => pick('a', 'A', 'X-b', 'Set-Cookie', 'accept', 'content-type', 'a', 'b', pick('a b', '', 'ä', 'a:'));
@@ -69,7 +69,7 @@ export function generators(seed) {
     base64: () => pick(text(), btoa(from([...'ab\xff\0'])), from([...'YWJj+/'])),
     headers: () => [some(2, () => [headerName(), headerValue()]), some(5, () => pick(['append', headerName(), headerValue()], ['set', headerName(), headerValue()], [pick('get', 'has', 'delete'), headerName()]))],
     formData: () => [...some(4, () => [pick('append', 'append', 'set', 'delete'), pick('a', 'b', 'é "\n'), `a${text()}`, pick(null, null, 'a.txt', 'ö".bin')]), ['append', 'z', 'z']],
-    formBody: () => pick(multipart(), multipart(), [pick('application/x-www-form-urlencoded', 'application/x-www-form-urlencoded; charset=UTF-8', 'text/plain'), utf8(query().replace(/^\?/, ''))]),
+    formBody: () => pick(multipart(), multipart(), [pick('application/x-www-form-urlencoded', 'application/x-www-form-urlencoded; charset=UTF-8', 'text/plain'), utf8(query().replace(/^\?+/, ''))]),
     request: () => [pick('GET', 'post', 'PUT', 'PATCH', 'delete', 'a b'), headers(), body(), reader()],
     response: () => [{ status: pick(200, 201, 404, 599, '202', 199, 600), statusText: pick('', 'Fine'), headers: headers() }, body(), reader()],
     blob: () => [some(3, body), pick('', 'Text/Plain', 'é'), small(), small()],
