@@ -83,49 +83,61 @@ const caseMethod = (name, plain) => [
   },
 ];
 
-/** The order of Unicode's default collation, for ASCII and for the common accents. */
-const ORDER = '\t\n\v\f\r _-,;:!?.\'"()[]{}@*/\\&#%`^+<=>|~$0123456789abcdefghijklmnopqrstuvwxyz';
+/** The order of Unicode's default collation. ASCII punctuation sorts before digits and letters. */
+const PUNCTUATION = '\t\n\v\f\r _-,;:!?.\'"()[]{}@*/\\&#%`^+<=>|~$';
 const ACCENTS = '\u0301\u0300\u0306\u0302\u030c\u030a\u0308\u030b\u0303\u0307\u0338\u0327\u0328\u0304\u0335';
 /** Letters that sort as other letters, and that normalization leaves alone. */
 const EXPANSIONS = /** @type {Record<string, string>} */ ({ ß: 's\u036fs', æ: 'a\u036fe', œ: 'o\u036fe', ø: 'o\u0338', ł: 'l\u0335', đ: 'd\u0335' });
-const SORT_KEYS_MAX = 10_000;
+const isAccent = (/** @type {string} */ character) => character >= '\u0300' && character <= '\u036f';
+
+/** @type {(character: string) => string} What a character other than a-z and 0-9 contributes to the key of `lettersOf`. */
+function weightOf(character) {
+  const rank = PUNCTUATION.indexOf(character);
+  if (rank >= 0) return String.fromCharCode(1 + rank);
+  return character < '\x80' || isAccent(character) ? '' : (EXPANSIONS[character]?.replace(/[^a-z]/g, '') ?? character);
+}
+
+const SORT_KEYS_MAX = 50_000;
 /** @type {Map<string, string>} A sort compares each string many times. */
 const sortKeys = new Map();
 
 /**
- * A string whose code units order by letters first, then by accents, and then by letter case.
+ * A key whose code units are in the order of the letters, without accents and letter case. It decides most comparisons.
  * @type {(text: string) => string}
  */
-function sortKey(text) {
-  let key = sortKeys.get(text);
-  if (key !== undefined) return key;
-  let [letters, accents, cases] = ['', '', ''];
-  for (const original of text.normalize('NFD')) {
-    const lower = original.toLowerCase();
-    for (const character of EXPANSIONS[lower] ?? lower) {
-      const rank = ORDER.indexOf(character);
-      if (rank < 0 && (character < ' ' || character === '\x7f')) continue;
-      if (character >= '\u0300' && character <= '\u036f') {
-        accents += ACCENTS.includes(character) ? String.fromCharCode(2 + ACCENTS.indexOf(character)) : character;
-        continue;
-      }
-      letters += rank < 0 ? character : String.fromCharCode(1 + rank);
-      accents += '\x01';
-      cases += lower === original ? 'a' : 'b';
-    }
-  }
-  key = [letters, accents, cases].join('\0');
+function lettersOf(text) {
+  const key = text.normalize('NFD').toLowerCase().replace(/[^a-z0-9]/g, weightOf);
   if (sortKeys.size >= SORT_KEYS_MAX) sortKeys.clear();
   sortKeys.set(text, key);
   return key;
 }
 
+/**
+ * A key that orders strings with the same letters: by accents first, and then by letter case.
+ * @type {(text: string) => string}
+ */
+function variantOf(text) {
+  let [accents, cases] = ['', ''];
+  for (const original of text.normalize('NFD')) {
+    const lower = original.toLowerCase();
+    for (const character of EXPANSIONS[lower] ?? lower) {
+      if (isAccent(character)) accents += ACCENTS.includes(character) ? String.fromCharCode(2 + ACCENTS.indexOf(character)) : character;
+      else if (character.replace(/[^a-z0-9]/, weightOf)) [accents, cases] = [`${accents}\x01`, cases + (lower === original ? 'a' : 'b')];
+    }
+  }
+  return `${accents}\0${cases}`;
+}
+
 /** @type {(this: string, other: unknown, locales?: unknown, options?: unknown) => number} */
 function localeCompare(other, locales, options) {
   if (locales !== undefined || options !== undefined) check('localeCompare', locales, options, { numeric: /^false$/, sensitivity: /^variant$/, usage: /^sort$/ });
-  const left = sortKey(String(this));
-  const right = sortKey(String(other));
-  return left < right ? -1 : left > right ? 1 : 0;
+  const left = typeof this === 'string' ? this : `${this}`;
+  const right = typeof other === 'string' ? other : `${other}`;
+  if (left === right) return 0;
+  let leftKey = sortKeys.get(left) ?? lettersOf(left);
+  let rightKey = sortKeys.get(right) ?? lettersOf(right);
+  if (leftKey === rightKey) [leftKey, rightKey] = [variantOf(left), variantOf(right)];
+  return leftKey < rightKey ? -1 : leftKey > rightKey ? 1 : 0;
 }
 
 /** @type {Replacement[]} */

@@ -3,4 +3,4 @@
 import { register } from 'node:module';
 
 process.setSourceMapsEnabled(true);
-register('./test-loader.js', import.meta.url);
+register('./node-loader.js', import.meta.url);

@@ -1,7 +1,7 @@
 // What modules get of the web behaves as Node's own.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import './test-builtins.js';
+import './node-builtins.js';
 import { utf8 } from './text.js';
 import { WEB_GLOBALS as ours } from './web.js';
 

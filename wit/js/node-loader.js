@@ -27,7 +27,7 @@ const sharedSdk = {
 /** @type {import('node:module').LoadHook} */
 export async function load(url, context, next) {
   if (!url.startsWith('file:') || fileURLToPath(url) !== main) return next(url, context);
-  const [file, globals] = [main, new URL('test-globals.js', import.meta.url).href].map((text) => JSON.stringify(text));
+  const [file, globals] = [main, new URL('node-globals.js', import.meta.url).href].map((text) => JSON.stringify(text));
   const { outputFiles } = await build({
     stdin: { contents: `import machine from ${file}; export * from ${file}; export default machine; endTopLevel$(machine);`, resolveDir: dirname(main) },
     banner: { js: `import { beginTopLevel as beginTopLevel$ } from ${globals}; const endTopLevel$ = beginTopLevel$();` },

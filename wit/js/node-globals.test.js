@@ -6,7 +6,7 @@ import { tmpdir } from 'node:os';
 import { dirname, join } from 'node:path';
 import { test } from 'node:test';
 import { fileURLToPath } from 'node:url';
-import { beginTopLevel } from './test-globals.js';
+import { beginTopLevel } from './node-globals.js';
 import { TestHost } from './test.js';
 
 const hostOf = (work) => new TestHost({ fetch: async () => Response.json(await work()) });
@@ -16,9 +16,9 @@ test("a handler doesn't see Node's globals or its time zone, and the test keeps 
   const zone = process.env.TZ;
   t.after(() => (zone === undefined ? delete process.env.TZ : (process.env.TZ = zone)));
   process.env.TZ = 'Asia/Tokyo';
-  const look = () => [typeof Buffer, typeof process, typeof Intl, typeof ReadableStream, typeof Response.error, new Date(0).getHours()];
+  const look = () => [typeof Buffer, typeof process, typeof Intl, typeof ReadableStream, typeof Response.error, new Date().constructor === Date, new Date(0).getHours()];
   const outside = look();
-  assert.deepEqual(await resultOf(look), [...Array(5).fill('undefined'), 0]);
+  assert.deepEqual(await resultOf(look), [...Array(5).fill('undefined'), true, 0]);
   assert.deepEqual([look(), outside.at(-1)], [outside, 9]);
 });
 
@@ -59,7 +59,7 @@ function runProject(t, main, script, ...options) {
   const files = {
     'package.json': JSON.stringify({ type: 'module', main: 'src/index.js' }),
     'node_modules/dual/package.json': JSON.stringify({ type: 'module', exports: { node: './node.js', default: './web.js' } }),
-    'node_modules/dual/node.js': "export const variant = () => Buffer.from('node').toString();",
+    'node_modules/dual/node.js': "const Loaded = Date; export const variant = () => new Date().constructor === Loaded && Buffer.from('node').toString();",
     'node_modules/dual/web.js': "export const variant = () => 'web';",
     'src/index.js': `import { variant } from 'dual';\n${main}`,
     'test.js': `import app from './src/index.js'; import { TestHost } from 'raftlet/test'; const host = new TestHost(app); ${script}`,

@@ -2,14 +2,14 @@
 //
 // A module has no I/O and no timers, so a request is one macrotask and the microtasks that follow from it. Each request starts in a
 // macrotask of its own, so the test's code never runs in between.
-import './test-builtins.js';
+import './node-builtins.js';
 import { createRequire } from 'node:module';
 import process from 'node:process';
 import { runInNewContext } from 'node:vm';
 import { MEMBERS, PLAIN_GLOBALS } from './engine-members.js';
 import { crypto, enterTopLevel, replacements } from './globals.js';
 import { CryptoKey } from './subtle.js';
-import { adoptingSubtle } from './test-subtle.js';
+import { adoptingSubtle } from './node-subtle.js';
 import { utf8 } from './text.js';
 import { NEVER_SETTLES } from './unsupported.js';
 import { WEB_GLOBALS } from './web.js';
@@ -44,10 +44,12 @@ function exchange(slots) {
   });
 }
 
-/** core-js returns the native classes if it finds them. */
+/** core-js returns the native classes unless they are incomplete. They can't be removed, because loaders such as tsx need them. */
 function urlClasses() {
-  /** @type {Slot[]} */
-  const hidden = ['URL', 'URLSearchParams', 'Headers', 'Request', 'fetch'].map((name) => [globalThis, name, undefined]);
+  class IncompleteUrl extends URL {}
+  Object.defineProperties(IncompleteUrl.prototype, { toJSON: { value: undefined } });
+  Object.defineProperties(IncompleteUrl, { createObjectURL: { value: undefined }, revokeObjectURL: { value: undefined } });
+  const hidden = [slotOf(globalThis, 'URL', IncompleteUrl)];
   const require = createRequire(import.meta.url);
   exchange(hidden);
   try {
@@ -100,14 +102,17 @@ function runtimeSlots() {
 const RUNTIME_SLOTS = runtimeSlots();
 
 /**
- * For a module that Node.js has loaded by its own rules: packages and Node's own code still see these globals, and the author's code doesn't.
- * @type {Slot[]}
+ * A property that has one value for packages and Node's own code, and another for the author's code.
+ * @type {(object: any, name: string, forAuthor: () => unknown) => Slot}
  */
-const PACKAGE_SLOTS = NODE_GLOBALS.map((name) => {
-  const value = globals[name];
-  const get = () => (/node_modules|[ (]node:/.test(new Error().stack?.split('\n')[2] ?? '') ? value : undefined);
-  return [globalThis, name, { get, configurable: true }];
-});
+function packageSlot(object, name, forAuthor) {
+  const original = object[name];
+  const get = () => (/node_modules|[ (]node:/.test(new Error().stack?.split('\n')[2] ?? '') ? original : forAuthor());
+  return [object, name, { get, configurable: true }];
+}
+
+/** For a module that isn't bundled. Its packages were loaded with Node's globals, and may rely on what they saw then. */
+const PACKAGE_SLOTS = [...NODE_GLOBALS.map((name) => packageSlot(globalThis, name, () => undefined)), packageSlot(Date.prototype, 'constructor', () => Date)];
 
 /** @type {(action: () => void) => () => void} */
 function once(action) {
@@ -157,7 +162,7 @@ const bundled = new WeakSet();
  * @returns {(machine?: object) => void}
  */
 export function beginTopLevel() {
-  const undo = [installRuntime(true), installRequest(() => {})];
+  const undo = [installRequest(() => {}), installRuntime(true)].reverse();
   const uninstall = () => undo.forEach((one) => one());
   enterTopLevel();
   // In case the top level throws.
@@ -175,7 +180,7 @@ export function beginTopLevel() {
 export async function inModule(machine, log, work) {
   await new Promise((resolve) => setImmediate(resolve));
   const isBundled = bundled.has(machine);
-  const [uninstallRuntime, uninstallRequest] = [installRuntime(isBundled), installRequest(log)];
+  const [uninstallRequest, uninstallRuntime] = [installRequest(log), installRuntime(isBundled)];
   try {
     return await new Promise((resolve, reject) => {
       // This runs when no microtask is left. A module that isn't bundled may still hold promises of Node.js, which take longer.
