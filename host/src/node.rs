@@ -4,6 +4,7 @@
 mod before;
 mod callers;
 mod cluster;
+mod data;
 mod deployments;
 mod descriptors;
 mod joining;

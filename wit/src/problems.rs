@@ -101,7 +101,7 @@ problems! {
         "On the admin port: a deployment, rollback, restore or removal of a module failed."
         "Fix the cause in `detail`, and retry.",
     NotChanged 409 "not-changed" "The change was not completed"
-        "On the admin port: a change to the members, tokens, scheduled requests or feature level was rejected or didn't complete."
+        "On the admin port: a change to the members, tokens, scheduled requests, feature level or a module's data was rejected or didn't complete."
         "Fix the cause in `detail`, and retry.",
     TooLarge 413 "too-large" "Request too large"
         "A request body, a batch, or a request in a batch exceeds a size limit."
@@ -188,7 +188,7 @@ problems! {
         "The node is stopping, and accepts no new requests."
         "Retry on another node.",
     NotReady 503 "not-ready" "The node is not ready"
-        "`/_/ready` reports that the node can't serve requests, or the admin port can't take a snapshot now."
+        "`/_/ready` reports that the node can't serve requests, or the admin port can't take a snapshot or read a module's data now."
         "Use another node, and look up `detail` in [Troubleshooting](../operations/troubleshooting.md).",
     Timeout 504 "timeout" "The request timed out"
         "A leader received the write, but this node didn't learn the result within `--request-timeout`."
@@ -223,6 +223,15 @@ problems! {
     ClientSessionExpired 500 "client-session-expired" "The client session has ended"
         "The write's [client session](http.md#client-sessions) has expired, began before the module was created or restored, or belongs to another cluster or caller. Or the client has already acknowledged this write. This request was not executed, but an earlier attempt may have been."
         "Start a new session. Send the write again in it only if no earlier attempt can have been applied.",
+    IndexNotReady 503 "index-not-ready" "An index is being built"
+        "The request needs an index that is being built after a deployment or restore, or a table whose keys are being migrated. Its writes were rolled back."
+        "Retry. `raftlet module list` shows the progress of [index maintenance](../services/records.md#change-an-index), and why it has stopped if it has.",
+    BadParameter 400 "bad-parameter" "Invalid query parameter"
+        "On the admin port: a query parameter of `/_/data` is unknown, missing or has an invalid value."
+        "Correct the parameter that `detail` names.",
+    NoData 404 "no-data" "No such table, record or key"
+        "On the admin port: the module's store doesn't have what a request to `/_/data` names."
+        "Check the name against `raftlet data list`.",
 }
 
 impl ProblemType {

@@ -120,7 +120,7 @@ pub enum Kind {
     ActivateModule = 3,
     /// No payload. Every node hashes its whole state at this index, to detect silent corruption.
     Checkpoint = 5,
-    /// A postcard-encoded `state::Step`: the next step of a migration.
+    /// A postcard-encoded `state::Step`: the next step of a migration or of maintenance.
     MigrateModule = 6,
     /// A `state::Removal`: removes the module at a path, with its data.
     RemoveModule = 7,
@@ -135,6 +135,8 @@ pub enum Kind {
     /// A postcard-encoded `state::RestoreOrder`: replaces a module's data with the backup in the preceding chunks.
     /// Requires feature level 3.
     RestoreModule = 12,
+    /// A postcard-encoded `state::DataOrder`: an operator's changes to a module's data. Requires feature level 4.
+    ChangeData = 13,
 }
 
 /// The metadata that the leader adds to a payload.

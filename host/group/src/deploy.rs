@@ -17,7 +17,7 @@ use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
 use super::settings::{changed, check_size};
 use raftlet_entry::{BatchId, Kind, LEVEL};
-use raftlet_program::{ChangeError, Compiler, Credential, Description, Feature, Limits, Settings};
+use raftlet_program::{ChangeError, Compiler, Credential, Declared, Description, Feature, Limits, Program, Settings};
 use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::read_module;
@@ -69,7 +69,14 @@ pub struct NewModule {
     pub basis: Option<u64>,
 }
 
-/// Validates and compiles a module. Returns the feature level and the limits that it needs.
+/// Whether this is the active or the previous module.
+pub(super) fn is_known(mount: &Mount, digest: &[u8; 32]) -> bool {
+    let known = [Some(&mount.module.active), mount.module.previous.as_ref()];
+    known.into_iter().flatten().any(|known| known.activation.digest == *digest)
+}
+
+/// Validates and compiles a module, and checks that it may be deployed at its path. What the module declares is checked
+/// before it is compiled.
 ///
 /// The active and the previous module at the path skip validation, so that stricter rules never block a rollback.
 pub(super) fn check(
@@ -77,17 +84,22 @@ pub(super) fn check(
     state: &State,
     wanted: &Activation,
     module: &[u8],
-) -> Result<(u32, Vec<(String, u64)>), String> {
-    let is_known = state.mount(&wanted.path).is_some_and(|mount| {
-        let known = [Some(&mount.module.active), mount.module.previous.as_ref()];
-        known.into_iter().flatten().any(|known| known.activation.digest == wanted.digest)
-    });
+) -> Result<Arc<dyn Program>, String> {
+    let present = state.mount(&wanted.path).filter(|mount| mount.is_compiled());
+    let Declared { identity, level_min } = compiler.declared(module);
+    state.check_level(level_min, MODULE_IMPORTS)?;
+    if let Some((mount, (name, schema))) = present.zip(identity) {
+        // 0 stands for a schema that wasn't known when the module was built.
+        mount.may_become(&name, if schema == 0 { mount.module.program.description().schema } else { schema })?;
+    }
     let limits = wanted.limits.of_engine(&wanted.engine);
-    if !is_known {
+    if !present.is_some_and(|mount| is_known(mount, &wanted.digest)) {
         compiler.check(module, limits)?;
     }
     let program = compiler.compile(module, limits)?;
-    Ok((program.level_min(), program.description().limits.clone()))
+    state.check_level(program.level_min(), MODULE_IMPORTS)?;
+    let Description { name, schema, .. } = program.description();
+    present.map_or(Ok(()), |mount| mount.may_become(name, *schema)).map(|()| program.clone())
 }
 
 impl Deployer {
@@ -155,19 +167,31 @@ impl Deployer {
         let mut activation = self.activation(&new)?;
         let NewModule { module, reach, chosen, basis, .. } = new;
         let reach = self.view.borrow().reach(&activation.path, &reach)?;
-        if self.is_active(&activation, reach.as_ref()) {
+        // Deploying the same module again repeats maintenance that has failed or has warnings.
+        let restarts = self
+            .view
+            .borrow()
+            .mount(&activation.path)
+            .is_some_and(|mount| mount.restarts_maintenance(&activation.digest));
+        if self.is_active(&activation, reach.as_ref()) && !restarts {
             return Ok(None);
         }
         let _slot = self.upload_slot().await;
-        let needs = self.compile(activation.clone(), module.clone()).await?;
+        let program = self.compile(activation.clone(), module.clone()).await?;
         let is_there = |mount: &Mount| mount.module.active.activation.digest == activation.digest;
         if !self.view.borrow().mount(&activation.path).is_some_and(is_there) {
-            activation.limits = activation.limits.at_least(&needs, &chosen);
+            activation.limits = activation.limits.at_least(&program.description().limits, &chosen);
         }
         for _ in 0..ATTEMPTS {
             let Some(id) = self.upload(&module).await? else { continue };
             self.prepare(id, &activation, false).await?;
-            return match self.change_at(id, Kind::ActivateModule, activation.to_order(reach.as_ref()), basis).await {
+            // As late as possible, because it can't know about the writes that follow it.
+            let mut rehearsal = Vec::new();
+            if self.needs_rehearsal(&activation.path, &*program) {
+                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), program).await?;
+            }
+            let order = activation.to_rehearsed_order(reach.as_ref(), &rehearsal);
+            return match self.change_at(id, Kind::ActivateModule, order, basis).await {
                 Ok(deployed) => Ok(Some(deployed)),
                 // This node may have received the change in a snapshot, which doesn't contain the entry's result.
                 Err(_) if self.is_active(&activation, reach.as_ref()) => Ok(None),
@@ -188,12 +212,11 @@ impl Deployer {
         self.compile(self.activation(new)?, new.module.clone()).await.map(drop)
     }
 
-    /// Validates and compiles the module on a blocking thread. Returns the limits that it needs.
-    async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Vec<(String, u64)>, String> {
+    /// Runs [`check`] on a blocking thread.
+    async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn Program>, String> {
         let (compiler, state) = (self.compiler.clone(), self.view.borrow().clone());
         let checked = tokio::task::spawn_blocking(move || check(&*compiler, &state, &wanted, &module));
-        let (level, needs) = checked.await.map_err(|e| e.to_string())??;
-        self.view.borrow().check_level(level, MODULE_IMPORTS).map(|()| needs)
+        checked.await.map_err(|e| e.to_string())?
     }
 
     /// Waits until the module at this path has applied all changes that this node knows of, and returns the basis for
@@ -227,10 +250,17 @@ impl Deployer {
             let limits = activation.limits.of_engine(compiler.identity(level));
             compiler.check(&module, limits)?;
             let program = compiler.compile(&module, limits)?;
-            Ok((program.description().clone(), module, store_bytes))
+            Ok((program.description().clone(), module, store_bytes, loaded.header.mounts[0].migration.clone()))
         });
-        let (Description { name, schema, .. }, module, store_bytes) = read.await.map_err(|e| e.to_string())??;
-        Ok((RestoreOrder { path: path.into(), name, schema }, module, store_bytes))
+        let (Description { name, schema, .. }, module, store_bytes, migration) =
+            read.await.map_err(|e| e.to_string())??;
+        let order = RestoreOrder { path: path.into(), name, schema, rehearsal: Vec::new() };
+        // Below feature level 4, nothing checks this when the entry is applied.
+        let deployed = self.view.borrow().mount(path).map(|mount| mount.module.program.description().clone());
+        if let Some(deployed) = deployed.filter(|deployed| deployed.name == order.name) {
+            order.check_migration(migration.as_ref(), deployed.schema)?;
+        }
+        Ok((order, module, store_bytes))
     }
 
     /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`].
@@ -244,6 +274,8 @@ impl Deployer {
         basis: Option<u64>,
     ) -> Result<Arc<Deployed>, ChangeError> {
         let _slot = self.upload_slot().await;
+        let order =
+            RestoreOrder { rehearsal: self.rehearse_restore(order.clone(), backup.clone()).await?, ..order.clone() };
         for _ in 0..ATTEMPTS {
             let Some(id) = self.upload(backup).await? else { continue };
             return self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await;
@@ -413,7 +445,7 @@ impl Deployer {
     }
 
     /// Like [`Deployer::change`], but fails if the affected module has changed since `basis`.
-    async fn change_at(
+    pub(super) async fn change_at(
         &self,
         id: BatchId,
         kind: Kind,

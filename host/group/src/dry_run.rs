@@ -1,6 +1,7 @@
 //! The dry run of a deployment. Nothing is logged or stored.
 //!
-//! The new module is activated on an in-memory copy of the current state, which tests its migration and the rollback.
+//! The new module is activated on an in-memory copy of the current state, which tests its migration, its index
+//! maintenance and the rollback.
 //! Then recent commands are replayed on two copies of an earlier state, one with each module, and the responses are
 //! compared.
 
@@ -9,14 +10,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::deploy::check;
+use super::rehearsal::{REHEARSAL_TIME_MAX, finish, on_thread, replica};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use raftlet_entry::{Entry, Kind, Proposal};
 use raftlet_machine::{ArchivedReply, Batch, Method};
-use raftlet_program::{Compiler, Description, LocalFault, ReplyView, STACK_BYTES, Secret};
-use raftlet_state::{Activation, Backlog, ClusterSecret, ConsistentState, Loader, Replica, State, TakenOver, View};
+use raftlet_program::{Compiler, Description, Feature, LocalFault, ReplyView, Secret};
+use raftlet_state::{Activation, Active, Backlog, ConsistentState, Loader, Replica, State, TakenOver, View};
 use serde::Serialize;
-use tokio::sync::oneshot;
 
 /// Interval between retained states. A copy is O(1), and uses memory only for data that is overwritten later.
 const RETAIN_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,6 +49,14 @@ pub struct Report {
     pub keys: Vec<String>,
     /// Whether more steps would follow, interleaved with commands.
     pub more_steps: bool,
+    /// Why a later step of the migration or of index maintenance would fail, if one would.
+    pub would_get_stuck: Option<String>,
+    /// Whether those steps didn't end within the time limit, so that more may be found later.
+    pub is_incomplete: bool,
+    /// What index maintenance would do.
+    pub index_changes: Vec<String>,
+    /// What it would find and not repair, such as duplicates in a unique index.
+    pub warnings: Vec<String>,
     /// Why `module rollback` would fail after this deployment, if it would.
     pub no_way_back: Option<String>,
     /// The number of commands that were replayed on both modules.
@@ -114,13 +123,7 @@ impl DryRun {
     /// # Errors
     /// The module can't be deployed at this path.
     pub async fn run(self) -> Result<Report, String> {
-        let (done, report) = oneshot::channel();
-        let run = move || {
-            let _ = done.send(self.run_here());
-        };
-        let thread = std::thread::Builder::new().name("dry-run".into()).stack_size(STACK_BYTES + (4 << 20)).spawn(run);
-        thread.map_err(|e| e.to_string())?;
-        report.await.map_err(|_| "the dry run panicked; see the node's log".to_string())?
+        on_thread(move || self.run_here()).await
     }
 
     fn run_here(self) -> Result<Report, String> {
@@ -128,18 +131,8 @@ impl DryRun {
         let (limits, path) = (activation.limits.of_engine(&activation.engine), activation.path.clone());
         check(&*compiler, &now, &activation, &module)?;
         let fault = |fault: LocalFault| fault.to_string();
-        let mut secret = ClusterSecret::clone(&now.secret);
-        // Use throwaway randomness: the report must not reveal the real session tokens of replayed logins.
-        secret.replace_randomness(Secret::draw());
-        let secret = Arc::new(secret);
-        let replica = |state: &State| {
-            let mut state = state.clone();
-            state.cluster.secret = secret.clone();
-            // Only responses are compared, and only the deployed module of `now` is used, so other modules may lag.
-            let mut replica = Replica::of(ConsistentState { state, digest: [0; 32] }, compiler.clone(), Arc::default());
-            replica.tools.last_before = u64::MAX;
-            replica
-        };
+        let randomness = Secret::draw();
+        let replica = |state: &State| replica(state, compiler.clone(), randomness);
         let mut then = replica(&now);
         // Compile before the pause is measured, as a real deployment does.
         drop(compiler.compile(&module, limits)?);
@@ -156,15 +149,48 @@ impl DryRun {
             more_steps: mount.migration.is_some(),
             ..Report::default()
         };
-        report.no_way_back = no_way_back(then, &now, &path).map_err(fault)?;
+        let has_maintenance = mount.module.program.description().has_maintenance && now.has(Feature::Maintenance);
+        let time_max = if has_maintenance { REHEARSAL_TIME_MAX } else { REPLAY_TIME_MAX };
+        match finish(&mut then, &path, time_max)? {
+            Ok(is_done) => report.is_incomplete = !is_done,
+            Err(why) => report.would_get_stuck = Some(why),
+        }
+        if let Some(maintenance) = then.state.mount(&path).and_then(|mount| mount.maintenance()) {
+            let starts = now.mount(&path).is_some_and(|mount| mount.restarts_maintenance(&activation.digest));
+            report.index_changes = if starts { maintenance.progress.changes } else { Vec::new() };
+            report.warnings = maintenance.progress.warnings;
+        }
+        if let Some(mount) = now.mount(&path) {
+            if !now.has(Feature::Maintenance)
+                && then.state.mount(&path).is_some_and(|new| !new.module.program.description().tables.is_empty())
+            {
+                report.warnings.push(
+                    "below feature level 4, indexes aren't checked or updated; run `raftlet cluster upgrade`".into(),
+                );
+            }
+            if !report.index_changes.is_empty() && !mount.module.program.description().has_maintenance {
+                report.warnings.push(
+                    "the current version was built with an SDK before 0.4.0, so after a rollback it wouldn't restore an index \
+                     that this deployment changes or drops; rebuild and deploy the current version first"
+                        .into(),
+                );
+            }
+            if report.would_get_stuck.is_none() && !report.is_incomplete {
+                report.no_way_back = no_way_back(then, &mount.module.active)?;
+            }
+        }
         let Some(before) = before else { return Ok(report) };
         let (mut next, end) = (before.applied_index() + 1, now.applied_index() + 1);
         let (mut now, mut then) = (replica(&before), replica(&before));
-        let until = Instant::now() + REPLAY_TIME_MAX;
         // The module may be unable to migrate the earlier data.
         if next == end || then.try_out(activation, module).map_err(fault)?.is_err() {
             return Ok(report);
         }
+        // Otherwise, requests would differ only because an index isn't ready.
+        if has_maintenance && (report.is_incomplete || finish(&mut then, &path, time_max)? != Ok(true)) {
+            return Ok(report);
+        }
+        let until = Instant::now() + REPLAY_TIME_MAX;
         while next < end && Instant::now() < until {
             // If the log has been purged, fewer commands are compared.
             let Ok(entries) = log.read(next, end.min(next + ENTRIES_AT_ONCE)) else { break };
@@ -226,17 +252,11 @@ fn is_same(old: ReplyView<'_>, new: ReplyView<'_>) -> bool {
 }
 
 /// Tests a rollback, and returns why it would fail. `then` is a copy of the state with the new module active.
-fn no_way_back(mut then: Replica, now: &State, path: &str) -> Result<Option<String>, LocalFault> {
-    let Some(mount) = now.mount(path) else { return Ok(None) };
-    let (present, until) = (&mount.module.active, Some(Instant::now() + REPLAY_TIME_MAX));
-    if let Err(why) = then.migrate_all(path, until)? {
-        return Ok(Some(why));
+fn no_way_back(mut then: Replica, present: &Active) -> Result<Option<String>, String> {
+    match then.try_out(present.activation.clone(), present.module.clone()).map_err(|fault| fault.to_string())? {
+        Ok(_) => Ok(finish(&mut then, &present.activation.path, REPLAY_TIME_MAX)?.err()),
+        Err(why) => Ok(Some(why)),
     }
-    let back = then.try_out(present.activation.clone(), present.module.clone())?;
-    Ok(match back {
-        Ok(_) => then.migrate_all(path, until)?.err(),
-        Err(why) => Some(why),
-    })
 }
 
 fn is_same_reply(old: &ArchivedReply, new: &ArchivedReply) -> bool {

@@ -46,10 +46,12 @@ pub use settings::{Sealing, changed, seal};
 
 mod bootstrap;
 mod built_in;
+pub mod data;
 mod deploy;
 mod dry_run;
 mod migrations;
 mod port;
+mod rehearsal;
 mod settings;
 mod ticker;
 mod upgrade;

@@ -1,4 +1,4 @@
-//! The leader advances schema migrations, one entry per step. Every module has its own step in flight, so a slow or
+//! The leader advances schema migrations and index maintenance, one entry per step. Every module has its own step in flight, so a slow or
 //! endless migration delays no other.
 
 use std::collections::BTreeMap;
@@ -16,12 +16,9 @@ const RETRY: Duration = Duration::from_secs(10);
 /// Minimum delay between two checks while no migration is running.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The path and the number of completed steps of each running migration.
+/// The path and the next step of each module that has one.
 fn running(state: &State) -> impl Iterator<Item = (&str, u64)> {
-    state.mounts.iter().filter_map(|mount| {
-        let migration = mount.migration.as_ref().filter(|migration| migration.failed.is_none())?;
-        Some((mount.path(), migration.steps))
-    })
+    state.mounts.iter().filter_map(|mount| Some((mount.path(), mount.next_step()?)))
 }
 
 impl Deployer {

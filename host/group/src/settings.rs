@@ -56,6 +56,10 @@ impl Compiler for Sealing {
         self.compiler.prepare(digest, limits, module)
     }
 
+    fn declared(&self, module: &[u8]) -> raftlet_program::Declared {
+        self.compiler.declared(module)
+    }
+
     fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
         self.compiler.check(module, limits)
     }

@@ -12,14 +12,16 @@ use std::time::{Duration, Instant};
 use raftlet_machine::{Batch, Method, Request};
 use raftlet_program::{
     Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, Feature, KeyRange, Limits,
-    LocalFault, Migrated, Program, QueryBounds, ReadStore, RequestId, Secrets, Settings, ValidBatch,
+    LocalFault, MaintenanceCall, Program, Progress, QueryBounds, ReadStore, RecordChange, RequestId, Settings,
+    StepContext, Stepped, ValidBatch,
 };
 
 use super::attempt::{Attempt, Job, Verdict};
-use super::component::EntryPoint;
+use super::component::{self, EntryPoint};
 use super::engine::TICK;
 use super::host::Backing;
 use super::module::Module;
+use super::optional::Exports;
 
 /// How many times a batch is rerun without a failed command before the rest runs one by one.
 pub const CULPRITS_MAX: usize = 8;
@@ -74,10 +76,32 @@ impl Program for Module {
         &self,
         from_schema: u32,
         cursor: &[u8],
-        own: Option<Secrets>,
+        context: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault> {
-        self.apply_entry_point().migration((from_schema, cursor), own, store, *self.limits(), self.settings().clone())
+    ) -> Stepped<Option<Vec<u8>>> {
+        let migrate = |exports: Exports<'_>| component::migrate(exports, from_schema, cursor);
+        self.apply_entry_point().step(self.configuration(), context, store, true, migrate)
+    }
+
+    fn maintain(
+        &self,
+        call: MaintenanceCall<'_>,
+        context: &StepContext,
+        store: Box<dyn CommandStore>,
+    ) -> Stepped<Progress> {
+        self.apply_entry_point()
+            .step(self.configuration(), context, store, false, |exports| exports.maintain(call).map(Ok))
+    }
+
+    fn change_records(
+        &self,
+        changes: &[&RecordChange],
+        force: bool,
+        context: &StepContext,
+        store: Box<dyn CommandStore>,
+    ) -> Stepped<Vec<(u32, String)>> {
+        let change = |exports: Exports<'_>| exports.change_records(changes, force).map(Ok);
+        self.apply_entry_point().step(self.configuration(), context, store, false, change)
     }
 
     fn query(
@@ -143,6 +167,10 @@ impl Module {
         let attempt =
             self.apply_entry_point().attempt(&job, &[0], Backing::Query(Box::new(EmptyStore)), u64::MAX / 4, None)?;
         Ok((attempt.used, started.elapsed()))
+    }
+
+    fn configuration(&self) -> (Limits, Arc<Settings>) {
+        (*self.limits(), self.settings().clone())
     }
 
     fn job<'a>(&'a self, context: &'a Context, batch: ValidBatch<'a>) -> Job<'a> {
@@ -319,6 +347,9 @@ impl<'a> BatchRun<'a> {
     /// Logs a failure with details for the module's author. The client's error has the same request id, but no
     /// backtrace.
     fn log_failure(&mut self, position: u32, failure: &Failure, trace: &str) {
+        if matches!(failure, Failure::IndexNotReady(_)) {
+            return;
+        }
         self.failures += 1;
         if self.failures > LOGGED_FAILURES_MAX {
             return;

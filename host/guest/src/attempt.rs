@@ -8,10 +8,12 @@ use wasmtime::{Store, WasmBacktrace};
 use super::component::EntryPoint;
 use super::fault::{End, classify};
 use super::host::{self, Backing, HostState, Meter};
+use super::optional::Exports;
 use super::reply;
 use super::secrets::SecretSource;
 use raftlet_program::{
-    CommandStore, Context, Failure, Limits, LocalFault, Migrated, ModuleReplies, Secrets, Settings, ValidBatch,
+    CommandStore, Context, Failure, Feature, Limits, LocalFault, ModuleReplies, Settings, StepContext, Stepped,
+    ValidBatch,
 };
 
 /// How a run ended.
@@ -64,6 +66,7 @@ impl EntryPoint {
         let mut state = HostState::new(backing, job.limits, job.settings.clone(), run.to_vec(), budget);
         state.secrets = SecretSource::new(job.context.own, first_command);
         state.quota.bytes_max = job.context.store_bytes_max;
+        state.may_be_unready = Feature::Maintenance.is_enabled_at(job.context.level);
         let mut store = Store::new(self.engine(), state);
         let prepared = host::bound(&mut store);
         if let Some(ticks) = ticks {
@@ -88,39 +91,45 @@ impl EntryPoint {
         Ok(Attempt { verdict, backing, burnt: before - meter.budget, budget: meter.budget, used: meter.used, trace })
     }
 
-    /// See [`raftlet_program::Program::migrate`].
-    pub(super) fn migration(
+    /// Makes one call outside of a batch. `has_backtrace` adds function names to the text of a failure, which then must not
+    /// be stored.
+    pub(super) fn step<T>(
         &self,
-        (from_schema, cursor): (u32, &[u8]),
-        own: Option<Secrets>,
+        (limits, settings): (Limits, Arc<Settings>),
+        context: &StepContext,
         store: Box<dyn CommandStore>,
-        limits: Limits,
-        settings: Arc<Settings>,
-    ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault> {
+        has_backtrace: bool,
+        call: impl FnOnce(Exports<'_>) -> wasmtime::Result<Result<T, String>>,
+    ) -> Stepped<T> {
         // A step blocks commands as a batch does, so it gets a batch's fuel.
         let fuel = limits.fuel_per_batch;
         let meter = Meter::begun(fuel);
         let limits = Limits { keys_per_command_max: u64::MAX, ..limits };
         let mut state = HostState::new(Backing::Command(store), limits, settings, Vec::new(), fuel);
         state.meter = meter;
-        state.secrets = SecretSource::new(own, None);
+        state.secrets = SecretSource::new(context.own, None);
         let mut store = Store::new(self.engine(), state);
         let prepared = host::bound(&mut store).and_then(|()| store.set_fuel(fuel));
-        let result = match prepared
-            .and_then(|()| self.migrate(&mut store, from_schema, cursor))
-            .map_err(|error| self.ended(error))
-        {
+        let called = prepared.and_then(|()| {
+            let mut exports = self.instantiate(&mut store)?;
+            context.time_ms.map_or(Ok(()), |time_ms| exports.set_time(time_ms))?;
+            call(exports)
+        });
+        let result = match called.map_err(|error| self.ended(error)) {
             Ok(result) => result,
             Err(error) => match classify(&error)? {
-                End::Failure(failure) | End::Unattributed(failure) => {
-                    Err(format!("{failure}{}", trace_of(&error, store.data().last_error.as_deref())))
-                }
+                End::Failure(failure) | End::Unattributed(failure) => Err(match store.data().last_error.as_deref() {
+                    last_error if has_backtrace => format!("{failure}{}", trace_of(&error, last_error)),
+                    Some(last_error) => last_error.into(),
+                    None if failure == Failure::OutOfFuel => "a step has used up its fuel (fuel_per_batch)".into(),
+                    None => failure.to_string(),
+                }),
                 End::Deadline => Err(Failure::OutOfFuel.to_string()),
             },
         };
         match store.into_data().backing {
             Backing::Command(store) => Ok((result, store)),
-            _ => Err(LocalFault("the store was not returned after a migration".into())),
+            _ => Err(LocalFault("the store was not returned after a step".into())),
         }
     }
 

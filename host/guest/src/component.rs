@@ -15,12 +15,13 @@ use raftlet_program::{CommandStore, Context, Description, KeyRange, LocalFault, 
 
 use super::attempt::Job;
 use super::crypto;
-use super::fault::{of_call, of_counted};
+use super::fault::{Stop, of_call, of_counted};
 use super::host::{
     self, Backing, Bounds, Caller, FUEL_CALL, FUEL_COUNT, FUEL_KEY, FUEL_MESSAGE, FUEL_WRITE, HostState, LOG, Level,
     SCHEDULE, SETTINGS, STORE, TEXT,
 };
 use super::module::ModuleError;
+use super::optional::Exports;
 use super::secrets;
 
 /// The export `apply` or `query` of a linked component, ready to be instantiated.
@@ -141,7 +142,7 @@ impl From<WasmDescription> for Description {
         let steps = steps.into_iter().map(|step| step.path).collect();
         let routes = routes.into_iter().map(route).collect();
         let request_headers = request_headers.iter().map(|name| name.to_ascii_lowercase()).collect();
-        Description { name, version, schema, routes, routes_complete: false, steps, limits, words, request_headers }
+        Description { name, version, schema, routes, steps, limits, words, request_headers, ..Description::default() }
     }
 }
 
@@ -191,15 +192,9 @@ impl EntryPoint {
         Ok(function.call(store, (context, job.batch.bytes(), run)).map_err(of_call)?.0)
     }
 
-    pub(super) fn migrate(
-        &self,
-        store: &mut Store<HostState>,
-        from_schema: u32,
-        cursor: &[u8],
-    ) -> wasmtime::Result<Migrated> {
-        let instance = self.pre.instantiate(&mut *store)?;
-        let function = instance.get_typed_func::<(u32, &[u8]), (Migrated,)>(&mut *store, "migrate")?;
-        Ok(function.call(store, (from_schema, cursor)).map_err(of_call)?.0)
+    /// Creates a fresh instance, for a call outside of a batch.
+    pub(super) fn instantiate<'s>(&self, store: &'s mut Store<HostState>) -> wasmtime::Result<Exports<'s>> {
+        Ok(Exports(self.pre.instantiate(&mut *store)?, store))
     }
 
     /// Calls `describe`. Also checks the types of all exports on a real instance, so that no batch fails on a wrong
@@ -215,20 +210,26 @@ impl EntryPoint {
                 }
             }
             instance.get_typed_func::<(u32, &[u8]), (Migrated,)>(&mut *store, "migrate")?;
-            let describe = instance.get_typed_func::<(), (WasmDescription,)>(&mut *store, "describe")?;
-            wasmtime::Result::<_>::Ok((describe, super::routing::export(&instance, store)))
+            instance.get_typed_func::<(), (WasmDescription,)>(&mut *store, "describe")
         })();
         match checked {
-            Ok((describe, is_complete)) => {
+            Ok(describe) => {
                 let mut description = Description::from(describe.call(&mut *store, ()).map_err(of_call)?.0);
-                // 0.3.0 ignores this export, so a module that it has accepted must stay usable whatever the export does.
-                description.routes_complete =
-                    is_complete.is_some_and(|export| matches!(export.call(store, ()), Ok((true,))));
+                Exports(instance, store).describe(&mut description);
                 Ok(Ok(description))
             }
             Err(error) => Ok(Err(ModuleError::Types(format!("{error:#}")))),
         }
     }
+}
+
+pub(super) fn migrate(
+    Exports(instance, store): Exports<'_>,
+    from_schema: u32,
+    cursor: &[u8],
+) -> wasmtime::Result<Migrated> {
+    let function = instance.get_typed_func::<(u32, &[u8]), (Migrated,)>(&mut *store, "migrate")?;
+    Ok(function.call(store, (from_schema, cursor)).map_err(of_call)?.0)
 }
 
 /// Converts the commands of a run to records. An empty `run` means all positions.
@@ -411,6 +412,9 @@ fn get_setting(mut caller: Caller<'_>, (name,): (WasmStr,)) -> wasmtime::Result<
     let given = match name.strip_prefix(secrets::RESERVED) {
         Some("room") if state.quota.bytes_max > 0 => {
             Some(format!("{}/{}", state.backing.reader()?.bytes(), state.quota.bytes_max))
+        }
+        Some(name) if let Some(why) = name.strip_prefix("not-ready/").filter(|_| state.may_be_unready) => {
+            return Err(Stop::NotReady(why[..why.floor_char_boundary(host::MESSAGE_BYTES_MAX)].into()).into());
         }
         Some(name) => state.secrets.get(name, state.meter.position())?,
         None => None,

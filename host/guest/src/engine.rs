@@ -248,6 +248,10 @@ impl Compiler for Engine {
         false
     }
 
+    fn declared(&self, module: &[u8]) -> raftlet_program::Declared {
+        super::inspect::declared(module)
+    }
+
     fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
         Module::compile(self, module, limits, true).map(|module| module.level_min()).map_err(|e| e.to_string())
     }

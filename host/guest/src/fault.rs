@@ -21,6 +21,8 @@ pub(super) enum Stop {
     Begin,
     #[error("the module's store is full")]
     Full,
+    #[error("{0}")]
+    NotReady(String),
     #[error("call stack exhausted: the functions that have begun may take 2 MiB, as the module counts it")]
     Depth,
     #[error("the operating system refused memory that is within the limit: {0}")]
@@ -91,6 +93,7 @@ pub(super) fn classify(error: &wasmtime::Error) -> Result<End, LocalFault> {
         return match stop {
             Stop::Memory => Ok(End::Failure(Failure::OutOfMemory)),
             Stop::Full => Ok(End::Failure(Failure::StoreFull)),
+            Stop::NotReady(why) => Ok(End::Failure(Failure::IndexNotReady(why.clone()))),
             Stop::Depth => Ok(trapped(&stop.to_string())),
             Stop::Begin => Ok(End::Unattributed(Failure::Trap(stop.to_string()))),
             Stop::Contract(what) => Ok(trapped(what)),

@@ -43,7 +43,7 @@ const CALL_BYTES_MAX: u64 = 1 << 30;
 pub(super) const TABLE_ELEMENTS_MAX: usize = 100_000;
 
 /// Longer log messages are truncated.
-const MESSAGE_BYTES_MAX: usize = 4 << 10;
+pub(super) const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 const CLOSED: &str = "the store was used in describe";
 
@@ -55,6 +55,8 @@ pub(super) struct HostState {
     pub settings: Arc<Settings>,
     pub secrets: SecretSource,
     pub quota: Quota,
+    /// Whether the module may end a request with `raftlet:not-ready`.
+    pub may_be_unready: bool,
     /// Total size of the instance's memories.
     pub memory_bytes: u64,
     /// The last error that the module logged, which is usually a panic message.
@@ -125,6 +127,7 @@ impl HostState {
             settings,
             secrets,
             quota: Quota::default(),
+            may_be_unready: false,
             memory_bytes: 0,
             last_error: None,
         }

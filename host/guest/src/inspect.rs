@@ -12,7 +12,7 @@ use wit_parser::Resolve;
 
 use super::host::{CRYPTO, LOG, SCHEDULE, SETTINGS, STORE, TABLE_ELEMENTS_MAX, TEXT, TYPES};
 use super::module::ModuleError;
-use raftlet_program::{Feature, Limits};
+use raftlet_program::{Declared, Feature, Limits};
 
 const ALLOWED_IMPORTS: [&str; 7] = [STORE, LOG, SETTINGS, SCHEDULE, TEXT, CRYPTO, TYPES];
 /// Store functions that were added after feature level 1, with the level that each requires.
@@ -177,13 +177,20 @@ pub fn encode(core: &[u8]) -> Result<Vec<u8>, ModuleError> {
     if !interfaces.is_empty() {
         describe_later(core.to_mut(), &interfaces);
     }
-    if inspect(&core)?.exports.iter().any(|name| name == super::routing::CORE_EXPORT) {
-        super::routing::describe(core.to_mut());
-    }
-    ComponentEncoder::default()
-        .module(&core)
-        .and_then(|mut encoder| encoder.encode())
-        .map_err(|error| ModuleError::NoComponent(format!("{error:#}")))
+    let encode = |core: &[u8]| ComponentEncoder::default().module(core).and_then(|mut encoder| encoder.encode());
+    let extended = super::optional::with_types(&core, &inspect(&core)?.exports).and_then(|core| encode(&core).ok());
+    extended.map_or_else(|| encode(&core), Ok).map_err(|error| ModuleError::NoComponent(format!("{error:#}")))
+}
+
+/// See [`raftlet_program::Compiler::declared`].
+pub(super) fn declared(module: &[u8]) -> Declared {
+    let identity = Parser::new(0).parse_all(module).map_while(Result::ok).find_map(|payload| {
+        let Payload::CustomSection(section) = payload else { return None };
+        let (schema, name) = section.data().split_first_chunk().filter(|_| section.name() == "raftlet-module")?;
+        Some((str::from_utf8(name).ok()?.to_owned(), u32::from_le_bytes(*schema)))
+    });
+    let has_crypto = inspect(module).is_ok_and(|found| found.imports.iter().any(|name| name == CRYPTO));
+    Declared { identity, level_min: if has_crypto { Feature::HostCryptography.level() } else { 1 } }
 }
 
 /// The interfaces from which a core module imports functions that were added after feature level 1.

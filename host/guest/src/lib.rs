@@ -18,8 +18,8 @@ mod host;
 mod inspect;
 mod module;
 pub mod native;
+mod optional;
 mod reply;
-mod routing;
 mod secrets;
 
 pub use apply::CULPRITS_MAX;

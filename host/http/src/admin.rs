@@ -27,10 +27,14 @@ use super::reply::{self, OPENMETRICS};
 use super::server::{Listener, Server};
 use super::{browser, openapi};
 use raftlet_config::{HostNames, HttpLimits, Origins};
+use raftlet_machine::problems::ProblemType;
 use raftlet_metrics::HttpMetrics;
 use raftlet_program::{ChangeError, Scope};
 
-pub use api::{Admin, Backup, ModuleChange, ModuleLines, ModuleSpec, NodeChange, ScheduleRequest, TokenRequest};
+pub use api::{
+    Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
+    ScheduleRequest, TokenRequest,
+};
 #[cfg(test)]
 pub(crate) use operation::{is_open_to_tenants, pages};
 
@@ -142,6 +146,25 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
         Operation::Overview { as_events: true } => Ok(streams::overview(node, operator)),
         Operation::ReadStore { at, prefix, after } => {
             node.entries(&at, &prefix, after.as_deref()).map(json).ok_or_else(|| Problem::no_module(&at))
+        }
+        Operation::Data { at, mut request } => {
+            if let DataRequest::Import { lines, .. } = &mut request {
+                *lines = operator.receive(body, MODULE_BYTES_MAX, Problem::not_changed).await?;
+            }
+            let is_read = matches!(request, DataRequest::List { .. } | DataRequest::Export { .. });
+            let response = node.data(&at, request, &|| operator.check().is_ok()).await;
+            // While the read has waited, the path may have gone to another tenant.
+            if is_read {
+                operator.check()?;
+            }
+            match response {
+                Ok(DataResponse::Json(done)) => Ok(json(done)),
+                Ok(DataResponse::Lines(pieces)) => Ok(streams::lines(node, operator, pieces)),
+                Err(DataError::NoModule) => Err(Problem::no_module(&at)),
+                Err(DataError::NotFound(why)) => Err(Problem::new(ProblemType::NoData, why)),
+                Err(DataError::Rejected(why)) => Err(Problem::not_changed(why)),
+                Err(DataError::Unavailable(why)) => Err(Problem::not_ready(why)),
+            }
         }
         Operation::DownloadCluster => streams::snapshot(node, operator, None).await,
         Operation::DownloadModule { at } => streams::snapshot(node, operator, Some(&at)).await,

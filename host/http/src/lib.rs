@@ -46,14 +46,17 @@ mod websocket;
 #[cfg(test)]
 mod tests;
 
-pub use admin::{Admin, Backup, ModuleChange, ModuleLines, ModuleSpec, NodeChange, ScheduleRequest, TokenRequest};
+pub use admin::{
+    Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
+    ScheduleRequest, TokenRequest,
+};
 pub use api::{Admission, Api, Changed, Client, Consistency, Signer};
 pub use authentication::{Authenticator, TOKEN_PREFIX};
 pub use client_ca::ClientCa;
 pub use client_certificate::{CertificateMatch, ClientCertificates};
 pub use server::{LAST_REQUEST, Server};
 pub use status::{
-    DiskStatus, HoldStatus, IdempotencyStatus, Member, MemberRole, MigrationStatus, ModuleStatus, QuarantineStatus,
-    Status, UnreadyStatus,
+    DiskStatus, HoldStatus, IdempotencyStatus, MaintenanceStatus, Member, MemberRole, MigrationStatus, ModuleStatus,
+    QuarantineStatus, Status, UnreadyStatus,
 };
 pub use tls::{Authority, Certificates, RENEW_AFTER};

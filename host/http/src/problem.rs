@@ -123,6 +123,7 @@ impl Problem {
             Failure::NoRoute => ProblemType::NoRoute,
             Failure::KeysFull => ProblemType::IdempotencyKeysFull,
             Failure::StoreFull => ProblemType::StoreFull,
+            Failure::IndexNotReady(_) => ProblemType::IndexNotReady,
             Failure::Skipped => ProblemType::Skipped,
             // A 504, because the client must do the same as after a timeout: retry with the same key.
             Failure::ReplayBudget => ProblemType::ReplayBudget,

@@ -184,6 +184,22 @@ pub struct ModuleStatus {
     pub public: bool,
     /// Set while the module's data is being migrated from another schema version.
     pub migration: Option<MigrationStatus>,
+    /// The index maintenance since the last deployment or restore, unless it has ended and found nothing.
+    #[serde(default)]
+    pub maintenance: Option<MaintenanceStatus>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MaintenanceStatus {
+    pub done: bool,
+    /// Number of completed steps.
+    pub steps: u64,
+    /// The error that stopped it, if any.
+    pub failed: Option<String>,
+    /// What it changes or has changed.
+    pub changes: Vec<String>,
+    /// What it has found and can't repair, such as duplicates in a unique index.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -52,6 +52,12 @@ pub enum Feature {
     ClientSessions,
     /// Each module has its own digest chain, so the divergence check doesn't wait for the slowest module.
     ModuleDigests,
+    /// Modules can update their indexes after a deployment, restore or upgrade, and reject requests until they have.
+    Maintenance,
+    /// A migration is told the time, stays within the store's quota, and is never resumed under another schema.
+    StrictMigrations,
+    /// Operators can change a module's data.
+    DataChanges,
 }
 
 impl Feature {
@@ -63,7 +69,7 @@ impl Feature {
             ResultDigests | ModuleKeys | StoreQuotas | ModuleRestore | HostHeaders | TenantTokens | CountedStack => 3,
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
             | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
-            | ClientSessions | ModuleDigests => 4,
+            | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges => 4,
         }
     }
 

@@ -10,6 +10,7 @@ mod program;
 mod read_set;
 pub mod schedule;
 mod secret;
+mod step;
 mod store;
 
 pub use caller::{Access, Caller, Credential, Scope};
@@ -20,11 +21,12 @@ pub use outcome::{
     Refusal, ReplyView, RequestId, Run,
 };
 pub use program::{
-    Applied, Compiler, Context, Description, KeptBatch, LocalFault, Migrated, PREFIX, Program, QueryBounds, Route,
-    STACK_BYTES, Settings, ValidBatch,
+    Applied, Compiler, Context, Declared, Description, KeptBatch, LocalFault, Migrated, PREFIX, Program, QueryBounds,
+    Route, STACK_BYTES, Settings, ValidBatch,
 };
 pub use read_set::{Observed, ReadSet, RecordedReads, Span};
 pub use secret::{Randomness, Secret, Secrets};
+pub use step::{Cause, MaintenanceCall, Progress, RecordChange, StepContext, Stepped, Table};
 pub use store::{CommandStore, KeyRange, Order, ReadStore, head};
 
 /// Batches with commands for several modules use the request queues whose keys are below this. Clients can make up far

@@ -168,6 +168,8 @@ pub enum Failure {
     /// The command's client session has ended or belongs to another caller, or the client has acknowledged the command.
     /// It was not run, but an earlier attempt may have been.
     SessionExpired,
+    /// The request needs data that the module's maintenance hasn't updated yet; the text says which. It is safe to retry.
+    IndexNotReady(String),
 }
 
 /// Why a module wasn't changed.
@@ -361,6 +363,7 @@ impl fmt::Display for Failure {
                 "the client session has ended, belongs to another caller, or has already acknowledged this request; \
                  the request was not executed, but an earlier attempt may have been; start a new session"
             ),
+            Failure::IndexNotReady(why) => write!(f, "{why}; the request had no effect, so retry it shortly"),
             Failure::NoRoute => write!(f, "the module has no route for this method and path"),
             Failure::KeysFull => write!(f, "no more idempotency keys can be kept now"),
             Failure::StoreFull => write!(f, "the module's store is full (store_bytes_max)"),

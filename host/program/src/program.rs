@@ -10,7 +10,10 @@ use raftlet_machine::{ArchivedBatch, Batch, InvalidArchive};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{BatchReplies, CommandStore, Limits, ReadStore, RequestId, Secrets};
+use crate::{
+    BatchReplies, CommandStore, Limits, MaintenanceCall, Progress, ReadStore, RecordChange, RequestId, Secrets,
+    StepContext, Stepped, Table,
+};
 
 /// Stack size of a running module, in bytes. A thread that calls a module needs this plus at least 1 MiB.
 pub const STACK_BYTES: usize = 64 << 20;
@@ -60,10 +63,24 @@ pub trait Compiler: Send + Sync + 'static {
         }
     }
 
+    /// Reads what a module says about itself, without compiling it.
+    fn declared(&self, _module: &[u8]) -> Declared {
+        Declared::default()
+    }
+
     /// Validates a module before it is written to the log. Returns the feature level that it requires.
     fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
         self.compile(module, limits).map(|program| program.level_min())
     }
+}
+
+/// The result of [`Compiler::declared`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Declared {
+    /// The name and the schema, if the module has the custom section `raftlet-module`.
+    pub identity: Option<(String, u32)>,
+    /// A lower bound on the feature level that it requires.
+    pub level_min: u32,
 }
 
 /// A module that is ready to run.
@@ -96,17 +113,30 @@ pub trait Program: Send + Sync + 'static {
     ) -> Result<Applied, LocalFault>;
 
     /// Runs one step of the migration from another schema. The first step gets an empty cursor, and each later step the
-    /// cursor that the previous one returned. If the inner result is an error, the step's writes must be discarded.
-    ///
-    /// # Errors
-    /// A local failure. The node must stop.
+    /// cursor that the previous one returned.
     fn migrate(
         &self,
         from_schema: u32,
         cursor: &[u8],
-        own: Option<Secrets>,
+        context: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault>;
+    ) -> Stepped<Option<Vec<u8>>>;
+
+    /// Only for a program with [`Description::has_maintenance`].
+    fn maintain(&self, _: MaintenanceCall<'_>, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Progress> {
+        Err(LocalFault("the module has no maintenance".into()))
+    }
+
+    /// Changes records of [`Description::tables`]. Returns the position and the reason of each rejected change.
+    fn change_records(
+        &self,
+        _changes: &[&RecordChange],
+        _force: bool,
+        _: &StepContext,
+        _: Box<dyn CommandStore>,
+    ) -> Stepped<Vec<(u32, String)>> {
+        Err(LocalFault("the module has no tables".into()))
+    }
 
     /// Like `apply`, for queries. A query that exceeds the time limit fails with
     /// [`Failure::QueryTimeout`](crate::Failure::QueryTimeout), or with
@@ -156,6 +186,9 @@ pub struct Description {
     pub words: Arc<[(String, String)]>,
     /// Lowercase names of the request headers that the module needs in addition to the default ones.
     pub request_headers: Arc<[String]>,
+    /// Whether it has the export `maintenance`.
+    pub has_maintenance: bool,
+    pub tables: Arc<[Table]>,
 }
 
 /// A route that the module declares.

@@ -4,7 +4,7 @@
 use raftlet_machine::Request;
 use serde::{Deserialize, Serialize};
 
-use crate::{CommandStore, KeyRange, Order, ReadStore};
+use crate::{CommandStore, Feature, KeyRange, Order, ReadStore};
 
 /// Keys at or above this one are reserved for the host.
 pub const RESERVED: [u8; 8] = [0xff; 8];
@@ -18,6 +18,8 @@ const NAMES: Kind = kind(2);
 const FAILED: Kind = kind(3);
 /// The value is the next sequence number.
 const NEXT: Kind = kind(4);
+/// Not a part of the schedule: the value is the progress of the module's maintenance, from feature level 4.
+pub const MAINTENANCE: Kind = kind(5);
 
 const fn kind(last: u8) -> Kind {
     [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, last]
@@ -87,9 +89,25 @@ fn named(name: &str) -> Vec<u8> {
 /// Schedules a request, replacing any with the same name.
 pub fn put(store: &mut dyn CommandStore, time_ms: u64, later: &ScheduledRequest) {
     delete(store, &later.name);
+    let place = new_place(store, time_ms);
+    put_at(store, place, later);
+}
+
+/// Stores a request that has failed elsewhere.
+pub fn put_failed(store: &mut dyn CommandStore, time_ms: u64, failed: &Failed) {
+    let place = new_place(store, time_ms);
+    fail(store, place, failed);
+}
+
+fn new_place(store: &mut dyn CommandStore, time_ms: u64) -> Place {
     let number = store.get(&NEXT).map_or(0, |next| u64::from_be_bytes(next.try_into().expect("8 bytes")));
     store.set(&NEXT, &(number + 1).to_be_bytes());
-    put_at(store, Place { time_ms, number }, later);
+    Place { time_ms, number }
+}
+
+/// Whether a request with this name is scheduled.
+pub fn contains(store: &dyn CommandStore, name: &str) -> bool {
+    store.get(&named(name)).is_some()
 }
 
 /// Schedules a request at an exact position, for example to put it back where it was.
@@ -113,7 +131,7 @@ fn scan<'a, S: ReadStore + ?Sized>(store: &'a S, kind: &'a Kind) -> impl Iterato
 }
 
 /// Whether all records in the reserved range are well-formed. Used to validate a backup.
-pub fn is_sound<S: ReadStore + ?Sized>(store: &S) -> bool {
+pub fn is_sound<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
     fn read<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
         postcard::from_bytes(bytes).ok()
     }
@@ -131,6 +149,7 @@ pub fn is_sound<S: ReadStore + ?Sized>(store: &S) -> bool {
             FAILED => Place::of(rest).and_then(|_| read(value)).and_then(|failed: Failed| is_request(failed.later)),
             NAMES => read::<Place>(value).map(drop),
             NEXT => (rest.is_empty() && value.len() == 8).then_some(()),
+            MAINTENANCE => (rest.is_empty() && Feature::Maintenance.is_enabled_at(level)).then_some(()),
             _ => None,
         };
         is_right.is_some()

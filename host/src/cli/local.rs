@@ -7,7 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bytes::Bytes;
 use clap::Args;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
 use hyper::{HeaderMap, Method, Request};
 use raftlet_client::http::Connection;
 use raftlet_client::{Access, Url};
@@ -21,7 +24,9 @@ use crate::node::Listening;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
-/// Long enough for all nodes to compile a module, and for the first step of a migration.
+/// How much of an error response is read.
+const ERROR_BYTES_MAX: usize = 64 << 10;
+/// Long enough for all nodes to compile a module, for its rehearsal, and for the first step of a migration.
 const DONE_WITHIN: Duration = Duration::from_secs(300);
 
 /// Selects the node whose admin API a command uses.
@@ -78,23 +83,73 @@ impl AdminArgs {
 
     /// Sends a request to the admin API and returns the JSON response.
     pub async fn ask(&self, method: Method, target: &str, headers: HeaderMap, body: Vec<u8>) -> anyhow::Result<Value> {
+        let (status, body) = self.exchange(method, target, headers, body.into()).await?;
+        match (status, serde_json::from_slice::<Value>(&body)) {
+            (200, Ok(said)) => Ok(said),
+            _ => Err(self.rejection(status, &body).await),
+        }
+    }
+
+    /// Sends a request to the admin API and returns the status and the body of any response.
+    pub async fn exchange(
+        &self,
+        method: Method,
+        target: &str,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> anyhow::Result<(u16, Bytes)> {
         if target.contains(|c: char| !c.is_ascii_graphic() || c == '#') {
             bail!("names, paths and numbers can't contain spaces or special characters: {target:?}");
         }
-        let admin = self.url().await?;
-        let connection = Connection::connect(&admin, CONNECTED_WITHIN).await;
-        let mut connection = connection.map_err(|why| self.unreachable(why))?;
+        let (admin, mut connection) = self.connect().await?;
         let mut request = Request::builder().method(method).uri(target).body(body.into())?;
         request.headers_mut().extend(headers);
         let answer = tokio::time::timeout(DONE_WITHIN, connection.exchange(request)).await;
-        let answer = answer.with_context(|| format!("{admin} did not respond within {DONE_WITHIN:?}"))?;
-        let answer = answer.map_err(|broken| self.unreachable(format_args!("{admin}: {}", broken.detail)))?;
-        let (200, Ok(said)) = (answer.status, serde_json::from_slice::<Value>(&answer.body)) else {
-            return Err(self.rejection(answer.status, &answer.body).await);
+        let answer = answer.map_err(|_| Interrupted(format!("{admin} did not respond within {DONE_WITHIN:?}")))?;
+        let broken = |detail| Interrupted(format!("{:#}", self.unreachable(format_args!("{admin}: {detail}"))));
+        let answer = answer.map_err(|error| broken(error.detail))?;
+        Ok((answer.status, answer.body))
+    }
+
+    /// Sends a GET to the admin API, and passes the response's body to `take` as it arrives.
+    pub async fn download(
+        &self,
+        target: &str,
+        mut take: impl FnMut(&[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (admin, mut connection) = self.connect().await?;
+        let read = async |mut response: hyper::Response<Incoming>| {
+            if !response.status().is_success() {
+                let body = Limited::new(response.body_mut(), ERROR_BYTES_MAX).collect().await;
+                let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+                return Ok(Ok(Some((response.status().as_u16(), body))));
+            }
+            while let Some(frame) = response.frame().await {
+                let frame = frame.map_err(|e| format!("the response was interrupted: {e}"))?;
+                if let Err(error) = take(&frame.into_data().unwrap_or_default()) {
+                    return Ok(Err(error));
+                }
+            }
+            Ok(Ok(None))
         };
-        Ok(said)
+        let done = connection.exchange_with(Request::get(target).body(Full::default())?, read).await;
+        match done.map_err(|broken| self.unreachable(format_args!("{admin}: {}", broken.detail)))?? {
+            Some((status, body)) => Err(self.rejection(status, &body).await),
+            None => Ok(()),
+        }
+    }
+
+    async fn connect(&self) -> anyhow::Result<(Url, Connection)> {
+        let admin = self.url().await?;
+        let connection = Connection::connect(&admin, CONNECTED_WITHIN).await.map_err(|why| self.unreachable(why))?;
+        Ok((admin, connection))
     }
 }
+
+/// A request was sent, and no response has arrived.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Interrupted(String);
 
 /// The client URL of any running node in `dir`. `ca` is trusted in addition, for connections to the other members.
 pub async fn any(dir: &Path, ca: Option<&Path>) -> anyhow::Result<Url> {

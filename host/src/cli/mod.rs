@@ -18,6 +18,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 mod bench;
 mod cluster;
+mod data;
 mod dev;
 mod etcd;
 mod health;
@@ -67,6 +68,9 @@ enum Command {
     /// Create, test, deploy and manage modules
     #[command(subcommand)]
     Module(module::ModuleCommand),
+    /// List, export, import and delete a module's data
+    #[command(subcommand)]
+    Data(data::DataCommand),
     /// Create, list and revoke access tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -121,6 +125,7 @@ impl Command {
             Command::Dev(args) => on_this_thread(dev::run(args)),
             Command::Bench(args) => on_this_thread(bench::run(*args)),
             Command::Module(command) => command.run(),
+            Command::Data(command) => command.run(),
             Command::Token(command) => command.run(),
             Command::Schedule(command) => command.run(),
             Command::Log(command) => command.run(),

@@ -13,12 +13,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::Method;
-use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use indicatif::HumanBytes;
-use raftlet_client::http::Connection;
 use raftlet_http::ModuleStatus;
 use raftlet_http::module_client::{Language, source};
 use raftlet_http::text::one_line;
@@ -36,7 +33,7 @@ use crate::node::is_line_of;
 use raftlet_entry::LEVEL;
 use raftlet_guest::{Engine, Module, REQUIRED_EXPORTS, Worker};
 use raftlet_program::{Compiler as _, Limits, Route};
-use report::{print_change, print_dry_run};
+use report::{maintenance, print_change, print_dry_run};
 use settings::SettingsArgs;
 
 #[derive(Subcommand, Debug)]
@@ -87,7 +84,7 @@ pub struct DeployArgs {
     pub limits: Vec<(String, u64)>,
     #[command(flatten)]
     pub settings: SettingsArgs,
-    /// Don't deploy; report how long writes would pause, and which keys and responses would change
+    /// Don't deploy; report how long writes would pause, and which keys, indexes and responses would change
     #[arg(long)]
     pub dry_run: bool,
     /// If no module is at PATH yet, first revoke the existing tokens for PATH, such as those of a removed tenant
@@ -178,9 +175,6 @@ pub struct LogsArgs {
     pub node: AdminArgs,
 }
 
-const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
-/// How much of an error response is read.
-const ERROR_BYTES_MAX: usize = 64 << 10;
 /// The route at which the etcd module reports the settings that it ignores (`examples/etcd/src/settings.rs`).
 const SETTINGS_CHECK: &str = "/raftlet.Settings/Check";
 
@@ -369,34 +363,20 @@ pub(super) async fn logs(node: &AdminArgs, at: Option<&str>, follow: bool) -> an
     }
     // The node's own notices, such as the one about dropped lines, are in parentheses.
     let is_shown = |line: &&[u8]| at.is_none_or(|at| line.starts_with(b"(") || is_line_of(line, at));
-    let admin = node.url().await?;
-    let mut connection = Connection::connect(&admin, CONNECTED_WITHIN).await.map_err(|why| node.unreachable(why))?;
     let uri = if follow { "/_/modules/logs?follow" } else { "/_/modules/logs" };
-    let read = async |mut response: hyper::Response<Incoming>| {
-        if !response.status().is_success() {
-            let body = Limited::new(response.body_mut(), ERROR_BYTES_MAX).collect().await;
-            return Ok(Some((response.status().as_u16(), body.map(|body| body.to_bytes()).unwrap_or_default())));
-        }
-        // A frame can end anywhere. If the rest of a line were printed as a line, a module could choose how that begins.
-        let mut pending = Vec::new();
-        while let Some(frame) = response.frame().await {
-            pending.extend(
-                frame.map_err(|e| format!("the log stream was interrupted: {e}"))?.into_data().unwrap_or_default(),
-            );
-            if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
-                for line in pending[..end].split(|byte| *byte == b'\n').filter(is_shown) {
-                    say(String::from_utf8_lossy(line));
-                }
-                pending.drain(..=end);
+    // A frame can end anywhere. If the rest of a line were printed as a line, a module could choose how that begins.
+    let mut pending = Vec::new();
+    let print = |frame: &[u8]| {
+        pending.extend(frame);
+        if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
+            for line in pending[..end].split(|byte| *byte == b'\n').filter(is_shown) {
+                say(String::from_utf8_lossy(line));
             }
+            pending.drain(..=end);
         }
-        Ok(None)
+        Ok(())
     };
-    let done = connection.exchange_with(hyper::Request::get(uri).body(Full::default())?, read).await;
-    match done.map_err(|broken| node.unreachable(format_args!("{admin}: {}", broken.detail)))? {
-        Some((status, body)) => Err(node.rejection(status, &body).await),
-        None => Ok(()),
-    }
+    node.download(uri, print).await
 }
 
 fn list(modules: &[ModuleStatus]) {
@@ -428,6 +408,7 @@ fn list(modules: &[ModuleStatus]) {
         if let Some(why) = module.migration.as_ref().and_then(|migration| migration.failed.as_ref()) {
             say(format_args!("the migration at {} is stuck: {why}", module.path));
         }
+        maintenance(module).iter().for_each(say);
     }
 }
 

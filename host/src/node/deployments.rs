@@ -114,6 +114,11 @@ impl Plan<'_> {
             "change": change.map(|change| &change.what),
             "keys_migrated": change.map(|change| change.keys_migrated),
             "module": now.mount(path).map(module_status),
+            "maintenance_started": now.mount(path).is_some_and(|after| {
+                let before = state.mount(path).filter(|before| before.restored == after.restored);
+                before.is_none_or(|before| before.restarts_maintenance(after.module.program.digest()))
+            }),
+            "warnings": lost_maintenance(&state, &now, path).into_iter().collect::<Vec<_>>(),
             "tokens": tokens.map(|(name, _)| name).collect::<Vec<_>>(),
             "revoked_tokens": revoked,
             "limits_retained": state.retained.contains_key(path) || now.retained.contains_key(path),
@@ -212,6 +217,15 @@ impl Plan<'_> {
         }
         Ok(names)
     }
+}
+
+/// Warns if a module that has updated indexes is replaced by one that can't change them back.
+fn lost_maintenance(before: &State, after: &State, path: &str) -> Option<&'static str> {
+    let has_changed_indexes = !before.mount(path)?.maintenance()?.progress.changes.is_empty();
+    (has_changed_indexes && !after.mount(path)?.module.program.description().has_maintenance).then_some(
+        "this version was built with an SDK before 0.4.0, so it can't restore indexes that the replaced version has \
+         changed or dropped; rebuild it with the current SDK and deploy it again",
+    )
 }
 
 /// The names that a deployment accepts as limits.

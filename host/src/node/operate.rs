@@ -10,8 +10,8 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use raftlet_group::Group;
 use raftlet_http::{
-    Admin, Api as _, Backup, CertificateMatch, Client, ClientCertificates, Consistency, ModuleChange, ModuleLines,
-    NodeChange, ScheduleRequest, TOKEN_PREFIX, TokenRequest,
+    Admin, Api as _, Backup, CertificateMatch, Client, ClientCertificates, Consistency, DataError, DataRequest,
+    DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest, TOKEN_PREFIX, TokenRequest,
 };
 use raftlet_machine::{Header, Method, OPERATOR, Request};
 
@@ -23,7 +23,7 @@ use raftlet_program::{
 use raftlet_raft::identity::random;
 use raftlet_raft::{MemberChange, secret};
 use raftlet_state::snapshot::write_module;
-use raftlet_state::{ROOT, ScheduleChange, Token, TokenChange};
+use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -64,12 +64,18 @@ impl Operator {
         json!({ "paused": state.is_paused, "modules": modules.collect::<Vec<_>>() })
     }
 
-    /// Backs up one module, once it has applied the entry at `index`.
-    async fn backup_of(&self, path: &str, index: u64) -> Result<Backup, String> {
-        let mut view = self.group.view.clone();
+    /// Returns a state in which the module at this path has applied all writes that were acknowledged before the call.
+    pub(super) async fn current_state(&self, path: &str) -> Result<Arc<State>, String> {
+        // Check before waiting: a quarantined node applies nothing.
+        self.group.consensus.serving.may_serve()?;
+        let (index, mut view) = (self.applied_now().await?, self.group.view.clone());
         let covered = timeout(CATCH_UP, view.wait_for(|state| state.covers(&[path], index))).await;
         let state = covered.ok().and_then(Result::ok).map(|state| state.clone());
-        let state = state.ok_or_else(|| format!("the module at {path} has not applied entry {index} in time"))?;
+        state.ok_or_else(|| format!("the module at {path} has not applied entry {index} in time"))
+    }
+
+    async fn backup_of(&self, path: &str) -> Result<Backup, String> {
+        let state = self.current_state(path).await?;
         let at = state.find_context(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
         let (dir, named) = (self.service.process.config.dir.clone(), path.to_owned());
         let write = move || {
@@ -96,7 +102,7 @@ impl Operator {
         let seconds = CATCH_UP.as_secs();
         let index = timeout(CATCH_UP, index).await.map_err(|_| {
             format!(
-                "no leader was confirmed within {seconds} s; a backup needs a quorum to include all acknowledged writes"
+                "no leader was confirmed within {seconds} s; a backup or a read needs a quorum to include all acknowledged writes"
             )
         })?;
         let mut view = self.group.view.clone();
@@ -142,12 +148,11 @@ fn legible(bytes: &[u8]) -> String {
 #[async_trait]
 impl Admin for Operator {
     async fn snapshot(&self, module: Option<&str>) -> Result<Backup, String> {
-        // Check before waiting: a quarantined node applies nothing.
+        if let Some(path) = module {
+            return self.backup_of(path).await;
+        }
         self.group.consensus.serving.may_serve()?;
         let index = self.applied_now().await?;
-        if let Some(path) = module {
-            return self.backup_of(path, index).await;
-        }
         let file = self.group.consensus.serving.at_least(index, BUILD_WITHIN).await?;
         let (index, term) = file.meta.last_log_id.map_or((0, 0), |l| (l.index, l.leader_id.term));
         let name = file.path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
@@ -324,6 +329,15 @@ impl Admin for Operator {
         let entries: Vec<_> =
             page.iter().map(|(key, value)| json!({ "key": legible(key), "value": legible(value) })).collect();
         Some(json!({ "entries": entries, "next": next }).to_string().into_bytes())
+    }
+
+    async fn data(
+        &self,
+        path: &str,
+        request: DataRequest,
+        is_authorized: &(dyn Fn() -> bool + Sync),
+    ) -> Result<DataResponse, DataError> {
+        self.serve_data(path, request, is_authorized).await
     }
 
     fn schedule(&self) -> Vec<u8> {

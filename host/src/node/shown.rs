@@ -1,10 +1,10 @@
 //! Converts the state of modules and of a suspended node to the types of `/_/status`.
 
-use raftlet_http::{HoldStatus, IdempotencyStatus, MigrationStatus, ModuleStatus};
+use raftlet_http::{HoldStatus, IdempotencyStatus, MaintenanceStatus, MigrationStatus, ModuleStatus};
 use raftlet_program::{Description, Scope};
 use raftlet_state::health::{Health, Why};
 use raftlet_state::idempotency::IdempotencyLimits;
-use raftlet_state::{Activation, Mount, State};
+use raftlet_state::{Activation, Maintenance, Mount, State};
 
 pub(super) fn hold_status(health: &Health) -> Option<HoldStatus> {
     if let Some(doubt) = &health.doubt {
@@ -49,6 +49,13 @@ pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
             from_schema: migration.from_schema,
             steps: migration.steps,
             failed: migration.failed.clone(),
+        }),
+        maintenance: mount.maintenance().map(|Maintenance { steps, failed, progress, .. }| MaintenanceStatus {
+            done: progress.is_done,
+            steps,
+            failed,
+            changes: progress.changes,
+            warnings: progress.warnings,
         }),
     }
 }

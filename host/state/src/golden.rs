@@ -65,7 +65,8 @@ fn an_activation_with_host_names_has_the_released_bytes() {
     let reach = Reach::of(&["a.example", "b.example"], true);
     let order = (activation(), Some(reach));
     let write = |order: &(Activation, Option<Reach>)| order.0.to_order(order.1.as_ref());
-    let line = case("activation", &order, write, |bytes| Activation::read_order(bytes).unwrap());
+    let line =
+        case("activation", &order, write, |bytes| Activation::read_order(bytes).map(|read| (read.0, read.1)).unwrap());
     assert_golden("activation-2", [line]);
 }
 

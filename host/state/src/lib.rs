@@ -44,6 +44,8 @@ pub use divergence::modules::{ModuleDigest, ModuleHistory, TaskId};
 pub use divergence::ring::{INDICES_MAX, Short};
 pub use divergence::{crash_marker, digest, health, skips};
 pub use module::activation::{Activation, Active, Change, Deployed, ROOT, check_path};
+pub use module::data::{COMMAND_NUMBER_MAX, DataChange, DataOrder, Rejection, ScheduledChange};
+pub use module::maintenance::Maintenance;
 pub use module::reach::{Reach, ReachChange};
 pub use module::restore::RestoreOrder;
 pub use module::schedule::ScheduleChange;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftlet_entry::codec::log_id;
 use raftlet_program::{
     Applied, BatchReplies, CommandStore, Compiler, Context, Description, Limits, LocalFault, Migrated, Program,
-    QueryBounds, ReadStore, Secrets, Settings, ValidBatch,
+    QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
 };
 
 use crate::map::Map;
@@ -97,9 +97,9 @@ impl<S: Script> Program for Double<S> {
         &self,
         _: u32,
         cursor: &[u8],
-        _: Option<Secrets>,
+        _: &StepContext,
         mut store: Box<dyn CommandStore>,
-    ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault> {
+    ) -> Stepped<Option<Vec<u8>>> {
         Ok((self.script.migrate(cursor, &mut *store), store))
     }
 

@@ -78,6 +78,13 @@ pub trait Admin: Send + Sync + 'static {
     /// A page of the entries in a module's store that start with `prefix` and follow the key `after`. Returns `None` if
     /// there is no such module.
     fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<Vec<u8>>;
+    /// Reads or changes the data of the module at `path`. A long change asks `is_authorized` before each part.
+    async fn data(
+        &self,
+        path: &str,
+        request: DataRequest,
+        is_authorized: &(dyn Fn() -> bool + Sync),
+    ) -> Result<DataResponse, DataError>;
     /// Lists the scheduled requests.
     fn schedule(&self) -> Vec<u8>;
     async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, String>;
@@ -87,6 +94,51 @@ pub trait Admin: Send + Sync + 'static {
     fn is_tenants_line(&self, line: &[u8], tenant: &Scope) -> bool;
     /// Rate-limits a backup download: returns when another `bytes` may be sent.
     async fn pace(&self, bytes: u64);
+}
+
+/// A request to `/_/data`. A `key` is a record's if there is a `table`, and otherwise a raw key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DataRequest {
+    List {
+        table: Option<String>,
+        prefix: String,
+        key: Option<String>,
+        after: Option<Vec<u8>>,
+        limit: usize,
+        for_display: bool,
+        /// Reads this node's state without asking the leader.
+        is_stale: bool,
+    },
+    Export {
+        table: Option<String>,
+    },
+    Import {
+        lines: Bytes,
+        first_line: u64,
+        table: Option<String>,
+        force: bool,
+        is_dry_run: bool,
+    },
+    Delete {
+        table: Option<String>,
+        key: String,
+    },
+}
+
+pub enum DataResponse {
+    Json(Vec<u8>),
+    /// NDJSON, in pieces that take a while to produce.
+    Lines(Box<dyn Iterator<Item = Bytes> + Send>),
+}
+
+#[derive(Debug)]
+pub enum DataError {
+    NoModule,
+    /// There is no such table or key.
+    NotFound(String),
+    /// A change was rejected or didn't complete.
+    Rejected(String),
+    Unavailable(String),
 }
 
 /// A change to the cluster's membership.

@@ -2,6 +2,7 @@
 //! the URI, so what is executed is what was authorized.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use hyper::Method;
@@ -9,9 +10,12 @@ use hyper::header::HeaderMap;
 use hyper::http::request::Parts;
 use percent_encoding::percent_decode;
 use raftlet_machine::fits;
+use raftlet_machine::problems::ProblemType;
+use raftlet_machine::record_keys::from_hex;
 use raftlet_program::{Access, Caller};
 
-use super::{ModuleSpec, NodeChange, ScheduleRequest};
+use super::streams::NDJSON;
+use super::{DataRequest, ModuleSpec, NodeChange, ScheduleRequest};
 use crate::live::{self, LiveMode};
 use crate::openapi::{BYTES, DOCUMENT, JSON, Page, TEXT};
 use crate::page::{OVERVIEW, PAGE};
@@ -36,6 +40,11 @@ pub(super) enum Operation {
         at: String,
         prefix: Vec<u8>,
         after: Option<Vec<u8>>,
+    },
+    /// The lines of an import are the request's body.
+    Data {
+        at: String,
+        request: DataRequest,
     },
     DownloadCluster,
     DownloadModule {
@@ -98,9 +107,23 @@ const ROUTES: &[Route] = &[
         |input| Ok(Operation::Overview { as_events: live::requested_mode(input.headers) == Some(LiveMode::Events) })),
     (("GET", "/_/metrics", TEXT, "Get this node's metrics in OpenMetrics format"), |_| Ok(Operation::Metrics)),
     (("GET", "/_/store?at=&prefix=&after=", JSON,
-        "Browse a module's store. Returns up to 100 `entries`, with keys and values shortened for display, and a \
-         cursor in `next`."),
+        "Browse a module's raw keys, including index entries. Returns up to 100 `entries`, with keys and values \
+         shortened for display, and a cursor in `next`."),
         read_store),
+    (("GET", "/_/data?at=&table=&prefix=&key=&after=&limit=&display=&consistency=", JSON,
+        "List a module's records and raw keys. Returns `entries` in the format of an export (100 by default, at most \
+         1,000), and a cursor for `after` in `next`. `key` selects one entry. With `display=true`, each entry has its \
+         `table`, `key` and `value` as shortened text. The first page of the whole store also has `tables`, with the \
+         number of records in each."),
+        list_data),
+    (("POST", "/_/data?at=&table=&force=&dry_run=&first_line=", JSON,
+        "Import data. The body is NDJSON, up to 64 MiB. If any line is bad, nothing is imported, and `detail` lists \
+         the bad lines, counted from `first_line`. Returns the number of `changes`."),
+        import_data),
+    (("DELETE", "/_/data?at=&table=&key=", JSON, "Delete a record with its index entries, or a raw key"), delete_data),
+    (("GET", "/_/data/export?at=&table=", NDJSON,
+        "Export a module's data. It contains every write that was acknowledged before the request."),
+        |input| input.data(&["table"], DataRequest::Export { table: input.text("table")? })),
     (("GET", "/_/snapshot?at=", BYTES,
         "Download a backup. It contains every write that was acknowledged before the request. With `at`, it \
          contains only that module; without, the whole cluster. `Raftlet-Index` and `Raftlet-Term` give its log \
@@ -174,7 +197,9 @@ pub(crate) fn pages() -> Vec<Page> {
 pub(crate) fn is_open_to_tenants(method: &str, target: &str) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let path: Vec<&str> = path.split('/').map(|part| if part.starts_with('{') { "1" } else { part }).collect();
-    let query = [("at=", "at=/team"), ("name=", "name=a")].into_iter().find(|(name, _)| query.starts_with(name));
+    let query = [("at=&table=&key=", "at=/team&key=a"), ("at=", "at=/team"), ("name=", "name=a")]
+        .into_iter()
+        .find(|(name, _)| query.starts_with(name));
     let uri = format!("{}?{}", path.join("/"), query.unwrap_or_default().1);
     let (parts, ()) = hyper::Request::builder().method(method).uri(uri).body(()).unwrap().into_parts();
     let tenant = Caller::new("team", Access::Admin, "/team/").unwrap();
@@ -211,6 +236,7 @@ impl Operation {
             // Their results are filtered by the scope.
             Document | ListModules | ModuleLogs { .. } => Ok(()),
             ReadStore { at, .. }
+            | Data { at, .. }
             | DownloadModule { at }
             | Deploy { at, .. }
             | Rollback { at }
@@ -230,6 +256,7 @@ impl Operation {
                 refused("only operators of the whole cluster can revoke tokens")
             }
             ReadStore { .. }
+            | Data { .. }
             | DownloadModule { .. }
             | Deploy { .. }
             | Rollback { .. }
@@ -288,6 +315,28 @@ impl Input<'_> {
         let mut values = self.query.split('&').filter_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         let value = values.next().map(|value| percent_decode(value.replace('+', " ").as_bytes()).collect());
         if values.next().is_some() { Err(Problem::repeated_parameter(name)) } else { Ok(value) }
+    }
+
+    fn text(&self, name: &str) -> Result<Option<String>, Problem> {
+        self.parsed(name, "UTF-8 text", |text| Some(text.into()))
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, Problem> {
+        self.parsed(name, "true or false", |text| text.parse().ok()).map(Option::unwrap_or_default)
+    }
+
+    fn parsed<T>(&self, name: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Option<T>, Problem> {
+        let invalid = || Problem::new(ProblemType::BadParameter, format!("the parameter {name} must be {expected}"));
+        self.single(name)?.map(|value| str::from_utf8(&value).ok().and_then(parse).ok_or_else(invalid)).transpose()
+    }
+
+    /// Rejects other parameters than `at` and `names`: a misspelt `dry_run` must not start an import.
+    fn data(&self, names: &[&str], request: DataRequest) -> Result<Operation, Problem> {
+        let valid = format!("at, {}", names.join(", "));
+        let unknown =
+            |other: &str| invalid_parameter(|why| Problem::new(ProblemType::BadParameter, why), other, &valid);
+        self.each(None, |name, _| (name == "at" || names.contains(&name)).then_some(()), unknown)?;
+        Ok(Operation::Data { at: self.at()?, request })
     }
 
     /// The parameter `at`.
@@ -353,6 +402,40 @@ fn read_store(input: &Input<'_>) -> Result<Operation, Problem> {
     // Keys are percent-encoded twice: they are bytes, and the page builds its query from strings.
     let key = |name| Ok::<_, Problem>(input.single(name)?.map(|text| percent_decode(&text).collect::<Vec<u8>>()));
     Ok(Operation::ReadStore { at: input.at()?, prefix: key("prefix")?.unwrap_or_default(), after: key("after")? })
+}
+
+fn list_data(input: &Input<'_>) -> Result<Operation, Problem> {
+    let limit =
+        input.parsed("limit", "1 to 1000", |text| text.parse().ok().filter(|limit| (1..=1_000).contains(limit)))?;
+    let consistency = |text: &str| ["stale", "linearizable"].contains(&text).then_some(text == "stale");
+    let request = DataRequest::List {
+        table: input.text("table")?,
+        prefix: input.text("prefix")?.unwrap_or_default(),
+        key: input.text("key")?,
+        after: input.parsed("after", "the cursor (next) of a previous page", from_hex)?,
+        limit: limit.unwrap_or(100),
+        for_display: input.flag("display")?,
+        is_stale: input.parsed("consistency", "stale or linearizable", consistency)?.unwrap_or(false),
+    };
+    input.data(&["table", "prefix", "key", "after", "limit", "display", "consistency"], request)
+}
+
+fn import_data(input: &Input<'_>) -> Result<Operation, Problem> {
+    let first_line = input.parsed("first_line", "a positive number", |text| text.parse::<NonZeroU32>().ok())?;
+    let request = DataRequest::Import {
+        lines: Default::default(),
+        first_line: first_line.map_or(1, |line| line.get().into()),
+        table: input.text("table")?,
+        force: input.flag("force")?,
+        is_dry_run: input.flag("dry_run")?,
+    };
+    input.data(&["table", "force", "dry_run", "first_line"], request)
+}
+
+fn delete_data(input: &Input<'_>) -> Result<Operation, Problem> {
+    let key =
+        input.text("key")?.ok_or_else(|| Problem::new(ProblemType::BadParameter, "the parameter key is missing"))?;
+    input.data(&["table", "key"], DataRequest::Delete { table: input.text("table")?, key })
 }
 
 fn deploy(input: &Input<'_>) -> Result<Operation, Problem> {

@@ -1,4 +1,4 @@
-//! The streamed responses of the admin port: backups, module logs and updates of the status page.
+//! The streamed responses of the admin port: backups, exports, module logs and updates of the status page.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -22,6 +22,7 @@ use crate::problem::Problem;
 use crate::reply::{RAFTLET_INDEX, RAFTLET_TERM};
 use crate::text::counted;
 
+pub(super) const NDJSON: &str = "application/x-ndjson";
 /// Size of one read from the snapshot file.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -112,6 +113,20 @@ pub(super) async fn snapshot(node: Node, operator: Operator, module: Option<&str
         }
     });
     Ok((headers, Body::from_stream(pieces)).into_response())
+}
+
+/// Streams an export. If the operator's token is revoked meanwhile, the response is aborted.
+pub(super) fn lines(node: Node, operator: Operator, pieces: Box<dyn Iterator<Item = Bytes> + Send>) -> Response {
+    let pieces = stream::try_unfold(pieces, move |mut pieces| {
+        let (node, operator) = (node.clone(), operator.clone());
+        async move {
+            let next = tokio::task::spawn_blocking(move || pieces.next().map(|piece| (piece, pieces))).await?;
+            node.pace(next.as_ref().map_or(0, |(piece, _)| piece.len() as u64)).await;
+            operator.check().map_err(|why| io::Error::other(why.detail))?;
+            Ok::<_, io::Error>(next)
+        }
+    });
+    ([(CONTENT_TYPE, NDJSON)], Body::from_stream(pieces)).into_response()
 }
 
 async fn read(file: Arc<File>, at: u64, length: usize) -> io::Result<Bytes> {

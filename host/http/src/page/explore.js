@@ -88,11 +88,15 @@ function showRoutes(modules, withForms) {
 /** @param {string} [after] The cursor of the previous page. */
 async function browseStore(after) {
   const form = new FormData(/** @type {HTMLFormElement} */ ($('browse')));
-  const query = new URLSearchParams({ at: `${form.get('at')}`, prefix: `${form.get('prefix')}`, ...(after && { after }) });
-  /** @type {{ entries?: { key: string, value: string }[], next?: string, detail: string }} */
-  const { entries, next, detail } = await (await fetch(`/_/store?${query}`)).json();
+  const [at, table, prefix] = ['at', 'table', 'prefix'].map((name) => `${form.get(name)}`);
+  // A stale read also works without a quorum.
+  const query = new URLSearchParams({ at, prefix, display: 'true', consistency: 'stale', ...(table && { table }), ...(after && { after }) });
+  /** @type {{ entries?: { table: string | null, key: string, value: string }[], next?: string, tables?: Record<string, number>, detail: string }} */
+  const { entries, next, tables, detail } = await (await fetch(`/_/data?${query}`)).json();
   if (!after) $('entries').replaceChildren();
-  $('entries').append(...(entries?.map(({ key, value }) => row(make('code', key), make('code', value))) ?? [row(detail, '')]));
+  const rows = entries?.map(({ table, key, value }) => row(table ?? '', make('code', key), make('code', value)));
+  $('entries').append(...(rows ?? [row('', detail, '')]));
+  if (tables) $('tables').replaceChildren(...Object.keys(tables).map((value) => make('option', '', { value })));
   $('more').hidden = !next;
   $('more').onclick = () => browseStore(next);
 }

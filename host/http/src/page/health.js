@@ -46,11 +46,13 @@ function assess({ status, nodes, low_on_disk: lowOnDisk }, memory) {
     const seconds = integer(Math.round(status.clock_ahead_ms / 1000));
     warnings.push(`The cluster's clock is ${seconds} s ahead of this machine's, which delays expiry and scheduled requests.`);
   }
-  for (const { path, bytes, limits: { store_bytes_max: quota }, migration } of status.modules) {
+  for (const { path, bytes, limits: { store_bytes_max: quota }, migration, maintenance } of status.modules) {
     const module = `The module at ${path}`;
     if (quota && bytes >= NEARLY_FULL * quota) warnings.push(`${module} uses ${Math.floor((100 * bytes) / quota)}% of its quota.`);
     if (status.module_lag[path] > LAG_MAX) warnings.push(`${module} is ${entryCount(status.module_lag[path])} behind on this node.`);
     if (migration?.failed) warnings.push(`${module} has a failed migration: ${migration.failed}`);
+    if (maintenance?.failed) warnings.push(`${module} can't update its indexes: ${maintenance.failed}`);
+    for (const warning of maintenance?.warnings ?? []) warnings.push(`${module}, ${warning}.`);
   }
 
   const [verdict, tone] = !voters.length ? ['This node is starting', 'warn']

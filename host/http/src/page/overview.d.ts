@@ -53,6 +53,7 @@ interface ModuleStatus {
   bytes: number;
   limits: { store_bytes_max?: number };
   migration: { failed: string | null } | null;
+  maintenance: { failed: string | null; warnings: string[] } | null;
 }
 
 interface Route {

@@ -4,7 +4,10 @@ use std::io::Write;
 
 use raftlet_program::ChangeError;
 
-use crate::{Admin, Backup, ModuleChange, ModuleLines, NodeChange, ScheduleRequest, TokenRequest};
+use crate::{
+    Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest,
+    TokenRequest,
+};
 
 use super::*;
 
@@ -74,6 +77,10 @@ impl Admin for Snapshots {
 
     fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<Vec<u8>> {
         (path == "/").then(|| format!("{prefix:?} {after:?}").into_bytes())
+    }
+
+    async fn data(&self, _: &str, _: DataRequest, _: &(dyn Fn() -> bool + Sync)) -> Result<DataResponse, DataError> {
+        Err(DataError::NoModule)
     }
 
     fn schedule(&self) -> Vec<u8> {

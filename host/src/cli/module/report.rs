@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use indicatif::HumanBytes;
-use raftlet_http::ModuleStatus;
+use raftlet_http::{MaintenanceStatus, ModuleStatus};
 use serde_json::Value;
 
 use crate::cli::out::{counted, say};
@@ -22,6 +22,13 @@ pub fn print_change(done: &Value) -> anyhow::Result<()> {
     if let Some(line) = migration(done["keys_migrated"].as_u64().unwrap_or(0), module.as_ref()) {
         say(line);
     }
+    if let Some(module) = &module {
+        let is_new = done["maintenance_started"] == true;
+        let changes = module.maintenance.iter().filter(|_| is_new).flat_map(|maintenance| &maintenance.changes);
+        changes.for_each(|change| say(format_args!("  {change}")));
+        maintenance(module).iter().for_each(say);
+    }
+    texts(&done["warnings"]).for_each(|warning| say(format_args!("warning: {warning}")));
     if let Some(ModuleStatus { bytes, limits, .. }) = &module
         && (1..*bytes).contains(&limits.store_bytes_max)
     {
@@ -48,6 +55,36 @@ pub fn print_change(done: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn texts(list: &Value) -> impl Iterator<Item = &str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// Describes the module's index maintenance, unless it has ended without warnings.
+pub fn maintenance(module: &ModuleStatus) -> Vec<String> {
+    let Some(MaintenanceStatus { done, steps, failed, changes, warnings }) = &module.maintenance else {
+        return Vec::new();
+    };
+    let subject = format!("index maintenance at {}", module.path);
+    let state = match failed {
+        Some(why) => Some(format!("{subject} has stopped: {why}; fix the cause and deploy the module again")),
+        None if *done => None,
+        None => {
+            let stage = if module.migration.is_some() {
+                "waits for the migration".into()
+            } else {
+                format!("is at step {steps}")
+            };
+            let effect = if changes.is_empty() {
+                ""
+            } else {
+                "; requests that need a changed index get status 503 until it is ready"
+            };
+            Some(format!("{subject} {stage}{effect}"))
+        }
+    };
+    state.into_iter().chain(warnings.iter().map(|warning| format!("warning for {}: {warning}", module.path))).collect()
+}
+
 /// Describes the state of the module's migration, whose first step changed `keys` keys.
 fn migration(keys: u64, module: Option<&ModuleStatus>) -> Option<String> {
     let Some(goes_on) = module.and_then(|module| module.migration.as_ref()) else {
@@ -70,7 +107,7 @@ pub fn print_dry_run(at: &str, report: &Value) {
     let number = |name: &str| report[name].as_u64().unwrap_or(0);
     say(format_args!("dry run, nothing was changed; {} {} would be deployed at {at}", text("name"), text("version")));
     say(format_args!("writes would pause for about {} ms", number("pause_ms")));
-    let keys: Vec<&str> = report["keys"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let keys: Vec<&str> = texts(&report["keys"]).collect();
     if !keys.is_empty() {
         let rest = if report["more_steps"] == true { " in its first step" } else { "" };
         say(format_args!(
@@ -78,6 +115,17 @@ pub fn print_dry_run(at: &str, report: &Value) {
             counted(number("keys_migrated"), "key"),
             keys.join(", ")
         ));
+    }
+    if texts(&report["index_changes"]).next().is_some() {
+        say("its index maintenance would make these changes:");
+        texts(&report["index_changes"]).for_each(|change| say(format_args!("  {change}")));
+    }
+    texts(&report["warnings"]).for_each(|warning| say(format_args!("warning: {warning}")));
+    if let Some(why) = report["would_get_stuck"].as_str() {
+        say(format_args!("warning: in a later step, {why}"));
+    }
+    if report["is_incomplete"] == true {
+        say("its migration or index maintenance takes too long to be tried to the end, and a rollback wasn't tried");
     }
     if let Some(why) = report["no_way_back"].as_str() {
         say(format_args!("`raftlet module rollback` couldn't undo it, because the current version would fail: {why}"));

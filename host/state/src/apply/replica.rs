@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftlet_entry::Entry;
 use raftlet_metrics::Metrics;
+use raftlet_program::schedule::MAINTENANCE;
 use raftlet_program::{Compiler, LocalFault};
 
 use super::Response;
@@ -16,12 +17,17 @@ use crate::divergence::gate::Pass;
 use crate::map::Map;
 use crate::module::deploy::Deployment;
 use crate::module::task::{Effects, Outcome, Task};
-use crate::{Activation, Change, ConsistentState, Deployed, MODULE_IMPORTS, Mount, ROOT, State, Tools};
+use crate::{
+    Activation, Change, ConsistentState, DataOrder, Deployed, EntryContext, MODULE_IMPORTS, Mount, ROOT, Rejection,
+    RestoreOrder, State, Tools,
+};
 
 pub struct Replica {
     pub tools: Tools,
     pub state: State,
     pub digest: [u8; 32],
+    /// The last cursor of maintenance that has run without an entry.
+    pub maintenance_cursor: Vec<u8>,
 }
 
 /// The effect of the first migration step of a deployment.
@@ -38,7 +44,8 @@ impl Replica {
 
     /// Continues from an existing state.
     pub fn of(state: ConsistentState, compiler: Arc<dyn Compiler>, metrics: Arc<Metrics>) -> Self {
-        Replica { tools: Tools { compiler, metrics, last_before: 0 }, state: state.state, digest: state.digest }
+        let tools = Tools { compiler, metrics, last_before: 0 };
+        Replica { tools, state: state.state, digest: state.digest, maintenance_cursor: Vec::new() }
     }
 
     pub fn state(&self) -> ConsistentState {
@@ -60,7 +67,7 @@ impl Replica {
         if let Some((at, mount)) = created {
             mounts.insert(at, Arc::new(mount));
         }
-        let mut effects = Effects { links, written: None };
+        let mut effects = Effects { links, ..Effects::new(false) };
         for (at, task) in tasks {
             let mount = Arc::make_mut(&mut mounts[at]);
             Outcome::merge(&mut outcome, mount.execute(&now, &task, &self.tools, &mut effects)?);
@@ -88,22 +95,49 @@ impl Replica {
         self.digest = effects.links.iter().fold(self.digest, |digest, link| link.after(&digest, index));
     }
 
+    /// Changes the module at this path without an entry.
+    fn with_mount<T>(&mut self, path: &str, change: impl FnOnce(&mut Mount, &EntryContext, &mut Effects) -> T) -> T {
+        let (at, now, mut effects) =
+            (self.state.find(path).expect("there is a module"), self.state.context(), rehearsed());
+        let mount = Arc::make_mut(&mut self.state.mounts[at]);
+        let result = mount.span().in_scope(|| change(mount, &now, &mut effects));
+        self.keep(effects);
+        result
+    }
+
+    fn keep(&mut self, effects: Effects) {
+        self.extend_digest(&effects);
+        if let Some(cursor) = effects.maintenance_cursor {
+            self.maintenance_cursor = cursor;
+        }
+    }
+
+    /// Restores a backup at an existing module without an entry. The inner error is a rejection.
+    pub fn try_restore(&mut self, order: &RestoreOrder, backup: &[u8]) -> Result<Result<Change, String>, LocalFault> {
+        self.with_mount(&order.path, |mount, now, effects| mount.restore(now, order, backup, effects))
+    }
+
+    /// Changes the data of an existing module without an entry.
+    pub fn try_change_data(&mut self, order: &DataOrder) -> Result<Vec<Rejection>, LocalFault> {
+        self.with_mount(&order.path, |mount, now, effects| mount.change_data(now, order, effects))
+    }
+
     /// Deploys a module without an entry, and runs the first step of its migration.
     fn deploy(&mut self, activation: Activation, module: Bytes) -> Result<Result<Change, String>, LocalFault> {
         let (position, deployment) =
-            (self.state.find(&activation.path), Deployment { activation, reach: None, module });
+            (self.state.find(&activation.path), Deployment { activation, reach: None, module, rehearsal: Vec::new() });
         let mut mount = match position {
             Ok(at) => Mount::clone(&self.state.mounts[at]),
             Err(_) => Mount::uncompiled(&deployment, &self.state),
         };
-        let (task, mut effects) = (Task::Deploy(Box::new(deployment)), Effects::new(false));
+        let (task, mut effects) = (Task::Deploy(Box::new(deployment)), rehearsed());
         let Some(Outcome::Change(result)) = mount.execute(&self.state.context(), &task, &self.tools, &mut effects)?
         else {
             unreachable!("a deployment has a result")
         };
         let result = self.state.check_level(mount.module.program.level_min(), MODULE_IMPORTS).and(result);
         if result.is_ok() {
-            self.extend_digest(&effects);
+            self.keep(effects);
             match position {
                 Ok(at) => self.state.mounts[at] = Arc::new(mount),
                 Err(at) => self.state.mounts.insert(at, Arc::new(mount)),
@@ -123,7 +157,8 @@ impl Replica {
         };
         let took = started.elapsed();
         let after = &self.state.mount(&path).expect("it was just deployed").map;
-        let keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, after) };
+        let mut keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, after) };
+        keys.retain(|key| *key != MAINTENANCE);
         Ok(Ok(TakenOver { keys, took }))
     }
 
@@ -142,20 +177,29 @@ impl Replica {
         Ok(self.migrate_all(ROOT, None)?.map(|()| self.state()))
     }
 
-    /// Runs the remaining migration steps of the module at this path without entries, at most until the deadline. The
-    /// inner error is that of a step.
+    /// Runs the remaining steps of the migration and the maintenance of the module at this path without entries, at most
+    /// until the deadline. The inner error is that of a step.
     pub fn migrate_all(&mut self, path: &str, until: Option<Instant>) -> Result<Result<(), String>, LocalFault> {
-        let (at, now) = (self.state.find(path).expect("there is a module"), self.state.context());
-        while self.state.mounts[at].migration.is_some() && until.is_none_or(|until| Instant::now() < until) {
-            let (mount, mut effects) = (Arc::make_mut(&mut self.state.mounts[at]), Effects::new(false));
-            match mount.span().in_scope(|| mount.migrate(&now))? {
-                Ok(writes) => effects.wrote(&now, path, writes),
-                Err(why) => return Ok(Err(format!("its migration failed: {why}"))),
+        self.with_mount(path, |mount, now, effects| {
+            while (mount.migration.is_some() || mount.next_step().is_some())
+                && until.is_none_or(|until| Instant::now() < until)
+            {
+                if mount.migration.is_some() {
+                    match mount.migrate(now)? {
+                        Ok(writes) => effects.wrote(now, path, writes),
+                        Err(why) => return Ok(Err(format!("its migration failed: {why}"))),
+                    }
+                }
+                mount.continue_maintenance(now, effects)?;
             }
-            self.extend_digest(&effects);
-        }
-        Ok(Ok(()))
+            let failed = mount.maintenance().and_then(|maintenance| maintenance.failed);
+            Ok(failed.map_or(Ok(()), |why| Err(format!("its index maintenance failed: {why}"))))
+        })
     }
+}
+
+fn rehearsed() -> Effects {
+    Effects { is_rehearsal: true, ..Effects::new(false) }
 }
 
 /// The keys whose values differ between two maps, including those that only one of them has.

@@ -15,8 +15,8 @@ use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::module::{Mount, find};
 use crate::{
-    Activation, Change, ClusterSecret, ClusterState, EntryContext, Removal, RestoreOrder, ScheduleChange, Step,
-    TokenChange,
+    Activation, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Removal, RestoreOrder, ScheduleChange,
+    Step, TokenChange,
 };
 
 /// What remains to be done for an entry.
@@ -78,6 +78,7 @@ impl Router<'_> {
             Kind::MigrateModule => self.migrate(bytes),
             Kind::RemoveModule => self.remove(bytes),
             Kind::RestoreModule => self.restore(header.id, bytes),
+            Kind::ChangeData => self.change_data(bytes),
             Kind::ChangeTokens => self.change_tokens(bytes),
             Kind::ChangeSchedule => self.change_schedule(bytes),
             Kind::Upgrade => self.upgrade(bytes)?,
@@ -118,7 +119,7 @@ impl Router<'_> {
     /// A new path belongs to its module from this entry on. The module's first task compiles it.
     fn deploy(&mut self, id: BatchId, bytes: &[u8]) {
         let module = Bytes::from(self.cluster.uploads.take(id).concat());
-        let (activation, reach) = match Activation::read_order(bytes) {
+        let (activation, reach, rehearsal) = match Activation::read_order(bytes) {
             Ok(order) => order,
             Err(why) => return self.reject(why),
         };
@@ -126,7 +127,7 @@ impl Router<'_> {
             return self.reject("the module upload is incomplete; deploy it again".into());
         }
         warn_of_other_engine(&activation, self.cluster.level, self.compiler);
-        let deployment = Deployment { activation, reach, module };
+        let deployment = Deployment { activation, reach, module, rehearsal: rehearsal.to_vec() };
         let path = &deployment.activation.path;
         let at = find(self.mounts, path).unwrap_or_else(|at| {
             if !self.cluster.is_founded() {
@@ -168,6 +169,13 @@ impl Router<'_> {
         }
     }
 
+    fn change_data(&mut self, bytes: &[u8]) {
+        match DataOrder::read(bytes).filter(|_| self.routed.now.has(Feature::DataChanges)) {
+            Some(order) => _ = self.assign(&order.path.clone(), Task::ChangeData(Box::new(order))),
+            None => self.reject("the log entry is not a valid change of data".into()),
+        }
+    }
+
     fn change_tokens(&mut self, bytes: &[u8]) {
         let Some(change) = TokenChange::read(bytes) else { return };
         self.routed.links.push(Link::Digest(blake3::hash(bytes).into()));
@@ -206,9 +214,9 @@ impl Router<'_> {
             self.cluster.secret = ClusterSecret { since, ..ClusterSecret::open(self.compiler, secret)? }.into();
         }
         self.routed.links.push(Link::Digest(blake3::hash(bytes).into()));
-        if !engine.is_empty() {
-            let engine = Arc::<str>::from(engine);
-            self.routed.tasks.extend((0..self.mounts.len()).map(|at| (at, Task::SetEngine(engine.clone()))));
+        let (engine, level) = (Arc::<str>::from(engine), self.cluster.level);
+        if !engine.is_empty() || level > self.routed.now.level {
+            self.routed.tasks.extend((0..self.mounts.len()).map(|at| (at, Task::Upgrade(engine.clone(), level))));
         }
         self.confirm(format!("the cluster is at feature level {}", self.cluster.level));
         Ok(())

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use raftlet_entry::Kind;
 use raftlet_machine::Batch;
 
-use crate::{Activation, ROOT, Removal, RestoreOrder, State, TokenChange};
+use crate::{Activation, DataOrder, ROOT, Removal, RestoreOrder, State, TokenChange};
 
 /// The last change at each path. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
 #[derive(Debug, Clone, Default)]
@@ -30,6 +30,8 @@ pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
         Kind::ActivateModule => Activation::read(bytes).ok().map(|activation| activation.path),
         Kind::RemoveModule => Some(Removal::read(bytes).path),
         Kind::RestoreModule => RestoreOrder::read(bytes).map(|order| order.path),
+        // A higher command number outdates the bound in a removal, as that of a restore does.
+        Kind::ChangeData => DataOrder::head(bytes).filter(|(_, next_command)| *next_command > 0).map(|(path, _)| path),
         Kind::Upgrade => Some(ROOT.into()),
         Kind::ChangeTokens => matches!(TokenChange::read(bytes)?, TokenChange::Revoke(_)).then(|| ROOT.into()),
         Kind::Batch
@@ -49,6 +51,7 @@ pub fn is_affected(changed: &[&str], kind: Kind, bytes: &[u8]) -> bool {
         Kind::Batch => {
             Batch::access(bytes).is_ok_and(|batch| batch.commands.iter().any(|command| affects(&command.path)))
         }
+        Kind::ChangeData => DataOrder::head(bytes).is_some_and(|(path, _)| affects(&path)),
         _ => changed_path(kind, bytes).is_some_and(|path| affects(&path)),
     }
 }

@@ -44,7 +44,7 @@ impl Retained {
 /// (`Feature::NumberBounds`).
 ///
 /// Client commands advance the cluster's number at least as much as the module's. So the module's can gain on it only
-/// through scheduled requests, of which an entry runs a limited number, or through a restore, after which the leader
+/// through scheduled requests, of which an entry runs a limited number, or through a restore or an import, after which the leader
 /// rejects the removal as outdated (`changes.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NumberBound {

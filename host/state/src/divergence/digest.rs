@@ -225,6 +225,7 @@ impl Chain {
                 Failure::StoreFull => 1011,
                 Failure::KeyUnverifiable => 1012,
                 Failure::SessionExpired => 1013,
+                Failure::IndexNotReady(_) => 1014,
                 Failure::QueryTimeout | Failure::NoRoute => unreachable!("no logged command fails like this"),
             }),
         }

@@ -82,6 +82,7 @@ pub(super) fn encode(
             | Failure::KeysFull
             | Failure::SessionExpired
             | Failure::StoreFull
+            | Failure::IndexNotReady(_)
             | Failure::Skipped
             | Failure::QueryTimeout => return None,
         },

@@ -115,26 +115,31 @@ impl Activation {
     /// Encodes the entry's payload: the activation, then `reach` (from feature level 2), then the store quota (from
     /// feature level 3).
     pub fn to_order(&self, reach: Option<&Reach>) -> Bytes {
+        self.to_rehearsed_order(reach, &[])
+    }
+
+    /// From feature level 4, the last cursor of the proposer's rehearsal follows.
+    pub fn to_rehearsed_order(&self, reach: Option<&Reach>, rehearsal: &[u8]) -> Bytes {
         let mut bytes = self.to_bytes().to_vec();
         if let Some(reach) = reach {
             bytes.extend(reach.to_bytes());
-            if self.limits.store_bytes_max > 0 {
+            if self.limits.store_bytes_max > 0 || !rehearsal.is_empty() {
                 bytes.extend(self.limits.store_bytes_max.to_le_bytes());
             }
+            bytes.extend(rehearsal);
         }
         bytes.into()
     }
 
-    pub(crate) fn read_order(bytes: &[u8]) -> Result<(Self, Option<Reach>), String> {
+    pub(crate) fn read_order(bytes: &[u8]) -> Result<(Self, Option<Reach>, &[u8]), String> {
         let (mut activation, rest): (Activation, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
         if rest.is_empty() {
-            return Ok((activation, None));
+            return Ok((activation, None, rest));
         }
         let (reach, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
-        if let Some(limit) = rest.first_chunk() {
-            activation.limits.store_bytes_max = u64::from_le_bytes(*limit);
-        }
-        Ok((activation, Some(reach)))
+        let (quota, rehearsal) = rest.split_first_chunk().unwrap_or((&[0; 8], &[]));
+        activation.limits.store_bytes_max = u64::from_le_bytes(*quota);
+        Ok((activation, Some(reach), rehearsal))
     }
 }
 
@@ -152,7 +157,10 @@ mod tests {
         for (reach, store_bytes_max) in [(None, 0), (Some(Reach::default()), 0), (Some(Reach::default()), 7)] {
             limits.store_bytes_max = store_bytes_max;
             let activation = Activation::of(b"module", 1, limits, "engine");
-            assert_eq!(Activation::read_order(&activation.to_order(reach.as_ref())), Ok((activation, reach)));
+            for rehearsal in [&b""[..], b"cursor"].into_iter().take(1 + reach.iter().len()) {
+                let order = activation.to_rehearsed_order(reach.as_ref(), rehearsal);
+                assert_eq!(Activation::read_order(&order), Ok((activation.clone(), reach.clone(), rehearsal)));
+            }
         }
     }
 

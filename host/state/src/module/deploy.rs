@@ -1,19 +1,18 @@
 //! The tasks that change a module's code or schema: deployment, migration steps, and a change of engine.
 
-use std::any::Any;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_program::{
-    Applied, BatchReplies, CommandStore, Compiler, Context, Description, Feature, Limits, LocalFault, Migrated,
-    Program, QueryBounds, Randomness, ReadStore, Secrets, Settings, ValidBatch,
+    Applied, BatchReplies, Cause, CommandStore, Compiler, Context, Description, Feature, Limits, LocalFault, Program,
+    QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
 };
 
 use super::task::{Effects, Tools};
 use super::{Installed, Migration, Mount};
 use crate::cluster::level::{MODULE_IMPORTS, check_level};
 use crate::digest::Link;
-use crate::overlay::{Overlay, Writes};
+use crate::overlay::Writes;
 use crate::{Activation, Change, ClusterState, EntryContext, Reach};
 
 /// The content of an entry that activates a module.
@@ -21,12 +20,17 @@ pub(crate) struct Deployment {
     pub activation: Activation,
     pub reach: Option<Reach>,
     pub module: Bytes,
+    /// The last cursor of the proposer's rehearsal of the module's maintenance, or empty.
+    pub rehearsal: Vec<u8>,
 }
 
 impl Mount {
     /// Creates the module for the first deployment at a path, which is the cluster's last entry. It owns the path at
     /// once, but can't run until it has executed that deployment.
-    pub(crate) fn uncompiled(Deployment { activation, reach, module }: &Deployment, cluster: &ClusterState) -> Mount {
+    pub(crate) fn uncompiled(
+        Deployment { activation, reach, module, .. }: &Deployment,
+        cluster: &ClusterState,
+    ) -> Mount {
         let (index, program) = (cluster.applied_index(), Uncompiled(Description::default(), activation.limits));
         let installed = Installed::new(activation.clone(), module.clone(), Arc::new(program));
         Mount {
@@ -47,7 +51,7 @@ impl Mount {
     pub(super) fn deploy(
         &mut self,
         now: &EntryContext,
-        Deployment { activation, reach, module }: &Deployment,
+        Deployment { activation, reach, module, rehearsal }: &Deployment,
         tools: &Tools,
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
@@ -57,16 +61,24 @@ impl Mount {
             new.active.activation.limits = activation.limits.without_store();
         }
         let mut keys_migrated = 0;
+        let starts_maintenance = self.restarts_maintenance(&activation.digest);
         if self.is_compiled() {
+            let Description { name, schema, .. } = new.program.description();
             let may_replace = check_level(now.level, new.program.level_min(), MODULE_IMPORTS)
-                .and_then(|()| self.may_become(new.program.description()));
+                .and_then(|()| self.may_become(name, *schema));
             if let Err(why) = may_replace {
                 return Ok(Err(why));
             }
             let from_schema = self.module.program.description().schema;
             let mut new = self.taken_over_by(new);
-            if from_schema != new.module.program.description().schema {
+            let changes_schema = from_schema != new.module.program.description().schema;
+            if changes_schema {
                 new.migration = Some(Migration::from(from_schema));
+            }
+            if starts_maintenance {
+                new.start_maintenance(now, (Cause::Deployment, rehearsal), effects)?;
+            }
+            if changes_schema {
                 let writes = match new.migrate(now)? {
                     Ok(writes) => writes,
                     Err(why) => return Ok(Err(format!("its migration from schema {from_schema} failed: {why}"))),
@@ -77,7 +89,9 @@ impl Mount {
             *self = new;
         } else {
             self.module = Arc::new(new);
+            self.start_maintenance(now, (Cause::Deployment, rehearsal), effects)?;
         }
+        self.continue_maintenance(now, effects)?;
         effects.links.push(Link::Digest(activation.digest));
         if let Some(reach) = reach.as_ref().filter(|_| now.has(Feature::HostNames)) {
             effects.links.push(Link::Digest(blake3::hash(&reach.to_bytes()).into()));
@@ -87,24 +101,24 @@ impl Mount {
         Ok(Ok(Change { what: format!("module {name} {version} is active at {}", self.path()), keys_migrated }))
     }
 
-    /// Checks that the module `new` may replace the current one and inherit its data.
+    /// Checks that a module with this name and schema may replace the current one and inherit its data.
     ///
     /// # Errors
     /// It has another name, or it changes the schema during a migration.
-    fn may_become(&self, new: &Description) -> Result<(), String> {
+    pub fn may_become(&self, name: &str, schema: u32) -> Result<(), String> {
         let (old, path) = (self.module.program.description(), self.path());
-        if old.name != new.name {
+        if old.name != name {
             // `raftlet module deploy` recognizes this error by its beginning.
             return Err(format!(
                 "the data at {path} belongs to the module {:?}, so {:?} can't be deployed there",
-                old.name, new.name
+                old.name, name
             ));
         }
-        if self.migration.is_some() && old.schema != new.schema {
+        if self.migration.is_some() && old.schema != schema {
             return Err(format!(
                 "the data at {path} is still being migrated to schema {}; until that is finished, only a module with \
                  the same schema can be deployed, but this one has schema {}",
-                old.schema, new.schema
+                old.schema, schema
             ));
         }
         Ok(())
@@ -127,39 +141,30 @@ impl Mount {
 
     /// Runs the next migration step. If the module returns an error, which is the inner one, nothing changes.
     pub(crate) fn migrate(&mut self, now: &EntryContext) -> Result<Result<Writes, String>, LocalFault> {
-        let Some(Migration { from_schema, cursor, steps, .. }) = &self.migration else {
+        let Some(Migration { from_schema, cursor, steps, .. }) = self.migration.clone() else {
             return Ok(Ok(Writes::default()));
         };
-        let store = Box::new(Overlay::new(self.map.clone()));
-        let of_step = |own: Secrets| match own.randomness {
-            Randomness::None => own,
-            _ => Secrets { randomness: Randomness::Seeded(own.key.derive(&[b"step", &steps.to_le_bytes()])), ..own },
-        };
-        let own = now.secrets_of(self).map(of_step);
-        let (result, store) = self.module.program.migrate(*from_schema, cursor, own, store)?;
-        let cursor = match result {
-            Ok(cursor) => cursor,
-            Err(why) => return Ok(Err(why)),
-        };
-        let store: Box<dyn Any> = store;
-        let overlay: Box<Overlay> =
-            store.downcast().map_err(|_| LocalFault("a migration returned a different store".into()))?;
-        let (map, writes) = overlay.finish();
-        self.map = map;
-        let next = |cursor| Migration { from_schema: *from_schema, cursor, steps: steps + 1, failed: None };
-        self.migration = cursor.map(next);
-        Ok(Ok(writes))
+        let (context, program) = (self.step_context(now, steps), self.module.program.clone());
+        let result =
+            self.step(self.bytes_max(now, 0, 0), |store| program.migrate(from_schema, &cursor, &context, store))?;
+        Ok(result.map(|(cursor, writes)| {
+            self.migration = cursor.map(|cursor| Migration { from_schema, cursor, steps: steps + 1, failed: None });
+            writes
+        }))
     }
 
-    /// Runs the next step of a migration, unless the entry is a duplicate of an earlier step.
+    /// Runs the next step of a migration or of maintenance, unless the entry is a duplicate of an earlier step.
     pub(super) fn continue_migration(
         &mut self,
         now: &EntryContext,
         steps: u64,
         effects: &mut Effects,
     ) -> Result<(), LocalFault> {
-        if self.migration.as_ref().is_none_or(|migration| migration.steps != steps || migration.failed.is_some()) {
+        if self.next_step() != Some(steps) {
             return Ok(());
+        }
+        if self.migration.is_none() {
+            return self.continue_maintenance(now, effects);
         }
         match self.migrate(now)? {
             Ok(writes) => effects.wrote(now, self.path(), writes),
@@ -175,12 +180,31 @@ impl Mount {
         if self.migration.is_none() {
             tracing::info!(index = now.log_id.index, "the data at {} is migrated, in {} steps", self.path(), steps + 1);
         }
-        Ok(())
+        self.continue_maintenance(now, effects)
+    }
+
+    /// `level` is the cluster's feature level after the entry. An empty `engine` keeps the present one.
+    pub(super) fn upgrade(
+        &mut self,
+        now: &EntryContext,
+        (engine, level): (&str, u32),
+        tools: &Tools,
+        effects: &mut Effects,
+    ) -> Result<(), LocalFault> {
+        if !engine.is_empty() {
+            self.set_engine(engine, tools)?;
+        }
+        if now.has(Feature::Maintenance) {
+            return Ok(());
+        }
+        let now = EntryContext { level, ..*now };
+        self.start_maintenance(&now, (Cause::Recheck, &[]), effects)?;
+        self.continue_maintenance(&now, effects)
     }
 
     /// Compiles the module again if the new engine differs in whether it counts the call depth. `cluster upgrade` has
     /// precompiled it on all nodes.
-    pub(super) fn set_engine(&mut self, engine: &str, tools: &Tools) -> Result<(), LocalFault> {
+    fn set_engine(&mut self, engine: &str, tools: &Tools) -> Result<(), LocalFault> {
         let Installed { active, program, previous } = &*self.module;
         if active.activation.engine != engine {
             let (mut active, mut program, previous) = (active.clone(), program.clone(), previous.clone());
@@ -258,13 +282,7 @@ impl Program for Uncompiled {
         Self::fault()
     }
 
-    fn migrate(
-        &self,
-        _: u32,
-        _: &[u8],
-        _: Option<Secrets>,
-        _: Box<dyn CommandStore>,
-    ) -> Result<(Migrated, Box<dyn CommandStore>), LocalFault> {
+    fn migrate(&self, _: u32, _: &[u8], _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Option<Vec<u8>>> {
         Self::fault()
     }
 

@@ -2,12 +2,15 @@
 //! never sees another module's requests. `task.rs` has everything that changes it.
 
 pub(crate) mod activation;
+pub(crate) mod data;
 pub(crate) mod deploy;
+pub(crate) mod maintenance;
 mod prefix;
 pub(crate) mod reach;
 pub(crate) mod restore;
 pub(crate) mod schedule;
 pub(crate) mod split;
+mod step;
 pub(crate) mod task;
 
 use std::sync::Arc;
@@ -83,7 +86,7 @@ pub struct Migration {
 #[derive(Serialize, Deserialize)]
 pub struct Step {
     pub path: String,
-    /// The number of steps before this one, so that a duplicate can be ignored.
+    /// [`Mount::next_step`], so that a duplicate can be ignored.
     pub steps: u64,
 }
 

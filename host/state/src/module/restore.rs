@@ -11,7 +11,7 @@ use crate::idempotency::IdempotencyTable;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
-use raftlet_program::{Feature, LocalFault};
+use raftlet_program::{Cause, Feature, LocalFault};
 
 /// The payload of [`raftlet_entry::Kind::RestoreModule`]. The backup is uploaded in chunks before this entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,16 +21,36 @@ pub struct RestoreOrder {
     /// running that module.
     pub name: String,
     pub schema: u32,
+    /// The last cursor of the proposer's rehearsal of the module's maintenance. From feature level 4 it is appended after
+    /// the other fields.
+    #[serde(skip)]
+    pub rehearsal: Vec<u8>,
 }
 
 impl RestoreOrder {
     /// Returns None if the bytes are not a valid restore entry.
     pub fn read(bytes: &[u8]) -> Option<RestoreOrder> {
-        postcard::from_bytes(bytes).ok()
+        let (order, rehearsal) = postcard::take_from_bytes(bytes).ok()?;
+        Some(RestoreOrder { rehearsal: rehearsal.to_vec(), ..order })
     }
 
     pub fn to_bytes(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("numbers and text can be encoded").into()
+        let bytes = postcard::to_allocvec(self).expect("numbers and text can be encoded");
+        [&bytes[..], &self.rehearsal].concat().into()
+    }
+
+    /// Checks that a module with this schema can take over the data of the backup, which has this migration.
+    ///
+    /// # Errors
+    /// The data is in two formats, and the migration's cursor means nothing to a module with another schema.
+    pub fn check_migration(&self, migration: Option<&Migration>, schema: u32) -> Result<(), String> {
+        let Some(Migration { from_schema, .. }) = migration.filter(|_| self.schema != schema) else { return Ok(()) };
+        Err(format!(
+            "the backup was taken during the migration from schema {from_schema} to {}, which only a module with that \
+             schema can finish, but the module at this path has schema {schema}; restore it at an unused path, which \
+             deploys the backup's module, and take a new backup there when the migration has ended",
+            self.schema
+        ))
     }
 }
 
@@ -74,6 +94,11 @@ impl Mount {
             return Ok(Err(why));
         }
         let schema = about.schema;
+        if now.has(Feature::StrictMigrations)
+            && let Err(why) = order.check_migration(head.migration.as_ref(), schema)
+        {
+            return Ok(Err(why));
+        }
         let migration = head.migration.or_else(|| (order.schema != schema).then(|| Migration::from(order.schema)));
         let mut restored = Mount {
             map,
@@ -87,6 +112,7 @@ impl Mount {
             ..self.clone()
         };
         effects.links.push(Link::Digest(blake3::hash(backup).into()));
+        restored.start_maintenance(now, (Cause::Restore, &order.rehearsal), effects)?;
         let mut keys_migrated = 0;
         if restored.migration.is_some() {
             match restored.migrate(now)? {
@@ -98,6 +124,7 @@ impl Mount {
             }
         }
         *self = restored;
+        self.continue_maintenance(now, effects)?;
         let what = format!("restored the module at {} from the backup: {}", self.path(), self.keys_text());
         Ok(Ok(Change { what, keys_migrated }))
     }

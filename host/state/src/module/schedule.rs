@@ -17,6 +17,8 @@ use crate::{Change, EntryContext, Mount, State};
 pub(crate) const AT_ONCE: usize = 256;
 /// How many characters of an error response are stored with a failed request.
 const WHY_CHARS_MAX: usize = 300;
+/// A request that needs an index that is being built is postponed by this much.
+const RETRY_MS: u64 = 1_000;
 
 /// The payload of [`raftlet_entry::Kind::ChangeSchedule`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,13 +73,13 @@ impl Mount {
         let replies = self.run(now, batch, tools, effects)?;
         self.alter(now, effects, |store| {
             for ((place, later), reply) in due.into_iter().zip(replies.iter()) {
-                settle(store, place, later, reply);
+                settle(store, now.time_ms, place, later, reply);
             }
         });
         Ok(())
     }
 
-    fn alter<R>(
+    pub(super) fn alter<R>(
         &mut self,
         now: &EntryContext,
         effects: &mut Effects,
@@ -112,7 +114,7 @@ impl Mount {
 }
 
 /// Handles the response to a scheduled request. A failed request is stored, with the reason, as replicated state.
-fn settle(store: &mut dyn CommandStore, place: Place, later: ScheduledRequest, reply: ReplyView<'_>) {
+fn settle(store: &mut dyn CommandStore, now_ms: u64, place: Place, later: ScheduledRequest, reply: ReplyView<'_>) {
     let why = match reply {
         ReplyView::Module(reply) if reply.status < 400 => return,
         ReplyView::Module(reply) => {
@@ -121,6 +123,8 @@ fn settle(store: &mut dyn CommandStore, place: Place, later: ScheduledRequest, r
         }
         // The request didn't run, so it stays due.
         ReplyView::Failed(Failure::BatchBudget) => return schedule::put_at(store, place, &later),
+        ReplyView::Failed(Failure::IndexNotReady(_)) if schedule::contains(store, &later.name) => return,
+        ReplyView::Failed(Failure::IndexNotReady(_)) => return schedule::put(store, now_ms + RETRY_MS, &later),
         ReplyView::Failed(failure) => failure.to_string(),
         ReplyView::Replayed(_) => return,
     };

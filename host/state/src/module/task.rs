@@ -20,7 +20,7 @@ use crate::digest::Link;
 use crate::idempotency::{RecordRules, SessionRules};
 use crate::overlay::{Overlay, Writes};
 use crate::query::subscribers::Written;
-use crate::{Change, EntryContext, RestoreOrder};
+use crate::{Change, DataOrder, EntryContext, RestoreOrder};
 
 pub(crate) enum Task {
     /// Run these commands. The batch is None while it is left in the log to save memory.
@@ -28,7 +28,7 @@ pub(crate) enum Task {
     /// Run the scheduled requests that are due.
     Tick,
     Deploy(Box<Deployment>),
-    /// Run the next migration step, if exactly this many are done.
+    /// Run the next step of a migration or of maintenance, if it has this number.
     Migrate {
         steps: u64,
     },
@@ -38,7 +38,9 @@ pub(crate) enum Task {
     DropFailed(Place),
     /// Replace the data with that of the backup in these chunks.
     Restore(Box<RestoreOrder>, Vec<Bytes>),
-    SetEngine(Arc<str>),
+    ChangeData(Box<DataOrder>),
+    /// The engine, unless it is empty, and the new feature level.
+    Upgrade(Arc<str>, u32),
     /// The module's last task. With `reports_number`, the cluster continues from the module's command number.
     Remove {
         reports_number: bool,
@@ -68,6 +70,10 @@ pub(crate) struct Effects {
     pub links: Vec<Link>,
     /// None if the writes aren't needed.
     pub written: Option<Vec<Written>>,
+    /// The tasks run on a copy of the state, so their results aren't logged.
+    pub is_rehearsal: bool,
+    /// What the last call of a module's maintenance has returned.
+    pub maintenance_cursor: Option<Vec<u8>>,
 }
 
 impl Task {
@@ -143,7 +149,12 @@ impl Tools {
 
 impl Effects {
     pub(crate) fn new(lists_writes: bool) -> Effects {
-        Effects { links: Vec::new(), written: lists_writes.then(Vec::new) }
+        Effects {
+            links: Vec::new(),
+            written: lists_writes.then(Vec::new),
+            is_rehearsal: false,
+            maintenance_cursor: None,
+        }
     }
 
     /// Records the writes and responses of a batch, by the module at `path`.
@@ -194,7 +205,19 @@ impl Mount {
             }
             Task::Tick => return tools.quiet_on_replay(now, || self.tick(now, tools, effects)).map(|()| None),
             Task::Migrate { steps } => return self.continue_migration(now, *steps, effects).map(|()| None),
-            Task::SetEngine(engine) => return self.set_engine(engine, tools).map(|()| None),
+            Task::Upgrade(engine, level) => return self.upgrade(now, (engine, *level), tools, effects).map(|()| None),
+            Task::ChangeData(order) => match self.change_data(now, order, effects)?.into_iter().next() {
+                Some((0, why)) => Err(why),
+                Some((line, why)) => Err(format!("line {line}: {why}")),
+                None => {
+                    let what = format!(
+                        "an operator has changed the data at {}; changes: {}",
+                        self.path(),
+                        order.changes.len()
+                    );
+                    Ok(Change { what, keys_migrated: 0 })
+                }
+            },
             Task::Deploy(deployment) => self.deploy(now, deployment, tools, effects)?,
             Task::Restore(order, backup) => self.restore(now, order, &backup.concat(), effects)?,
             Task::Reschedule(place) => self.reschedule(now, *place, false, effects),

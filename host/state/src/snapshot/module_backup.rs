@@ -8,15 +8,13 @@ use super::read::{Reader, Sink};
 use super::{Header, Loaded, MAGIC, load, write};
 use crate::cluster::level::check_level;
 use crate::module::Installed;
-use crate::{ClusterState, ConsistentState, Mount, State, idempotency};
+use crate::{COMMAND_NUMBER_MAX, ClusterState, ConsistentState, Mount, State, idempotency};
 use raftlet_program::{Feature, schedule};
 
 /// Maximum decompressed size of a backup's content.
 const CONTENT_BYTES_MAX: u64 = 1 << 30;
 /// The limit of 0.3.0. All nodes must accept the same backups.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
-/// Upper bound on a backup's command counter, so that counting on from it can't overflow.
-const NUMBERS_MAX: u64 = 1 << 62;
 
 /// Writes a backup of the module at this path, and returns its size. Returns None if there is no such module.
 pub fn write_module(state: &State, path: &str, out: impl Write) -> Option<io::Result<u64>> {
@@ -64,8 +62,8 @@ pub fn read_module(bytes: &[u8], level: u32) -> Result<Loaded, String> {
         check_level(level, Feature::SealedResponses.level(), "backups in this format are")?;
     }
     let is_sound = head.activation.bytes <= loaded.modules.len() as u64
-        && head.first_command < NUMBERS_MAX
-        && loaded.stores.iter().all(|(map, _)| schedule::is_sound(map));
+        && head.first_command < COMMAND_NUMBER_MAX
+        && loaded.stores.iter().all(|(map, _)| schedule::is_sound(map, level));
     if is_sound { Ok(loaded) } else { Err("the backup has invalid content that no Raftlet cluster writes".into()) }
 }
 

@@ -7,8 +7,8 @@ use super::table::Table;
 use super::verify::{self, Budget, Cursor};
 use crate::guest::{Level, Store, log};
 
-/// `cause.upgrade`
-const UPGRADE: u32 = 2;
+/// `cause.recheck`
+const RECHECK: u32 = 2;
 
 thread_local! {
     static CURRENT_RECORD: RefCell<Option<(&'static Table, Vec<u8>)>> = const { RefCell::new(None) };
@@ -88,7 +88,7 @@ fn progress(cursor: &Cursor) -> *const Progress {
 extern "C" fn start(cause: u32, is_migrating: u32, first: *const u8, count: usize) -> *const Progress {
     let (mut store, tables) = begin();
     let rehearsal: Option<Cursor> = serde_json::from_slice(List { first, count }.items()).ok();
-    progress(&verify::start(&mut store, &tables, (cause == UPGRADE, is_migrating != 0), rehearsal.as_ref()))
+    progress(&verify::start(&mut store, &tables, (cause == RECHECK, is_migrating != 0), rehearsal.as_ref()))
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#step")]
@@ -104,7 +104,8 @@ extern "C" fn get_tables() -> *const List<TableInfo> {
     let (tables, mut infos) = (Table::all(), Vec::<TableInfo>::new());
     for table in tables.iter().map(|table| verify::types_of(&tables, table.name)[0]) {
         if infos.iter().all(|info| info.name.items() != table.name.as_bytes()) {
-            infos.push(TableInfo { name: List::new(table.name.into()), key_type: List::new((table.key_type)().into()) });
+            infos
+                .push(TableInfo { name: List::new(table.name.into()), key_type: List::new((table.key_type)().into()) });
         }
     }
     Box::leak(Box::new(List::new(infos)))
@@ -115,7 +116,8 @@ extern "C" fn change_records(first: *const Change, count: usize, force: u32) -> 
     let ((mut store, tables), mut rejections) = (begin(), Vec::new());
     for (position, Change { table, key, json }) in (0..).zip(List { first, count }.items()) {
         let table = String::from_utf8_lossy(table.items());
-        if let Err(why) = super::operator::change(&mut store, &tables, (&table, key.items(), json.items()), force != 0) {
+        if let Err(why) = super::operator::change(&mut store, &tables, (&table, key.items(), json.items()), force != 0)
+        {
             rejections.push(Rejection { position, reason: List::new(why.into()) });
         }
     }

@@ -80,7 +80,9 @@ impl Findings {
             let records = counted(self.copies_removed, "copy of a record", "copies of records");
             changes.push(format!("table {table:?}: remove {records} under an old key"));
         }
-        for IndexFindings { name, is_defined, added, removed, .. } in self.indexes.iter().filter(|own| own.is_affected()) {
+        for IndexFindings { name, is_defined, added, removed, .. } in
+            self.indexes.iter().filter(|own| own.is_affected())
+        {
             let entries = |count: &u64| counted(*count, "entry", "entries");
             let what = match (added, removed) {
                 (0, 0) => "rebuild it".into(),

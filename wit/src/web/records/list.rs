@@ -73,7 +73,8 @@ pub struct Page<T> {
 
 impl<T: Serialize> Serialize for Page<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let is_clamped = self.next.is_some() && self.items.len() == LIMIT_MAX as usize && serializer.is_human_readable();
+        let is_clamped =
+            self.next.is_some() && self.items.len() == LIMIT_MAX as usize && serializer.is_human_readable();
         let mut page = serializer.serialize_struct("Page", 2 + usize::from(is_clamped))?;
         page.serialize_field("items", &self.items)?;
         page.serialize_field("next", &self.next)?;
@@ -289,7 +290,8 @@ fn chunks(mut range: KeyRange, scan: impl Fn(&KeyRange) -> Vec<Entry>) -> impl I
 fn nth_key(store: &StoreView, mut range: KeyRange, mut position: u64) -> Option<Vec<u8>> {
     /// Scanning this many keys costs about as much as a few rounds of bisection.
     const SCANNED_MAX: u64 = 32;
-    let heads = |range: &KeyRange, limit| store.scan_heads(range, limit, u32::MAX, 0).into_iter().map(|entry| entry.key);
+    let heads =
+        |range: &KeyRange, limit| store.scan_heads(range, limit, u32::MAX, 0).into_iter().map(|entry| entry.key);
     while position >= SCANNED_MAX {
         let (first, last) = (heads(&range, 1).next()?, heads(&range.clone().reversed(), 1).next()?);
         let (low, high) = if range.descending { (last, first) } else { (first, last) };

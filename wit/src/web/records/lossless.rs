@@ -73,7 +73,11 @@ impl Serializer for Checker {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<bool, Error> {
-        if value.serialize(self)? { Err(Error::custom("`Some` of a null value would be read as `None`")) } else { Ok(false) }
+        if value.serialize(self)? {
+            Err(Error::custom("`Some` of a null value would be read as `None`"))
+        } else {
+            Ok(false)
+        }
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Result<bool, Error> {

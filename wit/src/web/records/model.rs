@@ -114,10 +114,9 @@ impl Node {
     fn step(&mut self, items: u32) -> Option<Cursor> {
         let tables = self.tables();
         if let Some(cursor) = &self.migration {
-            let change = |json: &[u8]| {
-                in_version!(self.version, T => parse::<T>(json).map(|(new, _)| (Derived::of(&new), to_json(&new))))
-            };
-            self.migration = migration::running(|| self.store.convert_table(tables[1], (cursor, items), &change)).unwrap();
+            let change = |json: &[u8]| in_version!(self.version, T => parse::<T>(json).map(|(new, _)| (Derived::of(&new), to_json(&new))));
+            self.migration =
+                migration::running(|| self.store.convert_table(tables[1], (cursor, items), &change)).unwrap();
         }
         if self.migration.is_some() {
             return None;
@@ -245,12 +244,15 @@ impl Run {
     fn query(&mut self) {
         let (version, index) = (self.node.version, INDEXES.get(self.rng.random_range(0..=INDEXES.len())).copied());
         let prefix = (matches!(index, Some("name" | "tag")) && self.rng.random()).then(|| self.text());
-        let (is_reversed, skipped, limit) = (self.rng.random(), self.rng.random_range(0..3), self.rng.random_range(1..9));
+        let (is_reversed, skipped, limit) =
+            (self.rng.random(), self.rng.random_range(0..3), self.rng.random_range(1..9));
         let mut expected = BTreeMap::new();
         for data in self.model.values() {
             let own = indexes(version, data).into_iter().filter(|own| Some(own.name) == index).map(|own| own.value);
             let is_wanted = |value: &Vec<u8>| {
-                prefix.as_ref().is_none_or(|prefix| storekey::decode::<_, String>(&value[..]).unwrap().starts_with(prefix))
+                prefix
+                    .as_ref()
+                    .is_none_or(|prefix| storekey::decode::<_, String>(&value[..]).unwrap().starts_with(prefix))
             };
             let values = own.filter(is_wanted).chain(index.is_none().then(Vec::new));
             expected.extend(values.map(|value| ((value, &data.id), data.clone())));

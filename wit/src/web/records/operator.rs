@@ -27,7 +27,9 @@ pub(super) fn change(
     let (table, derived) = match derive(&types, key, json) {
         Ok((table, derived)) if key.is_empty() || derived.key == key => (table, derived),
         Ok((table, derived)) if force => (table, Derived { key: key.to_vec(), ..derived }),
-        Ok((table, derived)) => return Err(invalid(format!("its fields give it the key {}", table.shown(&derived.key)))),
+        Ok((table, derived)) => {
+            return Err(invalid(format!("its fields give it the key {}", table.shown(&derived.key))));
+        }
         Err(why) if key.is_empty() => return Err(format!("this is not a valid record of table {name:?}: {why}")),
         Err(_) if force => (first, Derived { key: key.to_vec(), indexes: Vec::new(), has_lost_floats: false }),
         Err(why) => return Err(invalid(why)),
@@ -38,6 +40,7 @@ pub(super) fn change(
 /// Reads a record with the type that gives it this key, or else with the first one that can read it.
 fn derive(types: &[&'static Table], key: &[u8], json: &[u8]) -> Result<(&'static Table, Derived), String> {
     let results = types.iter().map(|table| (table.derive)(json).map(|derived| (*table, derived)));
-    let rank = |result: &Result<(_, Derived), _>| result.as_ref().map_or(2, |(_, derived)| u8::from(derived.key != key));
+    let rank =
+        |result: &Result<(_, Derived), _>| result.as_ref().map_or(2, |(_, derived)| u8::from(derived.key != key));
     results.min_by_key(rank).expect("a table has a type")
 }

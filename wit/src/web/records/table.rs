@@ -139,7 +139,8 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<(T, bool), Strin
 
 fn replace_lost_float(json: &[u8], patched: &mut Vec<u8>, error: &serde_json::Error) -> Result<(), String> {
     let (why, place) = (error.to_string(), error.column().saturating_sub(4)..error.column());
-    let is_float = ["f32", "f64"].iter().any(|float| why.starts_with(&format!("invalid type: null, expected {float} ")));
+    let is_float =
+        ["f32", "f64"].iter().any(|float| why.starts_with(&format!("invalid type: null, expected {float} ")));
     if !is_float || error.line() != 1 || json.get(place.clone()) != Some(b"null") {
         return Err(why);
     }

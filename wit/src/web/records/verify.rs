@@ -115,7 +115,8 @@ pub(super) fn start(
             readiness.is_rekeying |= findings.is_rekeyed;
         }
         readiness.is_rekeying &= is_migrating;
-        let is_known = is_same_code || rehearsed.is_some_and(|(findings, is_complete)| is_complete && findings.records > 0);
+        let is_known =
+            is_same_code || rehearsed.is_some_and(|(findings, is_complete)| is_complete && findings.records > 0);
         if !is_known && !is_empty(&table.record_key(&[])) {
             let mut existing = stored_indexes(store, table);
             existing.retain(|name| readiness.trusted.as_ref().is_none_or(|trusted| trusted.contains(name)));
@@ -291,7 +292,9 @@ impl Pass<'_> {
     /// count: it would be the same for all records of a type whose key isn't serialized.
     fn is_copy(&self, proper_key: &[u8], json: &[u8]) -> bool {
         let is_default = proper_key.iter().all(|byte| matches!(byte, 0 | 0x80));
-        self.table.is_saved && !is_default && self.store.get(&self.table.record_key(proper_key)).as_deref() == Some(json)
+        self.table.is_saved
+            && !is_default
+            && self.store.get(&self.table.record_key(proper_key)).as_deref() == Some(json)
     }
 
     /// Ends the build phase.
@@ -307,7 +310,8 @@ impl Pass<'_> {
 
     fn sweep(&mut self, name: &str, entry: &Entry, previous: &mut Option<(Vec<u8>, Vec<u8>)>) {
         let table = self.table;
-        if let Some((key, json)) = table.key_of(&entry.value).and_then(|key| Some((key, self.store.get(&entry.value)?))) {
+        if let Some((key, json)) = table.key_of(&entry.value).and_then(|key| Some((key, self.store.get(&entry.value)?)))
+        {
             let Ok(all) = self.derive(key, &json) else {
                 // The previous version can still read the record, and needs the entry after a rollback.
                 if self.findings.notes < NOTES_MAX {

@@ -166,7 +166,9 @@ fn check_unique(store: &StoreView, table: &Table, index: &Index, key: &[u8]) -> 
     while let Some(entry) = store.scan(&range, 1, 1).pop() {
         range = range.after(&entry.key);
         let Some(other) = table.key_of(&entry.value).filter(|other| *other != key) else { continue };
-        let Some(json) = store.get(&entry.value).filter(|_| entry.key == table.entry_key(index, other)) else { continue };
+        let Some(json) = store.get(&entry.value).filter(|_| entry.key == table.entry_key(index, other)) else {
+            continue;
+        };
         // The entry may be obsolete.
         if (table.derive)(&json).map_or(true, |other| other.indexes.iter().any(is_same)) {
             return Err(Rejection::Taken(index.name, other.to_vec()));

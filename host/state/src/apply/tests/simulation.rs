@@ -276,7 +276,7 @@ impl Proposers {
             }
             17 if now.has(Feature::ModuleRestore) => {
                 log.append(Kind::ModuleChunk, BACKUPS[rng.usize(..2)].clone());
-                let order = RestoreOrder { path: path.into(), name: String::new(), schema: 0 };
+                let order = RestoreOrder { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
                 log.append(Kind::RestoreModule, order.to_bytes())
             }
             18 => log.upgrade(rng.u32(1..=LEVEL)),

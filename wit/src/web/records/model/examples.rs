@@ -86,7 +86,10 @@ fn what_load_would_not_return_is_rejected_with_table_key_and_cause() {
     ] {
         let error = store.try_save(&record).unwrap_err();
         let message = error.to_string();
-        assert!(message.starts_with("record 7 of table \"products\" can't be saved") && message.contains(cause), "{message}");
+        assert!(
+            message.starts_with("record 7 of table \"products\" can't be saved") && message.contains(cause),
+            "{message}"
+        );
         match error.taken() {
             Some(taken) => assert_eq!(store.save(&record), Err(taken.clone())),
             None => assert_eq!(panic_of(|| store.save(&record)), message),
@@ -110,7 +113,10 @@ fn a_nan_that_release_0_3_0_has_saved_can_be_read_and_removed() {
     released_save(&mut store, &Product { rating: f64::NAN, ..product(2) });
     assert_eq!(store.list::<Product>().by("rating").all(), [product(1), product(2)]);
     let (_, warnings) = maintain(&mut store, &[Table::saved::<Product>()]);
-    assert!(warnings.len() == 1 && warnings[0].contains("1 record with null in place of a float (key 2)"), "{warnings:?}");
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("1 record with null in place of a float (key 2)"),
+        "{warnings:?}"
+    );
     assert_eq!(store.remove(2), Some(product(2)));
     assert_eq!(entries(&store), entries(&store_with(1..2)));
 }
@@ -149,7 +155,9 @@ fn copies_under_old_keys_are_removed_and_other_misplaced_records_reported() {
     store.set(&table.record_key(b"older"), &serde_json::to_vec(&product(9)).unwrap());
     let (changes, warnings) = maintain(&mut store, &[table]);
     assert!(changes[0].contains("remove 1 copy of a record under an old key"), "{changes:?}");
-    assert!(warnings[0].contains(r#"1 record stored under another key than `key()` returns (key {"hex":"6f6c646572"})"#));
+    assert!(
+        warnings[0].contains(r#"1 record stored under another key than `key()` returns (key {"hex":"6f6c646572"})"#)
+    );
     assert_eq!(store.list::<Product>().all(), [product(1), product(2), product(9)]);
 }
 
@@ -178,7 +186,10 @@ fn a_page_says_that_the_maximum_has_cut_it_short() {
         let page = store_with(0..records).list::<Product>().page(&Paging { limit: Some(limit), after: None });
         json!(page.unwrap()).get("limit").cloned()
     };
-    assert_eq!([limit_of(1_001, 5_000), limit_of(1_000, 5_000), limit_of(1_001, 999)], [Some(json!(1_000)), None, None]);
+    assert_eq!(
+        [limit_of(1_001, 5_000), limit_of(1_000, 5_000), limit_of(1_001, 999)],
+        [Some(json!(1_000)), None, None]
+    );
 }
 
 proptest! {

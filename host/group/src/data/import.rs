@@ -1,0 +1,170 @@
+//! Checks an import on a copy of the store, and then logs it in several entries, so that the module keeps serving requests.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftlet_entry::Kind;
+use raftlet_program::{ChangeError, Feature, Secret};
+use raftlet_state::{DataChange, DataOrder, Mount, Rejection, State};
+
+use super::parse::{self, Line};
+use crate::Deployer;
+use crate::rehearsal::{in_turn, on_thread, replica};
+
+/// An entry ends when it has this many changes or bytes. Commands wait while it is applied.
+const CHANGES_PER_ENTRY: usize = 1_000;
+const BYTES_PER_ENTRY: usize = 512 << 10;
+/// The check stops after this many bad lines.
+const REJECTIONS_MAX: usize = 100;
+
+/// Lines of JSON to import.
+#[derive(Debug, Clone, Default)]
+pub struct Import {
+    pub lines: Bytes,
+    /// The number of the first line, if this is a part of a file.
+    pub first_line: u64,
+    /// Each line is a bare record of this table.
+    pub table: Option<String>,
+    pub force: bool,
+    pub is_dry_run: bool,
+}
+
+impl Import {
+    /// Returns the payloads of the entries, and the lines that can't be parsed.
+    pub(super) fn parse(&self, mount: &Mount) -> (Vec<DataOrder>, Vec<Rejection>) {
+        let empty = DataOrder { path: mount.path().into(), force: self.force, ..DataOrder::default() };
+        let (mut orders, mut rejections, mut bytes) = (vec![empty.clone()], Vec::new(), 0);
+        if let Some(table) = self.table.as_ref().filter(|table| mount.table(table).is_none()) {
+            return (Vec::new(), vec![(0, parse::undeclared(mount, table))]);
+        }
+        let lines = self.lines.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.lines).split(|byte| *byte == b'\n');
+        for (number, text) in (self.first_line..).zip(lines).filter(|(_, text)| !text.trim_ascii().is_empty()) {
+            match parse::line(mount, text.trim_ascii_end(), self.table.as_deref(), self.force) {
+                Ok(Line::Change(change)) => {
+                    let count = orders.last().map_or(0, |order| order.changes.len());
+                    if count == CHANGES_PER_ENTRY || count > 0 && bytes + text.len() > BYTES_PER_ENTRY {
+                        orders.push(empty.clone());
+                        bytes = 0;
+                    }
+                    bytes += text.len();
+                    orders.last_mut().expect("there is one").changes.push((number, change));
+                }
+                Ok(Line::Header(number)) if number > mount.first_command.max(orders[0].next_command) => {
+                    orders[0].next_command = number;
+                }
+                Ok(_) => {}
+                Err(why) if rejections.len() < REJECTIONS_MAX => rejections.push((number, why)),
+                Err(_) => break,
+            }
+        }
+        orders.retain(|order| *order != empty);
+        (orders, rejections)
+    }
+}
+
+impl Deployer {
+    /// Imports lines into the module at this path, and returns the number of changes. `is_authorized` is asked before each
+    /// entry.
+    ///
+    /// # Errors
+    /// The message has one line for each rejected line, and a last one that says what was imported.
+    pub async fn import(
+        &self,
+        path: &str,
+        import: Import,
+        is_authorized: &(dyn Fn() -> bool + Sync),
+    ) -> Result<u64, String> {
+        let (state, compiler, is_dry_run) =
+            (self.state_to_change(path).await?, self.compiler.clone(), import.is_dry_run);
+        let (copy, own_path) = (state.clone(), path.to_owned());
+        let (orders, mut rejections) =
+            on_thread(move || {
+                let (orders, mut rejections) = import.parse(copy.mount(&own_path).expect("it was checked"));
+                let mut replica = replica(&copy, compiler, Secret::draw());
+                for order in &orders {
+                    let found = in_turn(|| replica.try_change_data(order))?;
+                    // What concerns a whole entry, such as the quota, would be the same for all that follow.
+                    let is_fatal = found.iter().any(|(line, _)| *line == 0);
+                    rejections.extend(found.into_iter().map(|(line, why)| {
+                        if line > 0 { (line, why) } else { (0, format!("{}{why}", lines_of(order))) }
+                    }));
+                    if is_fatal || rejections.len() >= 2 * REJECTIONS_MAX {
+                        break;
+                    }
+                }
+                Ok((orders, rejections))
+            })
+            .await?;
+        if !rejections.is_empty() {
+            rejections.sort();
+            let line = |(line, why): &Rejection| if *line > 0 { format!("line {line}: {why}") } else { why.clone() };
+            let lines =
+                rejections.iter().take(REJECTIONS_MAX).map(|own| line(own).replace(char::is_control, " ") + "\n");
+            let more = if rejections.len() >= REJECTIONS_MAX { "there may be more bad lines; " } else { "" };
+            return Err(format!("{}{more}none of these lines was imported", lines.collect::<String>()));
+        }
+        let mut done = None;
+        for order in orders.iter().filter(|_| !is_dry_run) {
+            if let Err(why) = self.change_data(&state, order, is_authorized).await {
+                let before =
+                    done.map_or("no line before those was".into(), |line| format!("the lines up to {line} were"));
+                return Err(format!("{}{why}\n{before} imported, and no line after them", lines_of(order)));
+            }
+            done = order.changes.last().map(|(line, _)| *line).or(done);
+        }
+        Ok(orders.iter().map(|order| order.changes.len() as u64).sum())
+    }
+
+    /// Makes one change.
+    ///
+    /// # Errors
+    /// As for [`Deployer::deploy`].
+    pub async fn change_one(
+        &self,
+        path: &str,
+        change: DataChange,
+        is_authorized: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), String> {
+        let order = DataOrder { path: path.into(), changes: vec![(0, change)], ..DataOrder::default() };
+        self.change_data(&*self.state_to_change(path).await?, &order, is_authorized).await
+    }
+
+    async fn state_to_change(&self, path: &str) -> Result<Arc<State>, String> {
+        self.view.borrow().check_level(Feature::DataChanges.level(), "changes with `raftlet data` are")?;
+        self.settled(path).await?;
+        let state = self.view.borrow().clone();
+        let is_there = state.mount(path).is_some_and(Mount::is_compiled);
+        if is_there { Ok(state) } else { Err(format!("no module is deployed at {path}")) }
+    }
+
+    /// Logs one entry, unless the module that it was checked against has been replaced, restored or removed.
+    async fn change_data(
+        &self,
+        checked: &State,
+        order: &DataOrder,
+        is_authorized: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), String> {
+        let identity = |state: &State| {
+            state.mount(&order.path).map(|mount| (mount.since, mount.restored, *mount.module.program.digest()))
+        };
+        loop {
+            let basis = self.settled(&order.path).await?;
+            if identity(&self.view.borrow()) != identity(checked) {
+                return Err(format!("the module at {} was changed meanwhile", order.path));
+            }
+            if !is_authorized() {
+                return Err("the token has been revoked".into());
+            }
+            match self.change_at(self.new_id(), Kind::ChangeData, order.to_bytes(), Some(basis)).await {
+                Err(ChangeError::Outdated) => {}
+                result => return result.map(drop).map_err(|why| why.to_string()),
+            }
+        }
+    }
+}
+
+/// Begins a message about one entry.
+fn lines_of(order: &DataOrder) -> String {
+    let lines = order.changes.first().zip(order.changes.last());
+    lines.map(|((first, _), (last, _))| format!("lines {first} to {last}: ")).unwrap_or_default()
+}

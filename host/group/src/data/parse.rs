@@ -1,0 +1,161 @@
+//! Parses one line of an import.
+
+use std::collections::BTreeMap;
+
+use raftlet_machine::record_keys::{KeyType, RECORD};
+use raftlet_program::RecordChange;
+use raftlet_state::{COMMAND_NUMBER_MAX, DataChange, Mount, ScheduledChange};
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+
+use super::FORMAT;
+use super::keys::{self, json_bytes};
+
+pub(super) enum Line {
+    Change(DataChange),
+    /// An export's header, with the next command number.
+    Header(u64),
+    /// An export's last line, or an index entry that the module derives itself.
+    Nothing,
+}
+
+/// The members of a line that haven't been used yet.
+struct Members<'a>(BTreeMap<String, &'a RawValue>);
+
+impl<'a> Members<'a> {
+    fn raw(&mut self, name: &str) -> Option<&'a str> {
+        self.0.remove(name).map(RawValue::get)
+    }
+
+    fn optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
+        self.raw(name)
+            .map(|json| serde_json::from_str(json).map_err(|why| format!("invalid {name:?}: {}", reason(&why))))
+            .transpose()
+    }
+
+    fn required<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, String> {
+        self.optional(name)?.ok_or_else(|| format!("{name:?} is missing"))
+    }
+
+    fn bytes(&mut self, name: &str) -> Result<Option<Vec<u8>>, String> {
+        self.raw(name).map(|json| json_bytes(json).map_err(|why| format!("invalid {name:?}: {why}"))).transpose()
+    }
+}
+
+/// serde's message without its position, whose line would always be 1.
+fn reason(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    text.rsplit_once(" at line ").map_or(&*text, |(reason, _)| reason).into()
+}
+
+fn invalid_json(error: serde_json::Error) -> String {
+    format!("expected one JSON object per line: {} at column {}", reason(&error), error.column())
+}
+
+/// With a `table`, the line is only a record.
+pub(super) fn line(mount: &Mount, text: &[u8], table: Option<&str>, force: bool) -> Result<Line, String> {
+    if let Some(table) = table {
+        let json = serde_json::from_slice::<&RawValue>(text).map_err(invalid_json)?.get().into();
+        return Ok(Line::Change(DataChange::Record(RecordChange { table: table.into(), key: Vec::new(), json })));
+    }
+    let mut members = Members(serde_json::from_slice(text).map_err(invalid_json)?);
+    let line = if let Some(format) = members.optional("raftlet_export")? {
+        header(mount, format, &mut members, force)?
+    } else if members.0.len() == 1 && members.raw("end").is_some() {
+        Line::Nothing
+    } else if let Some(name) = members.optional("scheduled")? {
+        scheduled(name, &mut members)?
+    } else if let Some(table) = members.optional("table")? {
+        record(mount, table, &mut members)?
+    } else {
+        let key = members
+            .bytes("key")?
+            .ok_or(r#"the line has neither "table" nor "key"; for bare records, name their table"#)?;
+        let json = members.raw("json").map(Vec::from);
+        match (json, members.bytes("value")?, members.optional("delete")? == Some(true)) {
+            (Some(value), None, false) | (None, Some(value), false) => raw(mount, key, Some(value))?,
+            (None, None, true) => raw(mount, key, None)?,
+            _ => return Err(r#"a key needs exactly one of "json", "value" and "delete": true"#.into()),
+        }
+    };
+    members.0.keys().next().map_or(Ok(line), |name| Err(format!("unexpected member {name:?}")))
+}
+
+fn header(mount: &Mount, format: u32, members: &mut Members<'_>, force: bool) -> Result<Line, String> {
+    if format != FORMAT {
+        return Err(format!("this export has format {format}, but this release reads only format {FORMAT}"));
+    }
+    let (name, schema): (String, u32) = (members.required("module")?, members.required("schema")?);
+    let about = mount.module.program.description();
+    if !force && (&name, schema) != (&about.name, about.schema) {
+        return Err(format!(
+            "this is an export of {name:?} with schema {schema}, but the module at {} is {:?} with schema {}; an import runs \
+             no migration, so deploy the matching version first, or use --force",
+            mount.path(),
+            about.name,
+            about.schema
+        ));
+    }
+    let number = members.optional("next_command")?.unwrap_or(0);
+    if number < COMMAND_NUMBER_MAX { Ok(Line::Header(number)) } else { Err(r#""next_command" is too large"#.into()) }
+}
+
+fn scheduled(name: String, members: &mut Members<'_>) -> Result<Line, String> {
+    Ok(Line::Change(DataChange::Schedule(Box::new(ScheduledChange {
+        name,
+        time_ms: members.required("time_ms")?,
+        method: members.required("method")?,
+        path: members.required("path")?,
+        query: members.optional("query")?.unwrap_or_default(),
+        headers: members.optional("headers")?.unwrap_or_default(),
+        body: members.bytes("body")?.unwrap_or_default(),
+        error: members.optional("error")?,
+    }))))
+}
+
+fn record(mount: &Mount, table: String, members: &mut Members<'_>) -> Result<Line, String> {
+    let (key, json, is_deleted) =
+        (members.raw("key"), members.raw("record"), members.optional("delete")? == Some(true));
+    let json = if is_deleted { "" } else { json.ok_or(r#"a line with "table" needs "record", or "delete": true"#)? };
+    let key = match (members.bytes("raw_key")?, mount.table(&table)) {
+        (Some(raw_key), _) if !is_deleted => return raw(mount, raw_key, Some(json.into())),
+        (Some(raw_key), _) => {
+            let prefix = [table.as_bytes(), &[RECORD]].concat();
+            raw_key.strip_prefix(&prefix[..]).ok_or(r#""raw_key" doesn't belong to this table"#)?.to_vec()
+        }
+        (None, None) => return Err(undeclared(mount, &table)),
+        (None, Some(declared)) => match key {
+            Some(key) => keys::encode(KeyType::of(&declared.key_type).as_ref(), key)
+                .map_err(|why| format!("invalid \"key\": {why}"))?,
+            None if is_deleted => return Err(r#""key" is missing"#.into()),
+            None => Vec::new(),
+        },
+    };
+    Ok(Line::Change(DataChange::Record(RecordChange { table, key, json: json.into() })))
+}
+
+/// The error for records of a table that the module doesn't declare.
+pub(super) fn undeclared(mount: &Mount, table: &str) -> String {
+    let names: Vec<&str> = mount.module.program.description().tables.iter().map(|table| &*table.name).collect();
+    if names.is_empty() {
+        return format!(
+            "the module can't index records of table {table:?}; only modules built with the Rust SDK 0.4.0 or later have tables"
+        );
+    }
+    format!("the module has no table {table:?}; its tables: {}", names.join(", "))
+}
+
+/// An export of a module that declared no tables has their records and index entries as raw keys.
+fn raw(mount: &Mount, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<Line, String> {
+    Ok(Line::Change(match (mount.table_of(&key), value) {
+        (Some((table, RECORD, key)), value) => {
+            let not_json = || format!("the key belongs to the table {:?}, but its value is not JSON", table.name);
+            let text = |value| String::from_utf8(value).ok().filter(|json| !json.is_empty()).ok_or_else(not_json);
+            let json = value.map(text).transpose()?.unwrap_or_default();
+            DataChange::Record(RecordChange { table: table.name.clone(), key: key.into(), json })
+        }
+        (Some(_), _) => return Ok(Line::Nothing),
+        (None, Some(value)) => DataChange::Set { key, value },
+        (None, None) => DataChange::Delete { key },
+    }))
+}

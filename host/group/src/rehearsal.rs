@@ -1,0 +1,147 @@
+//! Rehearsals: a node tries a change on a copy of its state before it proposes it. Copying is O(1), and nothing is logged.
+//!
+//! Before a deployment or restore, the rehearsal runs the module's migration and maintenance. Its last cursor goes into
+//! the log entry, which tells the module from the first moment which indexes it can't use yet.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raftlet_program::{Compiler, Feature, Limits, LocalFault, Program, STACK_BYTES, Secret, Settings};
+use raftlet_state::{Activation, ClusterSecret, ConsistentState, Replica, RestoreOrder, State};
+use tokio::sync::oneshot;
+
+use super::Deployer;
+
+/// A longer rehearsal is cut off, and its findings so far are used.
+pub(super) const REHEARSAL_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long one rehearsal runs before others get their turn.
+const TURN: Duration = Duration::from_millis(50);
+
+/// Runs `work` on a thread that has enough stack for modules.
+pub(super) async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let (done, result) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("rehearsal".into()).stack_size(STACK_BYTES + (4 << 20));
+    thread.spawn(move || drop(done.send(work()))).map_err(|e| e.to_string())?;
+    result.await.map_err(|_| "the rehearsal panicked; see the node's log".to_string())?
+}
+
+/// Returns a copy with other randomness, so that it can't reveal real session tokens. Other modules than the rehearsed one
+/// may lag in it.
+pub(super) fn replica(state: &State, compiler: Arc<dyn Compiler>, randomness: Secret) -> Replica {
+    let (mut state, mut secret) = (state.clone(), ClusterSecret::clone(&state.secret));
+    secret.replace_randomness(randomness);
+    state.cluster.secret = Arc::new(secret);
+    let mut replica = Replica::of(ConsistentState { state, digest: [0; 32] }, compiler, Arc::default());
+    replica.tools.last_before = u64::MAX;
+    replica
+}
+
+/// Rehearsals take turns, so that together they use one core and one of the engine's instances.
+pub(super) fn in_turn<T>(work: impl FnOnce() -> Result<T, LocalFault>) -> Result<T, String> {
+    static TURNS: Mutex<()> = Mutex::new(());
+    let turn = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+    let result = work();
+    drop(turn);
+    // The lock isn't fair.
+    std::thread::sleep(TURN / 100);
+    result.map_err(|fault| fault.to_string())
+}
+
+/// Runs the module's migration and maintenance for at most this long. Returns whether they have ended. The inner error is
+/// that of a step.
+pub(super) fn finish(replica: &mut Replica, path: &str, within: Duration) -> Result<Result<bool, String>, String> {
+    let until = Instant::now() + within;
+    loop {
+        if let Err(why) = in_turn(|| replica.migrate_all(path, Some(Instant::now() + TURN)))? {
+            return Ok(Err(why));
+        }
+        let is_done =
+            replica.state.mount(path).is_none_or(|mount| mount.migration.is_none() && mount.next_step().is_none());
+        if is_done || Instant::now() >= until {
+            return Ok(Ok(is_done));
+        }
+    }
+}
+
+impl Deployer {
+    /// Whether a deployment of this program will start maintenance on existing data.
+    pub(super) fn needs_rehearsal(&self, path: &str, program: &dyn Program) -> bool {
+        let state = self.view.borrow();
+        let starts =
+            state.mount(path).is_some_and(|mount| mount.is_compiled() && mount.restarts_maintenance(program.digest()));
+        starts && program.description().has_maintenance && state.has(Feature::Maintenance)
+    }
+
+    /// Returns the last cursor.
+    ///
+    /// # Errors
+    /// The deployment would be rejected, or would get stuck later. The latter doesn't stop a rollback, or a deployment
+    /// that replaces a module that is already stuck.
+    pub(super) async fn rehearse_deployment(
+        &self,
+        activation: Activation,
+        module: Bytes,
+        program: Arc<dyn Program>,
+    ) -> Result<Vec<u8>, String> {
+        let (state, path) = (self.view.borrow().clone(), activation.path.clone());
+        let may_get_stuck = state.mount(&path).is_some_and(|mount| {
+            let is_stuck = mount.migration.as_ref().is_some_and(|migration| migration.failed.is_some())
+                || mount.maintenance().is_some_and(|maintenance| maintenance.failed.is_some());
+            is_stuck || super::deploy::is_known(mount, &activation.digest)
+        });
+        let compiler = Arc::new(Precompiled { program, others: self.compiler.clone() });
+        on_thread(move || {
+            let mut replica = replica(&state, compiler, Secret::draw());
+            in_turn(|| replica.try_out(activation, module))??;
+            match finish(&mut replica, &path, REHEARSAL_TIME_MAX)? {
+                Err(why) if !may_get_stuck => Err(format!(
+                    "the new version was tried on a copy of the data, and {why}. Nothing has changed at {path}"
+                )),
+                _ => Ok(replica.maintenance_cursor),
+            }
+        })
+        .await
+    }
+
+    /// Returns the last cursor, or nothing if the module has no maintenance.
+    pub(super) async fn rehearse_restore(&self, order: RestoreOrder, backup: Bytes) -> Result<Vec<u8>, String> {
+        let (state, compiler) = (self.view.borrow().clone(), self.compiler.clone());
+        let has_maintenance =
+            state.mount(&order.path).is_some_and(|mount| mount.module.program.description().has_maintenance);
+        if !has_maintenance || !state.has(Feature::Maintenance) {
+            return Ok(Vec::new());
+        }
+        on_thread(move || {
+            let mut replica = replica(&state, compiler, Secret::draw());
+            in_turn(|| replica.try_restore(&order, &backup))??;
+            // Data that is needed back is restored even if its maintenance will fail.
+            drop(finish(&mut replica, &order.path, REHEARSAL_TIME_MAX)?);
+            Ok(replica.maintenance_cursor)
+        })
+        .await
+    }
+}
+
+/// Returns a program that is already compiled, and so leaves the one that was prepared for the real deployment alone.
+struct Precompiled {
+    program: Arc<dyn Program>,
+    others: Arc<dyn Compiler>,
+}
+
+impl Compiler for Precompiled {
+    fn identity(&self, level: u32) -> &str {
+        self.others.identity(level)
+    }
+
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
+        let is_same = *self.program.limits() == limits && blake3::hash(module) == *self.program.digest();
+        if is_same { Ok(self.program.clone()) } else { self.others.compile(module, limits) }
+    }
+
+    fn open(&self, sealed: &[u8]) -> Result<Settings, String> {
+        self.others.open(sealed)
+    }
+}

@@ -1,0 +1,156 @@
+//! The optional exports of the contract: `routing`, `clock`, `maintenance` and `tables`.
+//!
+//! Release 0.3.0 ignores them, and a module that it has accepted must stay usable. So an export with the wrong type
+//! counts as absent.
+
+use wasmtime::Store;
+use wasmtime::component::{ComponentNamedList, ComponentType, Instance, Lift, Lower, TypedFunc};
+use wit_component::{StringEncoding, embed_component_metadata};
+use wit_parser::Resolve;
+
+use super::fault::of_call;
+use super::host::{HostState, breach};
+use raftlet_program::{Cause, Description, MaintenanceCall, Progress, RecordChange, Table};
+
+const ROUTING: &str = "raftlet:machine/routing@0.1.0";
+const CLOCK: &str = "raftlet:machine/clock@0.1.0";
+const MAINTENANCE: &str = "raftlet:machine/maintenance@0.1.0";
+const TABLES: &str = "raftlet:machine/tables@0.1.0";
+
+/// Every node keeps the list in memory.
+const TABLES_MAX: usize = 1_000;
+const TABLE_BYTES_MAX: usize = 4 << 10;
+
+type Start<'a> = TypedFunc<(WasmCause, bool, &'a [u8]), (WasmProgress,)>;
+type Step<'a> = TypedFunc<(&'a [u8],), (WasmProgress,)>;
+type ChangeRecords<'a> = TypedFunc<(&'a [WasmChange<'a>], bool), (Vec<WasmRejection>,)>;
+
+#[derive(ComponentType, Lower, Clone, Copy)]
+#[component(enum)]
+#[repr(u8)]
+enum WasmCause {
+    #[component(name = "deployment")]
+    Deployment,
+    #[component(name = "restore")]
+    Restore,
+    #[component(name = "recheck")]
+    Recheck,
+}
+
+#[derive(ComponentType, Lift)]
+#[component(record)]
+struct WasmProgress {
+    cursor: Vec<u8>,
+    #[component(name = "is-done")]
+    is_done: bool,
+    changes: Vec<String>,
+    warnings: Vec<String>,
+}
+
+#[derive(ComponentType, Lift)]
+#[component(record)]
+struct WasmTable {
+    name: String,
+    #[component(name = "key-type")]
+    key_type: String,
+}
+
+#[derive(ComponentType, Lower)]
+#[component(record)]
+struct WasmChange<'a> {
+    table: &'a str,
+    key: &'a [u8],
+    json: &'a str,
+}
+
+#[derive(ComponentType, Lift)]
+#[component(record)]
+struct WasmRejection {
+    position: u32,
+    reason: String,
+}
+
+/// Returns a core module with the types of those optional interfaces that are among its `exports`, or None if there are
+/// none. The Rust SDK leaves the types out, as it does for imports that came later.
+pub(super) fn with_types(core: &[u8], exports: &[String]) -> Option<Vec<u8>> {
+    let is_exported = |interface: &&str| exports.iter().any(|name| name.split('#').next() == Some(interface));
+    let interfaces = [ROUTING, CLOCK, MAINTENANCE, TABLES].into_iter().filter(is_exported);
+    let items: String = interfaces.map(|interface| format!("export {interface}; ")).collect();
+    if items.is_empty() {
+        return None;
+    }
+    let mut resolve = Resolve { all_features: true, ..Resolve::default() };
+    resolve.push_str("machine.wit", include_str!("../machine.wit")).expect("the contract is valid");
+    let ours = format!("package raftlet:optional; world optional {{ {items}}}");
+    let package = resolve.push_str("optional.wit", &ours).expect("the contract has the interfaces");
+    let world = resolve.select_world(&[package], None).expect("it has one");
+    let mut core = core.to_vec();
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("a world can be encoded");
+    Some(core)
+}
+
+/// An instance, with the store that it lives in.
+pub(super) struct Exports<'a>(pub Instance, pub &'a mut Store<HostState>);
+
+impl Exports<'_> {
+    fn function<P, R>(&mut self, interface: &str, name: &str) -> Option<TypedFunc<P, R>>
+    where
+        P: ComponentNamedList + Lower,
+        R: ComponentNamedList + Lift,
+    {
+        let interface = self.0.get_export_index(&mut *self.1, None, interface)?;
+        let function = self.0.get_export_index(&mut *self.1, Some(&interface), name)?;
+        self.0.get_typed_func(&mut *self.1, function).ok()
+    }
+
+    fn maintenance<'a>(&mut self) -> Option<(Start<'a>, Step<'a>)> {
+        self.function(MAINTENANCE, "start").zip(self.function(MAINTENANCE, "step"))
+    }
+
+    fn change_records_function<'a>(&mut self) -> Option<ChangeRecords<'a>> {
+        self.function(TABLES, "change-records")
+    }
+
+    /// Adds what the optional exports say to a description.
+    pub fn describe(mut self, description: &mut Description) {
+        description.has_maintenance = self.maintenance().is_some();
+        let is_complete = self.function::<(), (bool,)>(ROUTING, "is-complete");
+        description.routes_complete =
+            is_complete.is_some_and(|export| matches!(export.call(&mut *self.1, ()), Ok((true,))));
+        let get_tables =
+            self.change_records_function().and(self.function::<(), (Vec<WasmTable>,)>(TABLES, "get-tables"));
+        let tables = get_tables.and_then(|export| export.call(&mut *self.1, ()).ok()).unwrap_or_default().0.into_iter();
+        let tables = tables.filter(|table| table.name.len() + table.key_type.len() <= TABLE_BYTES_MAX).take(TABLES_MAX);
+        description.tables = tables.map(|WasmTable { name, key_type }| Table { name, key_type }).collect();
+    }
+
+    pub fn set_time(&mut self, time_ms: u64) -> wasmtime::Result<()> {
+        let export = self.function::<(u64,), ()>(CLOCK, "set-time");
+        export.map_or(Ok(()), |export| export.call(&mut *self.1, (time_ms,)).map_err(of_call))
+    }
+
+    pub fn maintain(mut self, call: MaintenanceCall<'_>) -> wasmtime::Result<Progress> {
+        let (start, step) = self.maintenance().ok_or_else(|| breach("the module has no export `maintenance`"))?;
+        let called = match call {
+            MaintenanceCall::Start { cause, is_migrating, rehearsal } => {
+                let cause = match cause {
+                    Cause::Deployment => WasmCause::Deployment,
+                    Cause::Restore => WasmCause::Restore,
+                    Cause::Recheck => WasmCause::Recheck,
+                };
+                start.call(self.1, (cause, is_migrating, rehearsal))
+            }
+            MaintenanceCall::Step { cursor } => step.call(self.1, (cursor,)),
+        };
+        let WasmProgress { cursor, is_done, changes, warnings } = called.map_err(of_call)?.0;
+        Ok(Progress { cursor, is_done, changes, warnings })
+    }
+
+    pub fn change_records(mut self, changes: &[&RecordChange], force: bool) -> wasmtime::Result<Vec<(u32, String)>> {
+        let changes = changes.iter().map(|RecordChange { table, key, json }| WasmChange { table, key, json });
+        let changes: Vec<_> = changes.collect();
+        let export = self.change_records_function().ok_or_else(|| breach("the module has no export `tables`"))?;
+        let (rejections,) = export.call(self.1, (&changes, force)).map_err(of_call)?;
+        Ok(rejections.into_iter().map(|WasmRejection { position, reason }| (position, reason)).collect())
+    }
+}
