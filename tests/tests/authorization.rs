@@ -42,6 +42,10 @@ const CLIENT_PORT: &[(&str, Rule)] = &[
 
 const ADMIN_PORT: &[(&str, Rule)] = &[
     ("GET /_/", ClusterOperator),
+    ("DELETE /_/data", ModuleOperator),
+    ("GET /_/data", ModuleOperator),
+    ("POST /_/data", ModuleOperator),
+    ("GET /_/data/export", ModuleOperator),
     ("GET /_/metrics", ClusterOperator),
     ("DELETE /_/modules", ClusterOperator),
     ("GET /_/modules", AnyOperator),
@@ -247,7 +251,12 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
                 .replace("{name}", "reader")
                 .replace("{path}", "kv/secret")
                 .replace("{invitation}", "x");
-            let body = if path.ends_with("/restore") && caller.role == "admin" { &world.backup[..] } else { &[] };
+            let body = match *route {
+                "POST /_/modules/restore" if caller.role == "admin" => &world.backup[..],
+                "POST /_/data" => br#"{"key":"planted","value":""}"#,
+                _ => &[],
+            };
+            let required = if *route == "DELETE /_/data" { "&key=secret" } else { "" };
             let authorization = caller.token.as_ref().map(|token| format!("Bearer {token}"));
             let headers: Vec<_> = authorization.iter().map(|value| ("authorization", value.as_str())).collect();
             let mut send = |method: &str, target: &str| {
@@ -262,7 +271,7 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
                 let query = match path.rsplit('/').next() {
                     Some("invite") => "",
                     Some("tokens") => "name=mine",
-                    _ => &format!("at={at}"),
+                    _ => &format!("at={at}{required}"),
                 };
                 let response = send(method, &format!("{path}?{query}"));
                 let is_allowed = !matches!(response.status, 401 | 403);
@@ -271,7 +280,7 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
             let queries = FOREIGN
                 .iter()
                 .flat_map(|other| spellings(if caller.scope.is_empty() { "/team-a" } else { caller.scope }, other));
-            let targets = queries.collect::<BTreeSet<_>>().into_iter().map(|query| format!("{path}?{query}"));
+            let targets = queries.collect::<BTreeSet<_>>().into_iter().map(|query| format!("{path}?{query}{required}"));
             let others = [
                 format!("{path}/"),
                 format!("/{path}"),
@@ -291,7 +300,14 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
     }
     assert_eq!(world.protected(), before);
     // The marker is there to be found.
-    for target in ["/_/snapshot", "/_/snapshot?at=/team-b", "/_/store?at=/team-ab", "/_/modules/logs"] {
+    for target in [
+        "/_/snapshot",
+        "/_/snapshot?at=/team-b",
+        "/_/data?at=/team-b",
+        "/_/data/export?at=/team-b",
+        "/_/store?at=/team-ab",
+        "/_/modules/logs",
+    ] {
         let response = world.operate(world.admin, &format!("GET {target}"), "");
         assert!(String::from_utf8_lossy(&response.body).contains(MARKER), "{target}");
     }

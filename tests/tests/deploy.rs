@@ -139,6 +139,31 @@ fn a_migration_that_fails_changes_nothing() {
         cluster.wait_converged();
     }
     refused(&deploy(&cluster, 2, "kv", &[]), "the data at / belongs to the module \"counter\"");
+    // The name is checked first: this module's code is invalid, and only its custom section can be read.
+    let named = cluster.directory().join("named.wasm");
+    fs::write(
+        &named,
+        wat::parse_str(r#"(module (func i32.add) (@custom "raftlet-module" "\01\00\00\00other"))"#).unwrap(),
+    )
+    .unwrap();
+    refused(&module(&cluster, 2, &["deploy", named.to_str().unwrap()]), "so \"other\" can't be deployed there");
+}
+
+#[test]
+fn a_backup_from_the_middle_of_a_migration_is_not_resumed_under_another_schema() {
+    let cluster = counters(1, &[]);
+    add(&cluster, 1, "endless", 1);
+    done(&deploy(&cluster, 1, "counter", &["--at", "/first"]));
+    done(&deploy(&cluster, 1, "counter2", &[]));
+    let backup = cluster.directory().join("migrating.snapshot");
+    let backup = backup.to_str().unwrap();
+    cluster.cli(&["snapshot", "save", backup, "--at", "/"]);
+    refused(&cluster.try_cli(&["data", "export"]), "is being migrated from schema 1 to 2");
+    refused(
+        &module(&cluster, 1, &["restore", backup, "--at", "/first"]),
+        "taken during the migration from schema 1 to 2",
+    );
+    done(&module(&cluster, 1, &["restore", backup, "--at", "/unused"]));
 }
 
 #[test]

@@ -24,7 +24,7 @@ const GUESTS: [Guest; 8] = [
 ];
 /// Guests that use the SDK's `axum` feature. They are built separately, so that cargo doesn't enable it for the others,
 /// and with the settings that a user's project has.
-const SERVICES: [Guest; 10] = [
+const SERVICES: [Guest; 11] = [
     ("calls", "calls", "calls"),
     ("chat", "chat", "chat"),
     ("cron", "cron", "cron"),
@@ -35,6 +35,7 @@ const SERVICES: [Guest; 10] = [
     ("queue", "queue", "queue"),
     ("seats", "seats", "seats"),
     ("seats2", "seats2", "seats2"),
+    ("users", "users", "users"),
 ];
 /// Guests that use the SDK's `auth` feature, built separately for the same reason.
 const PUBLIC: [Guest; 2] = [("members", "members", "members"), ("shop", "shop", "shop")];

@@ -39,6 +39,17 @@ const PARAMETERS: &[(&str, &str, &str)] = &[
     ("/_/batch", "consistency", "For a batch of reads: `linearizable` (the default) or `stale`."),
     ("/_/snapshot", "at", "The path of the module to back up. Default: the whole cluster."),
     ("/_/", "at", "The module's path. Default: `/`."),
+    ("/_/data", "table", "A table's name. In an import, it says that each line is a bare record of that table."),
+    ("/_/data", "prefix", "Return only keys that begin with this text."),
+    ("/_/data", "key", "A raw key or, with `table`, a record's key. It is JSON, but text needs no quotes."),
+    ("/_/data", "after", "The value of `next` in the previous response."),
+    ("/_/data", "limit", "The most entries to return."),
+    ("/_/data", "display", "`true` returns keys and values as shortened text."),
+    ("/_/data", "consistency", "`linearizable` (the default) or `stale`."),
+    ("/_/data", "force", "`true` accepts an export of another module or schema, and records that are invalid or violate \
+        a unique index."),
+    ("/_/data", "dry_run", "`true` only checks the lines."),
+    ("/_/data", "first_line", "The number of the body's first line, for error messages. Default: 1."),
     ("/_/store", "prefix", "Return only keys with this prefix. Keys are bytes, so percent-encode it twice."),
     ("/_/store", "after", "The value of `next` in the previous response, percent-encoded again."),
     ("/_/modules", "host", "A host name for the module. Repeat it to give several. They replace the current names, and \

@@ -171,6 +171,7 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
         NoRoute,
         KeysFull,
         StoreFull,
+        IndexNotReady("it is being built".into()),
         Skipped,
     ];
     let expected = |failure: &Failure| match failure {
@@ -188,6 +189,7 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
         NoRoute => (404, "no-route"),
         KeysFull => (503, "idempotency-keys-full"),
         StoreFull => (507, "store-full"),
+        IndexNotReady(_) => (503, "index-not-ready"),
         Skipped => (500, "skipped"),
     };
     let row = |failure: Failure| {

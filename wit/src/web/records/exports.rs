@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 
 use super::table::Table;
-use super::verify::{self, Budget, Cursor};
+use super::verify::{self, Budget, Cursor, Unindexable};
 use crate::guest::{Level, Store, log};
 
 /// `cause.recheck`
@@ -65,38 +65,75 @@ pub(super) fn set_current_record(table: &'static Table, key: &[u8]) {
     CURRENT_RECORD.set(Some((table, key.to_vec())));
 }
 
-fn begin() -> (Store, Vec<&'static Table>) {
-    std::panic::set_hook(Box::new(|panic| {
-        let record = CURRENT_RECORD.take().map(|(table, key)| format!("{}: ", table.record_name(&key)));
-        log(Level::Error, &format!("{}{panic}", record.unwrap_or_default()));
-    }));
-    (Store::new(), Table::all())
+/// The exports reach this code only through a [`Table`], so the linker leaves it out of modules that have none.
+pub(super) struct Operations {
+    start: fn(Tables, (bool, bool), &[u8]) -> Progress,
+    step: fn(Tables, &[u8]) -> Progress,
+    change: fn(Tables, &[Change], bool) -> Vec<Rejection>,
 }
 
-fn progress(cursor: &Cursor) -> *const Progress {
+type Tables<'a> = &'a [&'static Table];
+
+pub(super) static OPERATIONS: Operations = Operations {
+    start: |tables, flags, rehearsal| {
+        let rehearsal: Option<Cursor> = serde_json::from_slice(rehearsal).ok();
+        progress(&verify::start(&mut begin(), tables, flags, rehearsal.as_ref()))
+    },
+    step: |tables, cursor| {
+        let (mut store, mut cursor) = (begin(), serde_json::from_slice(cursor).expect("this module has written it"));
+        verify::step(&mut store, tables, &mut cursor, Budget::STEP);
+        progress(&cursor)
+    },
+    change: |tables, changes, force| {
+        let mut store = begin();
+        let rejection = |(position, Change { table, key, json }): (u32, &Change)| {
+            let change = (&*String::from_utf8_lossy(table.items()), key.items(), json.items());
+            let why = super::operator::change(&mut store, tables, change, force).err()?;
+            Some(Rejection { position, reason: List::new(why.into()) })
+        };
+        (0..).zip(changes).filter_map(rejection).collect()
+    },
+};
+
+fn begin() -> Store {
+    std::panic::set_hook(Box::new(|panic| {
+        let record = CURRENT_RECORD.take().map(|(table, key)| format!("{}: ", table.record_name(&key)));
+        let why = panic.payload().downcast_ref().map_or_else(|| panic.to_string(), |Unindexable(why)| why.clone());
+        log(Level::Error, &format!("{}{why}", record.unwrap_or_default()));
+    }));
+    Store::new()
+}
+
+fn progress(cursor: &Cursor) -> Progress {
     let texts = |texts: Vec<String>| List::new(texts.into_iter().map(|text| List::new(text.into())).collect());
     let (changes, warnings) = cursor.messages();
-    Box::leak(Box::new(Progress {
+    Progress {
         cursor: List::new(serde_json::to_vec(cursor).expect("text and numbers can be serialized")),
         is_done: cursor.is_done(),
         changes: texts(changes),
         warnings: texts(warnings),
-    }))
+    }
+}
+
+fn maintain(run: impl FnOnce(&Operations, Tables) -> Progress) -> *const Progress {
+    let tables = Table::all();
+    let done = || Progress {
+        cursor: List::new(vec![]),
+        is_done: true,
+        changes: List::new(vec![]),
+        warnings: List::new(vec![]),
+    };
+    Box::leak(Box::new(tables.first().map_or_else(done, |table| run(table.operations, &tables))))
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#start")]
 extern "C" fn start(cause: u32, is_migrating: u32, first: *const u8, count: usize) -> *const Progress {
-    let (mut store, tables) = begin();
-    let rehearsal: Option<Cursor> = serde_json::from_slice(List { first, count }.items()).ok();
-    progress(&verify::start(&mut store, &tables, (cause == RECHECK, is_migrating != 0), rehearsal.as_ref()))
+    maintain(|own, tables| (own.start)(tables, (cause == RECHECK, is_migrating != 0), List { first, count }.items()))
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#step")]
 extern "C" fn step(first: *const u8, count: usize) -> *const Progress {
-    let (mut store, tables) = begin();
-    let mut cursor = serde_json::from_slice(List { first, count }.items()).expect("this module has written the cursor");
-    verify::step(&mut store, &tables, &mut cursor, Budget::STEP);
-    progress(&cursor)
+    maintain(|own, tables| (own.step)(tables, List { first, count }.items()))
 }
 
 #[unsafe(export_name = "raftlet:machine/tables@0.1.0#get-tables")]
@@ -113,13 +150,7 @@ extern "C" fn get_tables() -> *const List<TableInfo> {
 
 #[unsafe(export_name = "raftlet:machine/tables@0.1.0#change-records")]
 extern "C" fn change_records(first: *const Change, count: usize, force: u32) -> *const List<Rejection> {
-    let ((mut store, tables), mut rejections) = (begin(), Vec::new());
-    for (position, Change { table, key, json }) in (0..).zip(List { first, count }.items()) {
-        let table = String::from_utf8_lossy(table.items());
-        if let Err(why) = super::operator::change(&mut store, &tables, (&table, key.items(), json.items()), force != 0)
-        {
-            rejections.push(Rejection { position, reason: List::new(why.into()) });
-        }
-    }
-    Box::leak(Box::new(List::new(rejections)))
+    // The host passes only changes of tables that `get-tables` has listed.
+    let tables = Table::all();
+    Box::leak(Box::new(List::new((tables[0].operations.change)(&tables, List { first, count }.items(), force != 0))))
 }

@@ -24,6 +24,8 @@ pub(crate) struct Table {
     /// Whether the module saves records of this type. A type that is only read may be a projection, without the indexes.
     pub is_saved: bool,
     pub(super) derive: fn(&[u8]) -> Result<Derived, String>,
+    #[cfg(target_arch = "wasm32")]
+    pub(super) operations: &'static super::exports::Operations,
 }
 
 /// What a record type computes from stored JSON.
@@ -55,8 +57,16 @@ impl Table {
         let derive = |json: &[u8]| {
             parse::<T>(json).map(|(record, has_lost_floats)| Derived { has_lost_floats, ..Derived::of(&record) })
         };
-        let magic = [MAGIC.0, MAGIC.1];
-        Table { magic, name: T::TABLE, key_type: type_name::<T::Key>, declared: T::INDEXES, is_saved, derive }
+        Table {
+            magic: [MAGIC.0, MAGIC.1],
+            name: T::TABLE,
+            key_type: type_name::<T::Key>,
+            declared: T::INDEXES,
+            is_saved,
+            derive,
+            #[cfg(target_arch = "wasm32")]
+            operations: &super::exports::OPERATIONS,
+        }
     }
 
     /// Finds the tables of all types that the module reads or saves.

@@ -24,6 +24,9 @@ const CHUNK: u32 = 256;
 /// unreadable records outlive their record until the next verification; queries skip them.
 const NOTES_MAX: u64 = 1_000;
 
+/// The payload of the panic that stops a verification because a record's entry can't be stored.
+pub(super) struct Unindexable(pub String);
+
 /// How much one step may do.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
@@ -275,7 +278,7 @@ impl Pass<'_> {
             }
             let mut checked = self.types.iter().map(|table| checked_entry_key(table, index, key));
             let first = checked.next().expect("a table has a type");
-            let entry = checked.fold(first, Result::or).unwrap_or_else(|why| panic!("{why}"));
+            let entry = checked.fold(first, Result::or).unwrap_or_else(|why| std::panic::panic_any(Unindexable(why)));
             self.budget.spend(1, entry.len());
             if self.store.get(&entry).as_ref() != Some(at) {
                 self.store.set(&entry, at);

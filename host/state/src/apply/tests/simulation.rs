@@ -20,7 +20,9 @@ use super::super::scheduler::{Action, Budgets, Scheduler};
 use super::*;
 use crate::query::subscribers::Written;
 use crate::snapshot::write_module;
-use crate::{Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, digest};
+use crate::{
+    DataChange, DataOrder, Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, digest,
+};
 
 const SEEDS: u64 = 2_000;
 const EVENTS: usize = 120;
@@ -288,6 +290,12 @@ impl Proposers {
             22 if rng.bool() => log.append(Kind::Batch, "not a batch".into()),
             22 => {
                 log.append_as(Kind::Batch, Batch { commands: vec![request(path, "x")] }.to_bytes().into(), Pass::Skip)
+            }
+            26 => {
+                let changes = vec![(1, DataChange::Set { key: b"imported".into(), value: vec![rng.u8(..)] })];
+                let order =
+                    DataOrder { path: path.into(), next_command: [0, 7_000][rng.usize(..2)], force: false, changes };
+                log.append(Kind::ChangeData, order.to_bytes())
             }
             23..26 => log.batch(&[("/a/b/c", "x"), (path, "later"), ("/c", "y")]),
             choice => log.batch(&[(path, if choice < 33 { "later" } else { "x" })]),
