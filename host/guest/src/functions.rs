@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use wasmtime::CacheStore;
 
@@ -18,20 +18,23 @@ const FILE: &str = "functions";
 #[derive(Debug)]
 pub(super) struct Functions {
     dir: PathBuf,
-    before: HashMap<Vec<u8>, Vec<u8>>,
+    /// Functions of the previous module. They are read on first use.
+    before: OnceLock<HashMap<Vec<u8>, Vec<u8>>>,
     /// Functions of the module that is being compiled.
     now: Mutex<HashMap<Vec<u8>, Vec<u8>>>,
 }
 
 impl Functions {
-    pub(super) fn read(dir: PathBuf) -> Functions {
-        let mut before = HashMap::new();
-        let bytes = cache::find(&dir, FILE).unwrap_or_default();
-        let mut rest = bytes.as_slice();
-        while let Some((key, value)) = take(&mut rest).zip(take(&mut rest)) {
-            before.insert(key, value);
-        }
-        Functions { dir, before, now: Mutex::default() }
+    pub(super) fn new(dir: PathBuf) -> Functions {
+        Functions { dir, before: OnceLock::new(), now: Mutex::default() }
+    }
+
+    fn before(&self) -> &HashMap<Vec<u8>, Vec<u8>> {
+        self.before.get_or_init(|| {
+            let bytes = cache::find(&self.dir, FILE).unwrap_or_default();
+            let mut rest = bytes.as_slice();
+            std::iter::from_fn(|| take(&mut rest).zip(take(&mut rest))).collect()
+        })
     }
 
     /// Saves the functions of the module that was just compiled, and drops all others.
@@ -58,7 +61,7 @@ fn take(bytes: &mut &[u8]) -> Option<Vec<u8>> {
 
 impl CacheStore for Functions {
     fn get(&self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
-        let value = self.before.get(key)?;
+        let value = self.before().get(key)?;
         self.now().insert(key.to_vec(), value.clone());
         Some(Cow::Borrowed(value))
     }
@@ -79,7 +82,7 @@ mod tests {
     #[test]
     fn only_what_the_last_module_had_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let read = || Functions::read(dir.path().join("functions"));
+        let read = || Functions::new(dir.path().join("functions"));
         let first = read();
         assert!(first.insert(b"one", b"code of one".to_vec()) && first.insert(b"two", Vec::new()));
         assert_eq!(first.get(b"one"), None, "it was not there before");
@@ -101,8 +104,8 @@ mod tests {
         let compile = |functions| compiler(false, true, functions).unwrap().precompile_component(&module).unwrap();
         let new = compile(None);
         for is_known in [false, true] {
-            let functions = Arc::new(Functions::read(dir.path().into()));
-            assert_eq!(functions.before.is_empty(), !is_known);
+            let functions = Arc::new(Functions::new(dir.path().into()));
+            assert_eq!(functions.before().is_empty(), !is_known);
             assert_eq!(compile(Some(functions.clone())), new);
             functions.write().unwrap();
         }

@@ -2,12 +2,14 @@
 //! compilation can't be interrupted, so a node runs it in a child process with resource limits
 //! (`raftlet compile-module`). An engine without a worker, as in tests, compiles in its own process.
 
+mod template;
+
 use std::borrow::Cow;
 use std::env;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -17,6 +19,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use wasmtime::component::Component;
 
+use self::template::Template;
 use super::cache;
 use super::depth;
 use super::engine::{self, Engine, compiler};
@@ -40,7 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The subcommand that runs the worker.
 pub const WORKER: &str = "compile-module";
-/// The environment variable with the directory of the function cache (`functions.rs`). `raftlet dev` sets it.
+/// The environment variable with the directory for the caches of `functions.rs` and `template.rs`. `raftlet dev` sets it.
 pub const FUNCTIONS: &str = "RAFTLET_FUNCTIONS";
 const BOUNDED: &str = "--bounded";
 const SMALL: &str = "--small";
@@ -219,7 +222,8 @@ fn work_within(is_bounded: bool, small: bool, counts_depth: bool) -> Result<(), 
     end_with_parent(Signal::KILL).map_err(|e| machine(&e))?;
     let mut component = Vec::new();
     io::stdin().lock().read_to_end(&mut component).map_err(|e| machine(&e))?;
-    let functions = env::var_os(FUNCTIONS).map(|dir| Arc::new(Functions::read(dir.into())));
+    let dir = env::var_os(FUNCTIONS).map(PathBuf::from);
+    let functions = dir.clone().map(|dir| Arc::new(Functions::new(dir)));
     let engine = compiler(small, counts_depth, functions.clone()).map_err(|e| machine(&e))?;
     if is_bounded {
         for (resource, most) in [(Resource::Cpu, seconds_max(&component)), (Resource::Data, DATA_BYTES_MAX)] {
@@ -228,11 +232,18 @@ fn work_within(is_bounded: bool, small: bool, counts_depth: bool) -> Result<(), 
             setrlimit(resource, Rlimit { current, maximum: hard }).map_err(|e| machine(&e))?;
         }
     }
-    let component = counted(component.into(), counts_depth).map_err(WorkerError::Module)?;
-    let code = engine.precompile_component(&component).map_err(|e| WorkerError::Module(format!("{e:#}")))?;
-    if let Some(functions) = functions {
-        functions.write().map_err(|e| machine(&e))?;
-    }
+    let compile = |component: &[u8]| {
+        let component = counted(component.into(), counts_depth).map_err(WorkerError::Module)?;
+        let code = engine.precompile_component(&component).map_err(|e| WorkerError::Module(format!("{e:#}")))?;
+        functions.as_ref().map_or(Ok(()), |functions| functions.write()).map_err(|e| machine(&e))?;
+        Ok(code)
+    };
+    let reused = dir.and_then(|dir| {
+        let code = Template::of(&component)?.code(&dir, &engine, counts_depth, |template| compile(template).ok());
+        code.transpose()
+    });
+    // If the template is invalid, this reports the error with the offsets of the original.
+    let code = reused.transpose().map_err(|e| machine(&e))?.map_or_else(|| compile(&component), Ok)?;
     let mut out = io::stdout().lock();
     out.write_all(&code).and_then(|()| out.flush()).map_err(|e| machine(&e))
 }
