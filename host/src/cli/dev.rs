@@ -1,6 +1,8 @@
 //! `raftlet dev`: builds a project's module, runs it on a single-node cluster, and redeploys it whenever a source file
 //! changes. The cluster is a `raftlet cluster start` child process, and its data survives reloads and restarts.
 
+mod js;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -17,6 +19,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
+use self::js::JsBuilder;
 use super::cluster::dir::ClusterDir;
 use super::cluster::ports::First;
 use super::local::{AccessArgs, AdminArgs};
@@ -35,7 +38,7 @@ const SOURCES: [&str; 15] =
     ["rs", "toml", "proto", "sql", "html", "css", "json", "js", "cjs", "mjs", "jsx", "ts", "cts", "mts", "tsx"];
 /// Light optimization costs rustc little time and makes the module smaller, so the node compiles it sooner.
 const PROFILE: [&str; 2] = ["profile.dev.opt-level=1", "profile.dev.debug=false"];
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Run a project on a single-node cluster and reload it when a source file changes
 ///
@@ -73,7 +76,8 @@ pub async fn run(args: DevArgs) -> anyhow::Result<()> {
     header(&founding.settings)?;
     let mut signals = EndSignals::new()?;
     let data = data(&project, fresh)?;
-    let mut dev = Dev { project, is_js, ports, data, founding, cluster: None, routes: Vec::new(), read: Vec::new() };
+    let js = is_js.then(JsBuilder::default);
+    let mut dev = Dev { project, js, ports, data, founding, cluster: None, routes: Vec::new(), read: Vec::new() };
     tokio::select! {
         ended = dev.work() => return ended,
         _ = signals.next() => {}
@@ -108,7 +112,8 @@ fn data(project: &Path, fresh: bool) -> anyhow::Result<PathBuf> {
 
 struct Dev {
     project: PathBuf,
-    is_js: bool,
+    /// None for a Rust project.
+    js: Option<JsBuilder>,
     ports: First,
     data: PathBuf,
     /// Settings that the next deployment must apply. They are sent even after a bootstrap that included them, because that
@@ -128,7 +133,11 @@ impl Dev {
         loop {
             // The first build has no save time to report.
             let (seen, saved) = (self.newest(), self.cluster.as_ref().map(|_| Instant::now()));
-            match if self.is_js { self.build_js().await? } else { self.build().await? } {
+            let built = match &mut self.js {
+                Some(js) => js.build(&self.project).await?,
+                None => self.build().await?,
+            };
+            match built {
                 None if self.cluster.is_none() => complain("The build failed. Waiting for changes"),
                 None => complain("The build failed; the previous version keeps running. Waiting for changes"),
                 Some(module) => {
@@ -139,6 +148,9 @@ impl Dev {
                         complain_lines(format_args!("{why:#}"));
                     }
                 }
+            }
+            if let Some(js) = &mut self.js {
+                js.prepare().await;
             }
             while self.newest() == seen {
                 self.check_node()?;
@@ -170,19 +182,6 @@ impl Dev {
         )?;
         self.read = read_for(&module);
         Ok(Some(module))
-    }
-
-    /// Returns the module's path, or `None` if the build failed. npm prints the errors.
-    async fn build_js(&self) -> anyhow::Result<Option<PathBuf>> {
-        let mut build = Command::new("npm");
-        build.args(["run", "--silent", "build"]).env("NODE_ENV", "development");
-        build.current_dir(&self.project).stdin(Stdio::null()).kill_on_drop(true);
-        if !build.status().await.context("cannot run npm; install Node.js and add it to PATH")?.success() {
-            return Ok(None);
-        }
-        let package: Value = serde_json::from_slice(&fs::read(self.project.join("package.json"))?)?;
-        let name = package["name"].as_str().context("package.json has no \"name\" field")?;
-        Ok(Some(self.project.join("dist").join(format!("{name}.wasm"))))
     }
 
     /// Deploys the module, and prints its routes if they changed.
