@@ -55,14 +55,16 @@ fn both_sdks_use_the_cryptography_of_the_host() {
     hono_middleware(client, &vectors);
     digests(client);
     webhooks(client);
-    javascript_runtime(&format!("http://{}/js", cluster.address(1)));
+    javascript_runtime(&format!("http://{}/js", cluster.address(1)), admin);
 }
 
-fn javascript_runtime(module_url: &str) {
+fn javascript_runtime(module_url: &str, admin: &str) {
     let output = Command::new(needs::program(needs::NODE, "node"))
         .args(["--import", "../register.js", "checks/cluster.js"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../wit/js/sample"))
         .env("MODULE_URL", module_url)
+        .env("ADMIN", admin)
+        .env("RAFTLET", paths::raftlet())
         .output()
         .expect("Node.js starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));

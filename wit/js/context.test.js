@@ -4,7 +4,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { ownBytes, replacements } from './globals.js';
+import { enterTopLevel, ownBytes, replacements } from './globals.js';
 import { TestHost } from './test.js';
 
 test('a caller may be in groups', async () => {
@@ -20,6 +20,7 @@ test("console.error logs an error's message, which QuickJS leaves out of its sta
   /** @type {string[]} */
   const lines = [];
   const { console } = Object.fromEntries(replacements((_, message) => lines.push(message)).map(([, name, value]) => [name, /** @type {any} */ (value)]));
+  enterTopLevel();
   console.error(Object.assign(new TypeError('no seat'), { stack: '    at book (index.js:1)' }));
   console.error(Object.assign(new TypeError('no seat'), { stack: 'TypeError: no seat\n    at book (index.js:1)' }));
   assert.deepEqual(lines, Array(2).fill('TypeError: no seat\n    at book (index.js:1)'));

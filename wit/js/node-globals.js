@@ -154,12 +154,12 @@ function installRuntime(isBundled) {
   });
 }
 
-/** The default exports of the modules that `register.js` has bundled. */
-const bundled = new WeakSet();
+/** The modules that `register.js` has bundled, by their default export. */
+export const bundledModules = new WeakMap();
 
 /**
  * A bundle calls this first, and the result last.
- * @returns {(machine?: object) => void}
+ * @returns {(module?: { default?: object }) => void}
  */
 export function beginTopLevel() {
   const undo = [installRequest(() => {}), installRuntime(true)].reverse();
@@ -167,8 +167,8 @@ export function beginTopLevel() {
   enterTopLevel();
   // In case the top level throws.
   queueMicrotask(uninstall);
-  return (machine) => {
-    if (machine) bundled.add(machine);
+  return (module) => {
+    if (module?.default) bundledModules.set(module.default, module);
     uninstall();
   };
 }
@@ -179,7 +179,7 @@ export function beginTopLevel() {
  */
 export async function inModule(machine, log, work) {
   await new Promise((resolve) => setImmediate(resolve));
-  const isBundled = bundled.has(machine);
+  const isBundled = bundledModules.has(machine);
   const [uninstallRequest, uninstallRuntime] = [installRequest(log), installRuntime(isBundled)];
   try {
     return await new Promise((resolve, reject) => {

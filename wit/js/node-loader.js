@@ -29,7 +29,7 @@ export async function load(url, context, next) {
   if (!url.startsWith('file:') || fileURLToPath(url) !== main) return next(url, context);
   const [file, globals] = [main, new URL('node-globals.js', import.meta.url).href].map((text) => JSON.stringify(text));
   const { outputFiles } = await build({
-    stdin: { contents: `import machine from ${file}; export * from ${file}; export default machine; endTopLevel$(machine);`, resolveDir: dirname(main) },
+    stdin: { contents: `import * as all from ${file}; export * from ${file}; export default all.default; endTopLevel$(all);`, resolveDir: dirname(main) },
     banner: { js: `import { beginTopLevel as beginTopLevel$ } from ${globals}; const endTopLevel$ = beginTopLevel$();` },
     bundle: true,
     write: false,

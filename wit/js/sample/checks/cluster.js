@@ -1,8 +1,10 @@
 // Compares three runtimes: the built module at MODULE_URL, the same module under the test host, and Node.js. `tests/tests/cryptography.rs`
 // runs it in the parent directory: `node --import ../register.js checks/cluster.js`.
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
+import { setTimeout } from 'node:timers/promises';
 import { exportJWK, generateKeyPair, SignJWT } from 'jose';
 import { TestHost } from '../../test.js';
 import * as sample from '../index.js';
@@ -130,5 +132,24 @@ test("packages that can't work name what is missing", async () => {
     const [intlFormat, encrypt] = await probe(send, 'unsupported', ['intlFormat', 'encrypt']);
     assert.match(intlFormat, /Intl is not defined/);
     assert.match(encrypt, /AES-GCM is not supported/);
+  }
+});
+
+test(`the store equals a map, and what is missing is undefined (RAFTLET_SEED=${SEED})`, async () => {
+  for (const [runtime, send] of RUNTIMES) {
+    for (let run = 0; run < 6; run++) assert.equal(await (await send(`/store/${SEED + run}`, { method: 'POST' })).text(), '["undefined","undefined"]', runtime);
+  }
+});
+
+test('the log has the request, the message and the position of an exception', { timeout: 60_000 }, async () => {
+  const source = readFileSync(new URL('failing.js', import.meta.url), 'utf8').split('\n');
+  const cases = { caught: ['GET', 'RangeError: lone'], package: ['GET', 'expected string'], value: ['POST', 'scores/ann'], silent: ['GET', 'TypeError'] };
+  for (const [name, [method, message]] of Object.entries(cases)) {
+    assert.equal((await built(`/failing/${name}?key=hidden`, { method })).status, 500);
+    const entry = () => execFileSync(process.env.RAFTLET, ['module', 'logs', '--admin', process.env.ADMIN], { encoding: 'utf8' }).split(`${method} /checks/failing/${name} failed: `)[1];
+    while (!entry()) await setTimeout(50);
+    const line = source.findIndex((text) => text.endsWith(`// ${name}`)) + 1;
+    assert.match(entry(), new RegExp(`^[^]*${message}[^]*checks/failing\\.js:${line}:\\d+`));
+    assert.doesNotMatch(entry(), /hidden|user\.js/);
   }
 });

@@ -1,0 +1,25 @@
+// One step of a migration. Built modules (`adapter.js`) and tests (`test.js`) share this code.
+import { beginReporting } from './exceptions.js';
+import { enter } from './globals.js';
+import { Store } from './store.js';
+import { toJson } from './values.js';
+/**
+ * @import { Host } from 'source/index'
+ * @import { Module } from './test.js'
+ */
+
+/**
+ * Calls the module's `migrate`. Cursors are JSON: `cursor` is undefined in the first step, and so is the result of the last one.
+ * `batch.timeMs` is undefined if the host has given no time.
+ * @type {(module: Module, host: Host, batch: Parameters<typeof enter>[0], fromSchema: number, cursor?: string) => Promise<string | undefined>}
+ */
+export async function migrationStep({ migrate }, host, batch, fromSchema, cursor) {
+  beginReporting('migrate');
+  if (typeof migrate !== 'function') throw new Error(`the module can't read data of schema ${fromSchema}: export a function migrate`);
+  enter(batch, 0, host.setting);
+  const next = await migrate(fromSchema, { store: new Store(host), cursor: cursor === undefined ? undefined : JSON.parse(cursor) });
+  if (next === undefined || next === null || next === false) return undefined;
+  // As a cursor, `store.page` would take it for the start, and every record would be converted again.
+  if (next === '') throw new TypeError('migrate returned an empty string; return null to end the migration, or another cursor to continue it');
+  return toJson(next, () => 'the cursor that migrate returned');
+}

@@ -1,0 +1,211 @@
+// The store that handlers and migrations receive.
+import { advancePast, cursorOf, decodeKey, encodeKey, halves, keyOfCursor, rangesOf } from './keys.js';
+import { Problem } from './problem.js';
+import { deleting } from './session.js';
+import { decoder, utf8 } from './text.js';
+import { toJson } from './values.js';
+/**
+ * @import * as raftlet from './index.js'
+ * @import { Range } from './keys.js'
+ * @import { Entry, Host, Part, Scheduled } from 'source/index'
+ */
+
+const SCAN_ENTRIES_MAX = 1_000;
+/** The default and the maximum page size. */
+const [LIMIT, LIMIT_MAX] = [100, 1_000];
+const SCAN_BYTES_MAX = 1 << 20;
+/** Scanning this many keys costs about as much as a few rounds of bisection. */
+const SKIP_SCANNED_MAX = 64;
+/** A login looks for its account among this many of the keys that the request has used. */
+const USED_KEYS_MAX = 64;
+
+const parse = (/** @type {Uint8Array} */ json) => JSON.parse(decoder.decode(json));
+
+/** Values by key, in the order of the keys. See `index.d.ts`. */
+export class Store {
+  #host;
+  /**
+   * The first keys that the request has read or written, for `session.js`.
+   * @type {string[]}
+   */
+  _usedKeys = [];
+
+  /** @param {Host} host */
+  constructor(host) {
+    this.#host = host;
+  }
+
+  /** @type {raftlet.Store['get']} */
+  get(key) {
+    if (this._usedKeys.length < USED_KEYS_MAX) this._usedKeys.push(key);
+    const bytes = this.#host.store.get(encodeKey(key));
+    // In a built module, the host's functions return null for none.
+    return bytes ? parse(bytes) : undefined;
+  }
+
+  /** @type {raftlet.Store['put']} */
+  put(key, value) {
+    const text = toJson(value, () => `the value of the key ${JSON.stringify(String(key))}`);
+    if (this._usedKeys.length < USED_KEYS_MAX) this._usedKeys.push(key);
+    if (this.#host.part) this.#note(key);
+    this.#host.store.set(encodeKey(key), utf8.encode(text));
+  }
+
+  /**
+   * Reads a value without parsing it, for `tasks-stored.js`.
+   * @type {(key: string) => Uint8Array | undefined}
+   */
+  _getBytes(key) {
+    return this.#host.store.get(encodeKey(key)) ?? undefined;
+  }
+
+  /**
+   * Writes a value that is already JSON, for `tasks-stored.js`.
+   * @type {(key: string, json: Uint8Array) => void}
+   */
+  _putBytes(key, json) {
+    if (this.#host.part) this.#note(key);
+    this.#host.store.set(encodeKey(key), json);
+  }
+
+  /** @type {raftlet.Store['delete']} */
+  delete(key) {
+    deleting(this, String(key));
+    if (this.#host.part) this.#note(key);
+    return this.#host.store.delete(encodeKey(key));
+  }
+
+  /** @type {raftlet.Store['list']} */
+  list(options = {}) {
+    const found = new Map();
+    for (const { key, value } of this.#read(this.#select(options), options.limit ?? Infinity)) found.set(decodeKey(key), parse(value));
+    return found;
+  }
+
+  /** @type {raftlet.Store['keys']} */
+  keys(options = {}) {
+    return this.#read(this.#select(options), options.limit ?? Infinity, false).map(({ key }) => decodeKey(key));
+  }
+
+  /** @type {raftlet.Store['count']} */
+  count(options = {}) {
+    // Written so, because `bundle.js` looks for modules that call it.
+    const { count } = this.#host.store;
+    return Math.max(rangesOf(options).reduce((sum, range) => sum + Number(count(range)), -skipOf(options)), 0);
+  }
+
+  /** @type {raftlet.Store['first']} */
+  first(options = {}) {
+    const [entry] = this.#read(this.#select(options), 1);
+    return entry && parse(entry.value);
+  }
+
+  /** @type {raftlet.Store['page']} */
+  page(options = {}, paging = {}) {
+    const [asked, after] = [String(paging.limit ?? LIMIT), String(paging.after ?? '')];
+    if (!/^\d+$/.test(asked)) throw new Problem(400, 'limit must be a number');
+    const limit = Math.min(Math.max(Number(asked), 1), LIMIT_MAX);
+    const ranges = this.#select(options);
+    if (after) for (const range of ranges) advancePast(range, keyOfCursor(options, after));
+    // One more shows that there is a next page.
+    const found = this.#read(ranges, limit + 1);
+    const items = found.slice(0, limit).map(({ value }) => parse(value));
+    const next = found.length > limit ? cursorOf(options, found[limit - 1].key) : null;
+    return next && limit === LIMIT_MAX ? { items, next, limit } : { items, next };
+  }
+
+  /**
+   * Returns the ranges that the options select, without the keys that they skip.
+   * @type {(options: raftlet.RangeOptions) => Range[]}
+   */
+  #select(options) {
+    const { count } = /** @type {Partial<Host['store']>} */ (this.#host.store);
+    let [ranges, left] = [rangesOf(options), skipOf(options)];
+    // Drop whole ranges by their size, and split the one in which the skipped keys end.
+    while (count && left > SKIP_SCANNED_MAX && ranges.length) {
+      const [range, ...others] = ranges;
+      const size = Number(count(range));
+      if (size <= left) [ranges, left] = [others, left - size];
+      else {
+        const [first, last] = [range.order, range.order === 'ascending' ? 'descending' : 'ascending'].map((order) => this.#read([/** @type {Range} */ ({ ...range, order })], 1, false)[0].key);
+        ranges = [...halves(range, first, last), ...others];
+      }
+    }
+    if (left) this.#read(ranges, left, false);
+    return ranges;
+  }
+
+  /**
+   * Reads entries, and narrows the ranges to what follows them.
+   * @type {(ranges: Range[], limit: number, needsValues?: boolean) => Entry[]}
+   */
+  #read(ranges, limit, needsValues = true) {
+    const { scan, scanHeads } = this.#host.store;
+    /** @type {Entry[]} */
+    const found = [];
+    for (const range of ranges) {
+      while (found.length + 1 <= limit) {
+        const most = Math.floor(Math.min(limit - found.length, SCAN_ENTRIES_MAX));
+        const entries = needsValues || !scanHeads ? scan(range, most, SCAN_BYTES_MAX) : scanHeads(range, most, SCAN_BYTES_MAX, 0);
+        if (!entries.length) break;
+        found.push(...entries);
+        advancePast(range, entries[entries.length - 1].key);
+      }
+    }
+    return found;
+  }
+
+  /** @type {raftlet.Store['attempt']} */
+  attempt(work) {
+    return this.savepoint(work);
+  }
+
+  /** @type {raftlet.Store['savepoint']} */
+  savepoint(work) {
+    const host = this.#host;
+    /** @type {[outer: Part | undefined, part: Part]} */
+    const [outer, part] = [host.part, { before: [], scheduled: [] }];
+    const keep = (/** @type {any} */ value) => {
+      host.part = outer;
+      if (outer) outer.before = outer.before.concat(part.before);
+      for (const request of part.scheduled) schedule(host, request);
+      return value;
+    };
+    const undo = (/** @type {unknown} */ error) => {
+      host.part = outer;
+      for (const [key, value] of part.before.reverse()) value ? host.store.set(key, value) : host.store.delete(key);
+      throw error;
+    };
+    host.part = part;
+    /** @type {any} */
+    let done;
+    try {
+      done = work();
+    } catch (error) {
+      undo(error);
+    }
+    return done instanceof Promise ? /** @type {any} */ (done.then(keep, undo)) : keep(done);
+  }
+
+  /**
+   * Adds a key's current value to the undo log of the open savepoint.
+   * @param {string} key
+   */
+  #note(key) {
+    const at = encodeKey(key);
+    this.#host.part?.before.push([at, this.#host.store.get(at)]);
+  }
+}
+
+/** @param {raftlet.RangeOptions} options */
+function skipOf(options) {
+  const number = Number(options.skip ?? 0);
+  if (!Number.isInteger(number) || number < 0) throw new Problem(400, 'skip must be an integer that is not negative');
+  return number;
+}
+
+/**
+ * Inside a savepoint, scheduled requests are buffered, because the host can't roll them back separately.
+ * @type {(host: Host, request: Scheduled) => unknown}
+ */
+export const schedule = ({ part, schedule }, request) => (part ? part.scheduled.push(request) : schedule.put(...request));
