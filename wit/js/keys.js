@@ -66,7 +66,7 @@ const endsWithHalfPair = (/** @type {string} */ text) => (text.charCodeAt(text.l
  */
 export function rangesOf(options) {
   const [prefix, excluded] = [prefixOf(options), boundOf(options.startAfter)];
-  const [start, end] = [later(boundOf(options.start), excluded && after(excluded)), boundOf(options.end)];
+  const [start, end] = [later(boundOf(options.start), excluded && after(excluded)), boundOf(options.end === '' ? undefined : options.end)];
   /** @type {(first: Uint8Array, last: Uint8Array) => Range} */
   const between = (first, last) => ({ start: later(first, start), end: earlier(behind(last), end), order: options.reverse ? 'descending' : 'ascending' });
   const bytes = encodeKey(prefix);

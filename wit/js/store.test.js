@@ -43,7 +43,7 @@ test('put rejects what JSON would lose, and names the key', () =>
   inCommand(({ store, context }) => {
     const cycle = [];
     cycle.push(cycle);
-    for (const lost of [NaN, -Infinity, 1n, new Date(NaN), new Map([[1, 2]]), new Set(), Uint8Array.of(1), new ArrayBuffer(1), /a/, Promise.resolve(), cycle, { toJSON: () => [NaN] }]) {
+    for (const lost of [NaN, -Infinity, 1n, new Date(NaN), new Map([[1, 2]]), new Set(), new ArrayBuffer(1), /a/, Promise.resolve(), cycle, { toJSON: () => [NaN] }]) {
       for (const value of [lost, { a: [lost] }]) assert.throws(() => store.put('a/b', value), /the key "a\/b" can't be serialized/);
     }
     for (const value of [undefined, () => {}]) assert.throws(() => store.put('a/b', value), /"a\/b"/);

@@ -1,12 +1,12 @@
 // Converts stored values and migration cursors to JSON, and rejects those whose content `JSON.stringify` would silently lose.
 
-/** What such a value leaves in the JSON: for a number, for an object with hidden content, for a typed array, and for a module's promise. */
-const TRACES = ['null', '{}', '{"0":', '{"_state":'];
+/** What such a value leaves in the JSON: for a number, for an object with hidden content, and for a module's promise. */
+const TRACES = ['null', '{}', '{"_state":'];
 /** @type {[types: RegExp, advice: string][]} */
 const ADVICE = [
   [/^Map$/, 'convert it with Object.fromEntries'],
   [/^Set$/, 'convert it with Array.from'],
-  [/^(Uint8Array|ArrayBuffer)$/, 'convert it to a string with toBase64 of Uint8Array'],
+  [/^ArrayBuffer$/, 'convert it to a string with toBase64 of Uint8Array'],
   [/^Promise$/, 'await it'],
 ];
 
@@ -17,7 +17,8 @@ const ADVICE = [
 function lostType(object) {
   const type = Object.prototype.toString.call(object).slice('[object '.length, -1);
   if (['Object', 'Array', 'Number', 'String', 'Boolean'].includes(type)) return undefined;
-  if (!ArrayBuffer.isView(object) && type !== 'Promise' && Object.keys(object).length) return undefined;
+  // A typed array becomes an object with all its elements.
+  if (type.endsWith('Array') || (type !== 'Promise' && Object.keys(object).length)) return undefined;
   return `of type ${type}; ${ADVICE.find(([types]) => types.test(type))?.[1] ?? 'convert it to plain data'}`;
 }
 

@@ -54,7 +54,7 @@ pub enum Feature {
     ModuleDigests,
     /// Modules can update their indexes after a deployment, restore or upgrade, and reject requests until they have.
     Maintenance,
-    /// A migration is told the time, stays within the store's quota, and is never resumed under another schema.
+    /// A migration has the time and random numbers of its own, stays within the store's quota, and is never resumed under another schema.
     StrictMigrations,
     /// Operators can change a module's data.
     DataChanges,

@@ -112,7 +112,7 @@ impl Mount {
             deleted.iter().for_each(|(table, keys)| delete_entries(&mut *store, table, keys));
             if !records.is_empty() {
                 let (lines, records): (Vec<u64>, Vec<_>) = records.into_iter().unzip();
-                let context = mount.step_context(now, now.log_id.index);
+                let context = mount.step_context(now, 0);
                 let (result, returned) = mount.module.program.change_records(&records, order.force, &context, store)?;
                 store = returned;
                 let line = |position: u32| lines.get(position as usize).copied().unwrap_or(0);

@@ -97,7 +97,8 @@ impl Mount {
         let is_start = matches!(call, MaintenanceCall::Start { .. });
         // Even a full store has to be able to note which indexes aren't ready.
         let bytes_max = self.bytes_max(now, if is_start { RESERVE_BYTES } else { 0 }, RESERVE_BYTES);
-        let (context, program) = (self.step_context(now, now.log_id.index), self.module.program.clone());
+        let (context, program) =
+            (self.step_context(now, u64::MAX - before.steps - u64::from(!is_start)), self.module.program.clone());
         let result = self.step(bytes_max, |store| {
             let (result, store) = program.maintain(call, &context, store)?;
             Ok((result.and_then(bounded), store))

@@ -10,14 +10,18 @@ use crate::EntryContext;
 use crate::overlay::{Overlay, Writes};
 
 impl Mount {
-    /// Steps with different numbers get different random bytes.
+    /// `number` tells apart the steps of a rehearsal, which have no entries of their own.
     pub(super) fn step_context(&self, now: &EntryContext, number: u64) -> StepContext {
+        let is_strict = now.has(Feature::StrictMigrations);
+        let (number, index) = (number.to_le_bytes(), now.log_id.index.to_le_bytes());
+        let parts: [&[u8]; 3] = [b"step", &number, &index];
         let of_step = |own: Secrets| match own.randomness {
             Randomness::None => own,
-            _ => Secrets { randomness: Randomness::Seeded(own.key.derive(&[b"step", &number.to_le_bytes()])), ..own },
+            _ => {
+                Secrets { randomness: Randomness::Seeded(own.key.derive(&parts[..2 + usize::from(is_strict)])), ..own }
+            }
         };
-        let time_ms = now.has(Feature::StrictMigrations).then_some(now.time_ms);
-        StepContext { time_ms, own: now.secrets_of(self).map(of_step) }
+        StepContext { time_ms: is_strict.then_some(now.time_ms), own: now.secrets_of(self).map(of_step) }
     }
 
     /// How large a step may make the store: its present size plus `growth`, or its quota plus `excess`.

@@ -29,7 +29,7 @@ export function checkStore(store, seed, writes, queries) {
   for (let query = 0; query < queries; query++) {
     const [prefix, start, startAfter, end] = [2, 5, 5, 5].map((odds) => (below(odds) ? undefined : anyKey(2)));
     const options = { prefix, start, startAfter, end, reverse: below(2) === 0, skip: [undefined, below(3), below(model.size + 9)][below(3)] };
-    const isWithin = (key) => (start === undefined || byCodePoints(key, start) >= 0) && (startAfter === undefined || byCodePoints(key, startAfter) > 0) && (end === undefined || byCodePoints(key, end) < 0);
+    const isWithin = (key) => (start === undefined || byCodePoints(key, start) >= 0) && (startAfter === undefined || byCodePoints(key, startAfter) > 0) && (!end || byCodePoints(key, end) < 0);
     const selected = sorted.filter((key) => key.startsWith(prefix ?? '') && isWithin(key));
     const keys = (options.reverse ? selected.reverse() : selected).slice(options.skip);
     const [values, limit] = [keys.map((key) => model.get(key)), below(5)];
