@@ -32,6 +32,8 @@ fn while_lagging<T>(cluster: &Cluster, token: &str, meanwhile: impl FnOnce(u64) 
     cluster.wait_applied(token);
     let leader = cluster.status_by(1, token)["leader_id"].as_u64().expect("a leader");
     let follower = if leader == 3 { 2 } else { 3 };
+    // Opens the follower's connection for forwarding, whose handshake couldn't complete afterwards.
+    assert!(send(cluster, follower, &Call::new("PUT /still/kv/earlier", "").by(Some(token))).is_success());
     cluster.network().set_one_way(leader, follower, Flow::Held);
     let done = meanwhile(follower);
     cluster.network().heal();

@@ -204,7 +204,23 @@ fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
         &["exceed its quota", "none of these lines was imported"],
     );
 
+    // A rollback goes ahead although the quota stops it early. It knows all the same which indexes it has to change.
     deploy(&cluster, 1, &["--limit", "store_bytes_max=0"]);
+    deploy(&cluster, 2, &[]);
+    maintained(&cluster);
+    cluster.cli(&[&["module", "deploy", &users(cluster.directory(), 1)], &full[..]].concat());
+    wait::until("the quota stops it", wait::LONG, || {
+        cluster.cli(&["module", "list"]).contains("has stopped").then_some(())
+    });
+    assert_eq!(
+        ["email", "name", "parity"].map(|index| get(&cluster, &format!("/by/{index}/0")).status),
+        [503, 503, 200]
+    );
+
+    deploy(&cluster, 1, &["--limit", "store_bytes_max=0", "--limit", "key_bytes_max=8KiB"]);
+    maintained(&cluster);
+    let long = |bytes| post(&cluster, "/users", &json!([{ "id": 1, "email": "x".repeat(bytes), "name": "" }])).status;
+    assert_eq!([long(5_000), long(9_000)], [200, 422]);
     says(&cluster.cli(&["module", "restore", &backup]), &[r#"index "name" of table "users": add 3000 entries"#]);
     maintained(&cluster);
     assert_eq!(get(&cluster, "/by/name/2999").json(), json!([3_000, [999]]));
@@ -304,6 +320,9 @@ fn an_export_imports_into_an_empty_module_with_the_same_result() {
         &cluster.cli(&["data", "list", "--table", "users", "--limit", "1"]),
         &["users", r#" 1 "#, "User1@example.com"],
     );
+    let first =
+        file(&cluster, "listed.ndjson", cluster.cli(&["data", "list", "--table", "users", "--prefix", "1", "--json"]));
+    says(&cluster.cli(&["data", "import", &first, "--table", "users"]), &["imported 1 item"]);
     fails(&cluster, &["data", "get", "--table", "user", "1"], &["has no table \"user\"; its tables: ", "users"]);
     fails(&cluster, &["data", "get", "--table", "users", "ann"], &["an integer (u64)"]);
     fails(&cluster, &["data", "list", "--at", "/nowhere"], &["/same"]);
@@ -333,6 +352,14 @@ fn an_import_with_bad_lines_names_them_and_changes_nothing() {
             "record 9999 of table \"users\" doesn't exist",
         ),
         (json!({ "table": "user", "record": user(4) }).to_string(), "no table \"user\"; its tables: "),
+        (
+            json!({ "table": "prices", "record": { "shop": "", "article": 1, "euros": null } }).to_string(),
+            "null in place of a float",
+        ),
+        (
+            json!({ "raftlet_export": 1, "module": "users", "schema": 1, "next_command": 1_u64 << 52 }).to_string(),
+            "ahead of this cluster's",
+        ),
         (json!({ "key": "a", "vaule": "b" }).to_string(), "exactly one of"),
         (json!({ "key": "a", "value": "b", "ttl": 1 }).to_string(), "unexpected member \"ttl\""),
         (json!({ "key": "k".repeat(5_000), "value": "" }).to_string(), "the key has 5000 bytes"),
@@ -371,7 +398,16 @@ fn the_records_of_a_module_built_with_a_released_sdk_can_be_read_copied_and_dele
         teas.as_array().map(|teas| teas.iter().map(|tea| &tea["id"]).collect()),
         Some(vec![&json!(4), &json!(2)])
     );
-    let export = file(&cluster, "old.ndjson", cluster.cli(&["data", "export", "--at", "/old"]));
+    let text = cluster.cli(&["data", "export", "--at", "/old"]);
+    let edited = file(&cluster, "edited.ndjson", text.replace("\"item\":\"teapot\"", "\"item\":\"cup\""));
+    fails(&cluster, &["data", "import", &edited, "--at", "/old"], &["whose indexes the module can't update"]);
+    fails(
+        &cluster,
+        &["data", "import", &file(&cluster, "kv.ndjson", r#"{"key":"kb","value":""}"#)],
+        &["internal format"],
+    );
+    let export = file(&cluster, "old.ndjson", text);
+    cluster.cli(&["data", "import", &export, "--at", "/old"]);
     cluster.cli(&["module", "deploy", paths::guest("shop").to_str().expect("text"), "--at", "/new"]);
     cluster.cli(&["data", "import", &export, "--at", "/new"]);
     assert_eq!(get(&cluster, "/new/items/tea").json(), teas);

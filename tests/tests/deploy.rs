@@ -143,10 +143,29 @@ fn a_migration_that_fails_changes_nothing() {
     let named = cluster.directory().join("named.wasm");
     fs::write(
         &named,
-        wat::parse_str(r#"(module (func i32.add) (@custom "raftlet-module" "\01\00\00\00other"))"#).unwrap(),
+        wat::parse_str(r#"(module (func i32.add) (@custom "raftlet:module" "\01\00\00\00other"))"#).unwrap(),
     )
     .unwrap();
     refused(&module(&cluster, 2, &["deploy", named.to_str().unwrap()]), "so \"other\" can't be deployed there");
+}
+
+#[test]
+fn a_stuck_migration_resumes_when_its_cause_is_deleted() {
+    let cluster = counters(1, &[]);
+    // The first step ends before the counter that stops the migration.
+    let line = |name: String| format!("{{\"method\":\"POST\",\"path\":\"/counter/{name}\",\"body\":\"1\"}}\n");
+    let lines: String = (0..1_000).map(|n| format!("c{n}")).chain(["refuse".into()]).map(line).collect();
+    cluster
+        .client(1)
+        .request("POST", "/_/batch", &[("content-type", "application/x-ndjson")], lines.as_bytes())
+        .unwrap();
+    done(&deploy(&cluster, 1, "counter2", &[]));
+    let is_stuck = || cluster.cli(&["module", "list"]).contains("is stuck").then_some(());
+    wait::until("the migration is stuck", PROGRESS_WITHIN, is_stuck);
+    assert!(!done(&deploy(&cluster, 1, "counter2", &[])).contains("nothing has changed"));
+    wait::until("it is stuck again", PROGRESS_WITHIN, is_stuck);
+    cluster.cli(&["data", "delete", "refuse"]);
+    wait_migrated(&cluster, 1);
 }
 
 #[test]

@@ -48,7 +48,7 @@ test('the clock, Math.random and a caught request for random bytes at the top le
   const { cwd, status, stderr } = build(t, 'export const schema = 258; const made = [new Date(), Math.random()]; try { crypto.randomUUID(); } catch {}', 'made');
   assert.equal(status, 0);
   assert.match(stderr, /^warning: .*clock.*\nwarning: .*Math\.random.*\nwarning: .*random bytes.*\n$/);
-  assert.ok(readFileSync(join(cwd, 'dist/built.wasm'), 'latin1').endsWith('\0\x18\x0eraftlet-module\x02\x01\0\0built'));
+  assert.ok(readFileSync(join(cwd, 'dist/built.wasm'), 'latin1').endsWith('\0\x18\x0eraftlet:module\x02\x01\0\0built'));
 });
 
 test('for `raftlet dev`, one process builds each version and survives errors', async (t) => {

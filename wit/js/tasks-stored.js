@@ -161,7 +161,7 @@ export class Table {
     let json = stateJson(state, null);
     const wanted = json.length + leaseBytes + RESERVE_BYTES;
     if (!task.capacity) task.capacity = wanted;
-    else if (json.length + leaseBytes > task.capacity) task.capacity += this.#take(Math.min(wanted - task.capacity, VALUE_BYTES_MAX - bytesOf(task)));
+    else if (json.length + leaseBytes > task.capacity) task.capacity += this.#take(Math.min(wanted - task.capacity, this.#valueBytesMax() - bytesOf(task)));
     let width = task.capacity;
     if (leaseBytes && state.claim && state.due_ms !== null && stateJsonWithin(state, 0).length + leaseBytes <= width) {
       this.setLease(id, state.due_ms, state.claim);
@@ -172,6 +172,10 @@ export class Table {
     if (task.indexedAt) this.#store.delete(task.indexedAt);
     task.indexedAt = this.#indexKey(id, state.due_ms);
     this.#store.put(task.indexedAt, id);
+  }
+
+  #valueBytesMax() {
+    return Number(this.#context.setting('raftlet:sizes')?.split('/')[1] ?? VALUE_BYTES_MAX);
   }
 
   /** Returns how many of these bytes the store's quota allows. */

@@ -69,6 +69,16 @@ pub struct NewModule {
     pub basis: Option<u64>,
 }
 
+/// Rejects a command number from outside that is implausibly far ahead of the cluster's. When its module is removed, all
+/// later modules count on from it, and their numbers must stay exact in JavaScript.
+pub(super) fn check_command_number(number: u64, of_cluster: u64) -> Result<(), String> {
+    const LEAD_MAX: u64 = 1 << 44;
+    if number.saturating_sub(of_cluster) <= LEAD_MAX {
+        return Ok(());
+    }
+    Err(format!("its command number, {number}, is more than {LEAD_MAX} ahead of this cluster's"))
+}
+
 /// Whether this is the active or the previous module.
 pub(super) fn is_known(mount: &Mount, digest: &[u8; 32]) -> bool {
     let known = [Some(&mount.module.active), mount.module.previous.as_ref()];
@@ -167,12 +177,12 @@ impl Deployer {
         let mut activation = self.activation(&new)?;
         let NewModule { module, reach, chosen, basis, .. } = new;
         let reach = self.view.borrow().reach(&activation.path, &reach)?;
-        // Deploying the same module again repeats maintenance that has failed or has warnings.
+        // Deploying the same module again resumes a migration that is stuck, and repeats maintenance that needs it.
         let restarts = self
             .view
             .borrow()
             .mount(&activation.path)
-            .is_some_and(|mount| mount.restarts_maintenance(&activation.digest));
+            .is_some_and(|mount| mount.is_stuck() || mount.restarts_maintenance(&activation.digest));
         if self.is_active(&activation, reach.as_ref()) && !restarts {
             return Ok(None);
         }
@@ -239,11 +249,20 @@ impl Deployer {
     ///
     /// # Errors
     /// The backup is invalid, or this cluster can't run its module.
-    pub async fn read_backup(&self, path: &str, backup: Bytes) -> Result<(RestoreOrder, Bytes, u64), String> {
+    pub async fn read_backup(
+        &self,
+        path: &str,
+        backup: Bytes,
+        is_tenants: bool,
+    ) -> Result<(RestoreOrder, Bytes, u64), String> {
         self.view.borrow().check_level(Feature::ModuleRestore.level(), "single-module backups are")?;
         let (compiler, level) = (self.compiler.clone(), self.view.borrow().level);
+        let cluster_number = self.view.borrow().first_command;
         let read = tokio::task::spawn_blocking(move || -> Result<_, String> {
             let loaded = read_module(&backup, level)?;
+            if is_tenants {
+                check_command_number(loaded.header.mounts[0].first_command, cluster_number)?;
+            }
             let activation = &loaded.header.mounts[0].activation;
             let store_bytes = loaded.stores.iter().map(|(store, _)| store.bytes()).sum();
             let module = Bytes::from(loaded.modules).slice(..activation.bytes as usize);

@@ -8,15 +8,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftlet_program::{Compiler, Feature, Limits, LocalFault, Program, STACK_BYTES, Secret, Settings};
-use raftlet_state::{Activation, ClusterSecret, ConsistentState, Replica, RestoreOrder, State};
+use raftlet_state::{Activation, Active, ClusterSecret, ConsistentState, Installed, Replica, RestoreOrder, State};
 use tokio::sync::oneshot;
 
 use super::Deployer;
+use super::deploy::is_known;
 
 /// A longer rehearsal is cut off, and its findings so far are used.
 pub(super) const REHEARSAL_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long one rehearsal runs before others get their turn.
 const TURN: Duration = Duration::from_millis(50);
+/// How many times its quota a store may have when a rehearsal is repeated.
+const QUOTA_EXCESS: u64 = 4;
 
 /// Runs `work` on a thread that has enough stack for modules.
 pub(super) async fn on_thread<T: Send + 'static>(
@@ -75,7 +78,7 @@ impl Deployer {
         starts && program.description().has_maintenance && state.has(Feature::Maintenance)
     }
 
-    /// Returns the last cursor.
+    /// Returns the result for the log entry.
     ///
     /// # Errors
     /// The deployment would be rejected, or would get stuck later. The latter doesn't stop a rollback, or a deployment
@@ -87,26 +90,21 @@ impl Deployer {
         program: Arc<dyn Program>,
     ) -> Result<Vec<u8>, String> {
         let (state, path) = (self.view.borrow().clone(), activation.path.clone());
-        let may_get_stuck = state.mount(&path).is_some_and(|mount| {
-            let is_stuck = mount.migration.as_ref().is_some_and(|migration| migration.failed.is_some())
-                || mount.maintenance().is_some_and(|maintenance| maintenance.failed.is_some());
-            is_stuck || super::deploy::is_known(mount, &activation.digest)
-        });
+        let may_get_stuck =
+            state.mount(&path).is_some_and(|mount| mount.is_stuck() || is_known(mount, &activation.digest));
         let compiler = Arc::new(Precompiled { program, others: self.compiler.clone() });
         on_thread(move || {
-            let mut replica = replica(&state, compiler, Secret::draw());
-            in_turn(|| replica.try_out(activation, module))??;
-            match finish(&mut replica, &path, REHEARSAL_TIME_MAX)? {
-                Err(why) if !may_get_stuck => Err(format!(
-                    "the new version was tried on a copy of the data, and {why}. Nothing has changed at {path}"
-                )),
-                _ => Ok(replica.maintenance_cursor),
-            }
+            let begin = |excess| {
+                let mut replica = replica(&state, compiler.clone(), Secret::draw());
+                in_turn(|| replica.try_out(with_excess(&activation, excess), module.clone()))??;
+                Ok(replica)
+            };
+            rehearse(&path, may_get_stuck, begin)
         })
         .await
     }
 
-    /// Returns the last cursor, or nothing if the module has no maintenance.
+    /// Returns the result for the log entry, or nothing if the module has no maintenance.
     pub(super) async fn rehearse_restore(&self, order: RestoreOrder, backup: Bytes) -> Result<Vec<u8>, String> {
         let (state, compiler) = (self.view.borrow().clone(), self.compiler.clone());
         let has_maintenance =
@@ -115,14 +113,51 @@ impl Deployer {
             return Ok(Vec::new());
         }
         on_thread(move || {
-            let mut replica = replica(&state, compiler, Secret::draw());
-            in_turn(|| replica.try_restore(&order, &backup))??;
+            let begin = |excess| {
+                let mut replica = replica(&state, compiler.clone(), Secret::draw());
+                for mount in replica.state.mounts.iter_mut().filter(|mount| mount.path() == order.path) {
+                    let Installed { active, program, .. } = &*mount.module;
+                    let active =
+                        Active { activation: with_excess(&active.activation, excess), module: active.module.clone() };
+                    Arc::make_mut(mount).module =
+                        Arc::new(Installed { active, program: program.clone(), previous: None });
+                }
+                in_turn(|| replica.try_restore(&order, &backup))??;
+                Ok(replica)
+            };
             // Data that is needed back is restored even if its maintenance will fail.
-            drop(finish(&mut replica, &order.path, REHEARSAL_TIME_MAX)?);
-            Ok(replica.maintenance_cursor)
+            rehearse(&order.path, true, begin)
         })
         .await
     }
+}
+
+/// `begin` makes the change on a new copy, whose quota is that many times the real one.
+fn rehearse(
+    path: &str,
+    may_get_stuck: bool,
+    begin: impl Fn(u64) -> Result<Replica, String>,
+) -> Result<Vec<u8>, String> {
+    let mut replica = begin(1)?;
+    let mut result = finish(&mut replica, path, REHEARSAL_TIME_MAX)?;
+    if let Err(why) = &result {
+        if !may_get_stuck {
+            return Err(format!(
+                "the new version was tried on a copy of the data, and {why}. Nothing has changed at {path}"
+            ));
+        }
+        // If the quota has stopped it, this finds out about the remaining indexes, so that the unchanged ones stay usable.
+        if replica.state.mount(path).is_some_and(|mount| mount.module.active.activation.limits.store_bytes_max > 0) {
+            replica = begin(QUOTA_EXCESS)?;
+            result = finish(&mut replica, path, REHEARSAL_TIME_MAX)?;
+        }
+    }
+    Ok([&[u8::from(result.is_err())], &replica.maintenance_cursor[..]].concat())
+}
+
+fn with_excess(activation: &Activation, factor: u64) -> Activation {
+    let store_bytes_max = activation.limits.store_bytes_max.saturating_mul(factor);
+    Activation { limits: Limits { store_bytes_max, ..activation.limits }, ..activation.clone() }
 }
 
 /// Returns a program that is already compiled, and so leaves the one that was prepared for the real deployment alone.
@@ -137,7 +172,8 @@ impl Compiler for Precompiled {
     }
 
     fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
-        let is_same = *self.program.limits() == limits && blake3::hash(module) == *self.program.digest();
+        let is_same = self.program.limits().without_store() == limits.without_store()
+            && blake3::hash(module) == *self.program.digest();
         if is_same { Ok(self.program.clone()) } else { self.others.compile(module, limits) }
     }
 

@@ -67,6 +67,7 @@ impl EntryPoint {
         state.secrets = SecretSource::new(job.context.own, first_command);
         state.quota.bytes_max = job.context.store_bytes_max;
         state.may_be_unready = Feature::Maintenance.is_enabled_at(job.context.level);
+        state.tells_sizes = state.may_be_unready;
         let mut store = Store::new(self.engine(), state);
         let prepared = host::bound(&mut store);
         if let Some(ticks) = ticks {
@@ -107,6 +108,7 @@ impl EntryPoint {
         let limits = Limits { keys_per_command_max: u64::MAX, ..limits };
         let mut state = HostState::new(Backing::Command(store), limits, settings, Vec::new(), fuel);
         state.meter = meter;
+        state.tells_sizes = context.time_ms.is_some();
         state.secrets = SecretSource::new(context.own, None);
         let mut store = Store::new(self.engine(), state);
         let prepared = host::bound(&mut store).and_then(|()| store.set_fuel(fuel));

@@ -413,6 +413,9 @@ fn get_setting(mut caller: Caller<'_>, (name,): (WasmStr,)) -> wasmtime::Result<
         Some("room") if state.quota.bytes_max > 0 => {
             Some(format!("{}/{}", state.backing.reader()?.bytes(), state.quota.bytes_max))
         }
+        Some("sizes") if state.tells_sizes => {
+            Some(format!("{}/{}", state.limits.key_bytes_max, state.limits.value_bytes_max))
+        }
         Some(name) if let Some(why) = name.strip_prefix("not-ready/").filter(|_| state.may_be_unready) => {
             return Err(Stop::NotReady(why[..why.floor_char_boundary(host::MESSAGE_BYTES_MAX)].into()).into());
         }

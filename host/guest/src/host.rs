@@ -55,6 +55,8 @@ pub(super) struct HostState {
     pub settings: Arc<Settings>,
     pub secrets: SecretSource,
     pub quota: Quota,
+    /// Whether the module can read `raftlet:sizes`.
+    pub tells_sizes: bool,
     /// Whether the module may end a request with `raftlet:not-ready`.
     pub may_be_unready: bool,
     /// Total size of the instance's memories.
@@ -127,6 +129,7 @@ impl HostState {
             settings,
             secrets,
             quota: Quota::default(),
+            tells_sizes: false,
             may_be_unready: false,
             memory_bytes: 0,
             last_error: None,

@@ -186,7 +186,7 @@ pub fn encode(core: &[u8]) -> Result<Vec<u8>, ModuleError> {
 pub(super) fn declared(module: &[u8]) -> Declared {
     let identity = Parser::new(0).parse_all(module).map_while(Result::ok).find_map(|payload| {
         let Payload::CustomSection(section) = payload else { return None };
-        let (schema, name) = section.data().split_first_chunk().filter(|_| section.name() == "raftlet-module")?;
+        let (schema, name) = section.data().split_first_chunk().filter(|_| section.name() == "raftlet:module")?;
         Some((str::from_utf8(name).ok()?.to_owned(), u32::from_le_bytes(*schema)))
     });
     let has_crypto = inspect(module).is_ok_and(|found| found.imports.iter().any(|name| name == CRYPTO));

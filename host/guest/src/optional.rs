@@ -21,7 +21,7 @@ const TABLES: &str = "raftlet:machine/tables@0.1.0";
 const TABLES_MAX: usize = 1_000;
 const TABLE_BYTES_MAX: usize = 4 << 10;
 
-type Start<'a> = TypedFunc<(WasmCause, bool, &'a [u8]), (WasmProgress,)>;
+type Start<'a> = TypedFunc<(WasmCause, bool, &'a [u8], bool), (WasmProgress,)>;
 type Step<'a> = TypedFunc<(&'a [u8],), (WasmProgress,)>;
 type ChangeRecords<'a> = TypedFunc<(&'a [WasmChange<'a>], bool), (Vec<WasmRejection>,)>;
 
@@ -132,13 +132,13 @@ impl Exports<'_> {
     pub fn maintain(mut self, call: MaintenanceCall<'_>) -> wasmtime::Result<Progress> {
         let (start, step) = self.maintenance().ok_or_else(|| breach("the module has no export `maintenance`"))?;
         let called = match call {
-            MaintenanceCall::Start { cause, is_migrating, rehearsal } => {
+            MaintenanceCall::Start { cause, is_migrating, rehearsal, will_fail } => {
                 let cause = match cause {
                     Cause::Deployment => WasmCause::Deployment,
                     Cause::Restore => WasmCause::Restore,
                     Cause::Recheck => WasmCause::Recheck,
                 };
-                start.call(self.1, (cause, is_migrating, rehearsal))
+                start.call(self.1, (cause, is_migrating, rehearsal, will_fail))
             }
             MaintenanceCall::Step { cursor } => step.call(self.1, (cursor,)),
         };

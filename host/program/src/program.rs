@@ -77,7 +77,7 @@ pub trait Compiler: Send + Sync + 'static {
 /// The result of [`Compiler::declared`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Declared {
-    /// The name and the schema, if the module has the custom section `raftlet-module`.
+    /// The name and the schema, if the module has the custom section `raftlet:module`.
     pub identity: Option<(String, u32)>,
     /// A lower bound on the feature level that it requires.
     pub level_min: u32,

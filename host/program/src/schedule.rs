@@ -93,10 +93,14 @@ pub fn put(store: &mut dyn CommandStore, time_ms: u64, later: &ScheduledRequest)
     put_at(store, place, later);
 }
 
-/// Stores a request that has failed elsewhere.
+/// Stores a request that has failed elsewhere, unless it is there already.
 pub fn put_failed(store: &mut dyn CommandStore, time_ms: u64, failed: &Failed) {
-    let place = new_place(store, time_ms);
-    fail(store, place, failed);
+    let [start, end] = [0, u64::MAX].map(|number| Place { time_ms, number }.key(FAILED));
+    let range = KeyRange { start: Some(&start), end: Some(&end), order: Order::Ascending };
+    if !store.scan(range).any(|(_, other)| decode::<Failed>(other).later == failed.later) {
+        let place = new_place(store, time_ms);
+        fail(store, place, failed);
+    }
 }
 
 fn new_place(store: &mut dyn CommandStore, time_ms: u64) -> Place {

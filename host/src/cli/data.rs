@@ -53,7 +53,7 @@ pub struct ListArgs {
     /// List only the records of this table
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
-    /// List only keys that begin with this text
+    /// List only keys that begin with this text or, if they begin with a number, with that number
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
     /// The most entries to list; 0 lists all

@@ -84,7 +84,8 @@ impl Plan<'_> {
             }
             ModuleChange::Restore { backup, revoke_tokens } => {
                 self.check_path(&state)?;
-                let (order, module, store_bytes) = deployer.read_backup(path, backup.clone()).await?;
+                let (order, module, store_bytes) =
+                    deployer.read_backup(path, backup.clone(), self.tenant.is_some()).await?;
                 if is_new {
                     let new = self.new_module(&state, ModuleSpec { module, ..ModuleSpec::default() }, basis)?;
                     // Before the module is created, or a rejected restore would leave an empty one.

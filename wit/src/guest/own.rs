@@ -55,6 +55,19 @@ pub(super) fn fill_for_current(bytes: &mut [u8]) {
     }
 }
 
+/// The module's limits on the size of a key and of a value. `None` below feature level 4.
+#[cfg(feature = "axum")]
+pub(crate) fn sizes_max() -> Option<(usize, usize)> {
+    #[cfg(target_arch = "wasm32")]
+    let text = host_setting("sizes")?;
+    #[cfg(not(target_arch = "wasm32"))]
+    let text = super::test_host::SETTINGS.with_borrow(|settings| settings.get("raftlet:sizes").cloned());
+    #[cfg(not(target_arch = "wasm32"))]
+    let text = text.unwrap_or_else(|| format!("{}/{}", crate::limits::KEY_BYTES_MAX, crate::limits::VALUE_BYTES_MAX));
+    let (key, value) = text.split_once('/')?;
+    key.parse().ok().zip(value.parse().ok())
+}
+
 pub(super) fn key(name: &str) -> Option<[u8; 32]> {
     #[cfg(not(target_arch = "wasm32"))]
     return Some(test_key(name));

@@ -9,6 +9,7 @@ use raftlet_state::{DataChange, DataOrder, Mount, Rejection, State};
 
 use super::parse::{self, Line};
 use crate::Deployer;
+use crate::deploy::check_command_number;
 use crate::rehearsal::{in_turn, on_thread, replica};
 
 /// An entry ends when it has this many changes or bytes. Commands wait while it is applied.
@@ -31,15 +32,18 @@ pub struct Import {
 
 impl Import {
     /// Returns the payloads of the entries, and the lines that can't be parsed.
-    pub(super) fn parse(&self, mount: &Mount) -> (Vec<DataOrder>, Vec<Rejection>) {
+    pub(super) fn parse(&self, mount: &Mount, cluster_number: u64) -> (Vec<DataOrder>, Vec<Rejection>) {
         let empty = DataOrder { path: mount.path().into(), force: self.force, ..DataOrder::default() };
         let (mut orders, mut rejections, mut bytes) = (vec![empty.clone()], Vec::new(), 0);
+        let mut has_header = false;
         if let Some(table) = self.table.as_ref().filter(|table| mount.table(table).is_none()) {
             return (Vec::new(), vec![(0, parse::undeclared(mount, table))]);
         }
         let lines = self.lines.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.lines).split(|byte| *byte == b'\n');
         for (number, text) in (self.first_line..).zip(lines).filter(|(_, text)| !text.trim_ascii().is_empty()) {
-            match parse::line(mount, text.trim_ascii_end(), self.table.as_deref(), self.force) {
+            let line = parse::line(mount, text.trim_ascii_end(), self.table.as_deref(), self.force);
+            has_header |= matches!(line, Ok(Line::Header(_)));
+            match line {
                 Ok(Line::Change(change)) => {
                     let count = orders.last().map_or(0, |order| order.changes.len());
                     if count == CHANGES_PER_ENTRY || count > 0 && bytes + text.len() > BYTES_PER_ENTRY {
@@ -49,13 +53,24 @@ impl Import {
                     bytes += text.len();
                     orders.last_mut().expect("there is one").changes.push((number, change));
                 }
-                Ok(Line::Header(number)) if number > mount.first_command.max(orders[0].next_command) => {
-                    orders[0].next_command = number;
+                Ok(Line::Header(next)) if next > mount.first_command.max(orders[0].next_command) => {
+                    match check_command_number(next, cluster_number) {
+                        Ok(()) => orders[0].next_command = next,
+                        Err(why) => rejections.push((number, why)),
+                    }
                 }
                 Ok(_) => {}
                 Err(why) if rejections.len() < REJECTIONS_MAX => rejections.push((number, why)),
                 Err(_) => break,
             }
+        }
+        // Their stores have an encoding of their own, and a wrong value can make them fail.
+        let name = &mount.module.program.description().name;
+        if ["kv", "etcd"].contains(&&**name) && !has_header && self.first_line == 1 && !self.force {
+            let why = format!(
+                "the {name} module stores its keys in an internal format; import a complete export, or use its own API"
+            );
+            return (Vec::new(), vec![(0, why)]);
         }
         orders.retain(|order| *order != empty);
         (orders, rejections)
@@ -79,7 +94,8 @@ impl Deployer {
         let (copy, own_path) = (state.clone(), path.to_owned());
         let (orders, mut rejections) =
             on_thread(move || {
-                let (orders, mut rejections) = import.parse(copy.mount(&own_path).expect("it was checked"));
+                let (orders, mut rejections) =
+                    import.parse(copy.mount(&own_path).expect("it was checked"), copy.first_command);
                 let mut replica = replica(&copy, compiler, Secret::draw());
                 for order in &orders {
                     let found = in_turn(|| replica.try_change_data(order))?;
@@ -100,8 +116,10 @@ impl Deployer {
             let line = |(line, why): &Rejection| if *line > 0 { format!("line {line}: {why}") } else { why.clone() };
             let lines =
                 rejections.iter().take(REJECTIONS_MAX).map(|own| line(own).replace(char::is_control, " ") + "\n");
+            let may_force = rejections.iter().any(|(_, why)| why.contains(" can't be saved: "));
+            let hint = if may_force { "; --force stores records even if they are invalid or duplicates" } else { "" };
             let more = if rejections.len() >= REJECTIONS_MAX { "there may be more bad lines; " } else { "" };
-            return Err(format!("{}{more}none of these lines was imported", lines.collect::<String>()));
+            return Err(format!("{}{more}none of these lines was imported{hint}", lines.collect::<String>()));
         }
         let mut done = None;
         for order in orders.iter().filter(|_| !is_dry_run) {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use raftlet_machine::record_keys::{KeyType, RECORD};
+use raftlet_machine::record_keys::{INDEX, KeyType, RECORD};
 use raftlet_program::RecordChange;
-use raftlet_state::{COMMAND_NUMBER_MAX, DataChange, Mount, ScheduledChange};
+use raftlet_state::{DataChange, Mount, ScheduledChange};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
@@ -20,7 +21,8 @@ pub(super) enum Line {
 }
 
 /// The members of a line that haven't been used yet.
-struct Members<'a>(BTreeMap<String, &'a RawValue>);
+#[derive(Deserialize)]
+struct Members<'a>(#[serde(borrow)] BTreeMap<String, &'a RawValue>);
 
 impl<'a> Members<'a> {
     fn raw(&mut self, name: &str) -> Option<&'a str> {
@@ -54,7 +56,18 @@ fn invalid_json(error: serde_json::Error) -> String {
 
 /// With a `table`, the line is only a record.
 pub(super) fn line(mount: &Mount, text: &[u8], table: Option<&str>, force: bool) -> Result<Line, String> {
-    if let Some(table) = table {
+    if text.starts_with(b"[")
+        && serde_json::from_slice::<Vec<Members<'_>>>(text).map_or(text.len() == 1, |all| !all.is_empty())
+    {
+        return Err("expected one JSON object per line, not an array; `jq -c '.[]'` converts it".into());
+    }
+    // What `list --json` prints is not a bare record.
+    let is_listed = |table: &&str| {
+        let members = serde_json::from_slice(text).map(|Members(members)| members).unwrap_or_default();
+        members.keys().eq(["key", "record", "table"])
+            && serde_json::from_str::<String>(members["table"].get()).is_ok_and(|own| own == *table)
+    };
+    if let Some(table) = table.filter(|table| !is_listed(table)) {
         let json = serde_json::from_slice::<&RawValue>(text).map_err(invalid_json)?.get().into();
         return Ok(Line::Change(DataChange::Record(RecordChange { table: table.into(), key: Vec::new(), json })));
     }
@@ -66,7 +79,7 @@ pub(super) fn line(mount: &Mount, text: &[u8], table: Option<&str>, force: bool)
     } else if let Some(name) = members.optional("scheduled")? {
         scheduled(name, &mut members)?
     } else if let Some(table) = members.optional("table")? {
-        record(mount, table, &mut members)?
+        record(mount, table, &mut members, force)?
     } else {
         let key = members
             .bytes("key")?
@@ -96,8 +109,7 @@ fn header(mount: &Mount, format: u32, members: &mut Members<'_>, force: bool) ->
             about.schema
         ));
     }
-    let number = members.optional("next_command")?.unwrap_or(0);
-    if number < COMMAND_NUMBER_MAX { Ok(Line::Header(number)) } else { Err(r#""next_command" is too large"#.into()) }
+    Ok(Line::Header(members.optional("next_command")?.unwrap_or(0)))
 }
 
 fn scheduled(name: String, members: &mut Members<'_>) -> Result<Line, String> {
@@ -113,11 +125,17 @@ fn scheduled(name: String, members: &mut Members<'_>) -> Result<Line, String> {
     }))))
 }
 
-fn record(mount: &Mount, table: String, members: &mut Members<'_>) -> Result<Line, String> {
+fn record(mount: &Mount, table: String, members: &mut Members<'_>, force: bool) -> Result<Line, String> {
     let (key, json, is_deleted) =
         (members.raw("key"), members.raw("record"), members.optional("delete")? == Some(true));
     let json = if is_deleted { "" } else { json.ok_or(r#"a line with "table" needs "record", or "delete": true"#)? };
     let key = match (members.bytes("raw_key")?, mount.table(&table)) {
+        (Some(raw_key), None) if !is_deleted && !force && changes_indexed_record(mount, &table, &raw_key, json) => {
+            return Err(format!(
+                "this would change a record of table {table:?}, whose indexes the module can't update; delete the record first, \
+                 or rebuild the module with the Rust SDK 0.4.0 or later"
+            ));
+        }
         (Some(raw_key), _) if !is_deleted => return raw(mount, raw_key, Some(json.into())),
         (Some(raw_key), _) => {
             let prefix = [table.as_bytes(), &[RECORD]].concat();
@@ -132,6 +150,12 @@ fn record(mount: &Mount, table: String, members: &mut Members<'_>) -> Result<Lin
         },
     };
     Ok(Line::Change(DataChange::Record(RecordChange { table, key, json: json.into() })))
+}
+
+fn changes_indexed_record(mount: &Mount, table: &str, raw_key: &[u8], json: &str) -> bool {
+    let [start, end] = [INDEX, INDEX + 1].map(|kind| [table.as_bytes(), &[kind]].concat());
+    mount.map.get(raw_key).is_some_and(|stored| stored.value() != json.as_bytes())
+        && mount.map.count(Some(&start), Some(&end)) > 0
 }
 
 /// The error for records of a table that the module doesn't declare.

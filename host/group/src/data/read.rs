@@ -25,7 +25,7 @@ const TABLES_MAX: usize = 1_000;
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
     pub table: Option<String>,
-    /// The beginning of a raw key, or of the string with which a record's key begins.
+    /// The beginning of a raw key, or of the string with which a record's key begins; or another first part of its key.
     pub prefix: String,
     /// One key, as a user types it.
     pub key: Option<String>,
@@ -156,6 +156,29 @@ fn check_table(mount: &Mount, table: &str) -> Result<(), String> {
     Err(format!("the module at {} has no table {table:?}; {others}", mount.path()))
 }
 
+/// The declared type of a table's keys, or some guesses.
+fn key_types(mount: &Mount, table: &str) -> Vec<Option<KeyType>> {
+    let prefix = table_prefix(table);
+    let infer = |(key, value): (&[u8], &[u8])| keys::infer(&key[prefix.len()..], as_json(value)?);
+    match mount.table(table) {
+        Some(table) => vec![KeyType::of(&table.key_type)],
+        None => scan(mount, &prefix, &[]).take(SAMPLES).map(infer).collect(),
+    }
+}
+
+/// Encodes the beginning of a string, or else the whole first part of a key.
+fn key_prefix(mount: &Mount, table: &str, text: &str) -> Result<Vec<u8>, String> {
+    let mut first = key_types(mount, table).into_iter().flatten().next();
+    while let Some(KeyType::Tuple(parts)) = first {
+        first = parts.into_iter().next();
+    }
+    if text.is_empty() || first == Some(KeyType::Text) {
+        return Ok(keys::escaped(text).collect());
+    }
+    keys::encode(first.as_ref(), text)
+        .map_err(|_| format!("{text} is not a possible first part of the keys of table {table:?}"))
+}
+
 /// The store key of an existing record or raw key.
 fn find(mount: &Mount, table: Option<&str>, text: &str) -> Result<Vec<u8>, String> {
     let exists = |key: &Vec<u8>| *key < RESERVED.to_vec() && mount.map.get(key).is_some();
@@ -166,17 +189,10 @@ fn find(mount: &Mount, table: Option<&str>, text: &str) -> Result<Vec<u8>, Strin
     };
     check_table(mount, table)?;
     let prefix = table_prefix(table);
-    let key_types: Vec<Option<KeyType>> = match mount.table(table) {
-        Some(table) => vec![KeyType::of(&table.key_type)],
-        None => {
-            let infer = |(key, value): (&[u8], &[u8])| keys::infer(&key[prefix.len()..], as_json(value)?);
-            scan(mount, &prefix, &[]).take(SAMPLES).map(infer).collect()
-        }
-    };
     let encode = |key_type: &Option<KeyType>| {
         keys::encode(key_type.as_ref(), &keys::typed(text, *key_type == Some(KeyType::Text)))
     };
-    let encoded: Vec<_> = key_types.iter().map(encode).collect();
+    let encoded: Vec<_> = key_types(mount, table).iter().map(encode).collect();
     if let Some(Err(why)) = encoded.first().filter(|_| encoded.iter().all(Result::is_err)) {
         return Err(format!("table {table:?} has no record {text}; {why}"));
     }
@@ -209,7 +225,7 @@ pub fn page(mount: &Mount, selection: &Selection, Page { after, limit, for_displ
         Selection { table, key: Some(key), .. } => find(mount, table.as_deref(), key)?,
         Selection { table: Some(table), prefix, .. } => {
             check_table(mount, table)?;
-            table_prefix(table).into_iter().chain(keys::escaped(prefix)).collect()
+            [table_prefix(table), key_prefix(mount, table, prefix)?].concat()
         }
         Selection { prefix, .. } => prefix.clone().into(),
     };

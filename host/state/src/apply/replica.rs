@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftlet_entry::Entry;
+use raftlet_machine::record_keys::RECORD;
 use raftlet_metrics::Metrics;
 use raftlet_program::schedule::MAINTENANCE;
 use raftlet_program::{Compiler, LocalFault};
@@ -156,9 +157,9 @@ impl Replica {
             Err(why) => return Ok(Err(why)),
         };
         let took = started.elapsed();
-        let after = &self.state.mount(&path).expect("it was just deployed").map;
-        let mut keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, after) };
-        keys.retain(|key| *key != MAINTENANCE);
+        let mount = self.state.mount(&path).expect("it was just deployed");
+        let mut keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, &mount.map) };
+        keys.retain(|key| *key != MAINTENANCE && mount.table_of(key).is_none_or(|(_, kind, _)| kind == RECORD));
         Ok(Ok(TakenOver { keys, took }))
     }
 

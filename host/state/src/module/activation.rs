@@ -118,7 +118,7 @@ impl Activation {
         self.to_rehearsed_order(reach, &[])
     }
 
-    /// From feature level 4, the last cursor of the proposer's rehearsal follows.
+    /// From feature level 4, the result of the proposer's rehearsal follows.
     pub fn to_rehearsed_order(&self, reach: Option<&Reach>, rehearsal: &[u8]) -> Bytes {
         let mut bytes = self.to_bytes().to_vec();
         if let Some(reach) = reach {

@@ -132,6 +132,9 @@ impl Mount {
             }
         }
         self.first_command = self.first_command.max(order.next_command.min(COMMAND_NUMBER_MAX));
+        if let Some(migration) = &mut self.migration {
+            migration.failed = None;
+        }
         // The change may have fixed the cause of a warning or, if it was forced, added one.
         if order.force || self.maintenance().is_some_and(|maintenance| maintenance.needs_attention()) {
             self.start_maintenance(now, (Cause::Recheck, &[]), effects)?;

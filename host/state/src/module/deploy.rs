@@ -20,7 +20,7 @@ pub(crate) struct Deployment {
     pub activation: Activation,
     pub reach: Option<Reach>,
     pub module: Bytes,
-    /// The last cursor of the proposer's rehearsal of the module's maintenance, or empty.
+    /// The result of the proposer's rehearsal: see [`Mount::start_maintenance`].
     pub rehearsal: Vec<u8>,
 }
 
@@ -170,8 +170,8 @@ impl Mount {
             Ok(writes) => effects.wrote(now, self.path(), writes),
             Err(why) => {
                 tracing::error!(
-                    "the migration of the data at {} is stuck after {steps} steps: {why}; deploy a fixed module with \
-                     the same schema to resume it",
+                    "the migration of the data at {} is stuck after {steps} steps: {why}; fix the data or the module, \
+                     and deploy it again with the same schema",
                     self.path()
                 );
                 self.migration.as_mut().expect("it was there a moment ago").failed = Some(why);

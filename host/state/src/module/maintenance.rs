@@ -54,12 +54,19 @@ impl Mount {
         }
     }
 
+    /// Whether a step of the migration or of maintenance has failed.
+    pub fn is_stuck(&self) -> bool {
+        self.migration.as_ref().is_some_and(|migration| migration.failed.is_some())
+            || self.maintenance().is_some_and(|maintenance| maintenance.failed.is_some())
+    }
+
     /// Whether deploying the module with this digest starts maintenance.
     pub fn restarts_maintenance(&self, digest: &[u8; 32]) -> bool {
         self.module.program.digest() != digest || self.maintenance().is_some_and(|own| own.needs_attention())
     }
 
-    /// Starts maintenance, and drops the progress of any earlier one.
+    /// Starts maintenance, and drops the progress of any earlier one. `rehearsal` is empty, or a byte that says whether the
+    /// rehearsal has failed, followed by its last cursor.
     pub(super) fn start_maintenance(
         &mut self,
         now: &EntryContext,
@@ -73,7 +80,9 @@ impl Mount {
             self.store_maintenance(now, None, effects);
             return Ok(());
         }
-        let call = MaintenanceCall::Start { cause, is_migrating: self.migration.is_some(), rehearsal };
+        let (will_fail, rehearsal) =
+            rehearsal.split_first().map_or((false, rehearsal), |(first, cursor)| (*first != 0, cursor));
+        let call = MaintenanceCall::Start { cause, is_migrating: self.migration.is_some(), rehearsal, will_fail };
         self.maintain(now, call, &Maintenance::default(), effects)
     }
 

@@ -78,7 +78,8 @@ pub struct Migration {
     pub cursor: Vec<u8>,
     /// The number of completed steps.
     pub steps: u64,
-    /// The error that stopped the migration. Deploying a module with the same schema resumes it.
+    /// The error that stopped the migration. Deploying a module with the same schema resumes it, and so does
+    /// an operator's change to the data.
     pub failed: Option<String>,
 }
 

@@ -21,7 +21,7 @@ pub struct RestoreOrder {
     /// running that module.
     pub name: String,
     pub schema: u32,
-    /// The last cursor of the proposer's rehearsal of the module's maintenance. From feature level 4 it is appended after
+    /// The result of the proposer's rehearsal of the module's maintenance. From feature level 4 it is appended after
     /// the other fields.
     #[serde(skip)]
     pub rehearsal: Vec<u8>,

@@ -67,7 +67,7 @@ pub(super) fn set_current_record(table: &'static Table, key: &[u8]) {
 
 /// The exports reach this code only through a [`Table`], so the linker leaves it out of modules that have none.
 pub(super) struct Operations {
-    start: fn(Tables, (bool, bool), &[u8]) -> Progress,
+    start: fn(Tables, (bool, bool, bool), &[u8]) -> Progress,
     step: fn(Tables, &[u8]) -> Progress,
     change: fn(Tables, &[Change], bool) -> Vec<Rejection>,
 }
@@ -127,8 +127,9 @@ fn maintain(run: impl FnOnce(&Operations, Tables) -> Progress) -> *const Progres
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#start")]
-extern "C" fn start(cause: u32, is_migrating: u32, first: *const u8, count: usize) -> *const Progress {
-    maintain(|own, tables| (own.start)(tables, (cause == RECHECK, is_migrating != 0), List { first, count }.items()))
+extern "C" fn start(cause: u32, is_migrating: u32, first: *const u8, count: usize, will_fail: u32) -> *const Progress {
+    let flags = (cause == RECHECK, is_migrating != 0, will_fail != 0);
+    maintain(|own, tables| (own.start)(tables, flags, List { first, count }.items()))
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#step")]

@@ -12,6 +12,8 @@ pub(super) struct Findings {
     /// A migration has changed primary keys.
     pub is_rekeyed: bool,
     pub indexes: Vec<IndexFindings>,
+    /// The indexes that had entries at the start. No other can have obsolete ones.
+    pub stored_indexes: Vec<String>,
     /// Copies that `convert` of release 0.3.0 left under their old keys.
     pub copies_removed: u64,
     pub unreadable: Sample,
@@ -30,6 +32,11 @@ pub(super) struct IndexFindings {
     pub is_defined: bool,
     /// The index was known to be wrong before the first record was checked.
     pub was_blocked: bool,
+    pub is_unique: bool,
+    /// The sum of the hashes of the entries that the records produce.
+    pub checksum: u64,
+    /// A record's entry can't be stored, so the index stays blocked.
+    pub has_failed: bool,
     pub added: u64,
     pub removed: u64,
     pub duplicates: Sample,
@@ -58,7 +65,7 @@ impl Sample {
 
 impl IndexFindings {
     pub fn is_affected(&self) -> bool {
-        self.was_blocked || self.added > 0 || self.removed > 0
+        self.was_blocked || self.has_failed || self.added > 0 || self.removed > 0
     }
 }
 

@@ -106,7 +106,7 @@ impl Node {
 
     fn start(&mut self, rehearsal: Option<&Cursor>) {
         let tables = self.tables();
-        let cursor = verify::start(&mut self.store, &tables, (false, self.migration.is_some()), rehearsal);
+        let cursor = verify::start(&mut self.store, &tables, (false, self.migration.is_some(), false), rehearsal);
         self.maintenance = Some(serde_json::to_vec(&cursor).unwrap());
     }
 
@@ -116,7 +116,7 @@ impl Node {
         if let Some(cursor) = &self.migration {
             let change = |json: &[u8]| in_version!(self.version, T => parse::<T>(json).map(|(new, _)| (Derived::of(&new), to_json(&new))));
             self.migration =
-                migration::running(|| self.store.convert_table(tables[1], (cursor, items), &change)).unwrap();
+                migration::running(|| convert::step(&mut self.store, tables[1], (cursor, items), &change)).unwrap();
         }
         if self.migration.is_some() {
             return None;
@@ -160,7 +160,11 @@ struct Run {
 }
 
 fn entries(store: &StoreView) -> Vec<(Vec<u8>, Vec<u8>)> {
-    store.scan(&KeyRange::all(), u32::MAX, u32::MAX).into_iter().map(|entry| (entry.key, entry.value)).collect()
+    store
+        .scan(&crate::guest::KeyRange::all(), u32::MAX, u32::MAX)
+        .into_iter()
+        .map(|entry| (entry.key, entry.value))
+        .collect()
 }
 
 /// `save` of release 0.3.0, without its check of unique indexes.

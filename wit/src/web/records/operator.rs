@@ -25,6 +25,9 @@ pub(super) fn change(
     }
     let invalid = |why: String| Rejection::Invalid(why).message(first, key);
     let (table, derived) = match derive(&types, key, json) {
+        Ok((table, derived)) if derived.has_lost_floats && !force => {
+            return Err(Rejection::Invalid("it has null in place of a float".into()).message(table, &derived.key));
+        }
         Ok((table, derived)) if key.is_empty() || derived.key == key => (table, derived),
         Ok((table, derived)) if force => (table, Derived { key: key.to_vec(), ..derived }),
         Ok((table, derived)) => {

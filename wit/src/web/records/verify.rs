@@ -5,9 +5,15 @@
 //! entry, one index after the other, and deletes those that their record doesn't produce. Commands keep the entries of
 //! the records that they write correct, so one pass is enough.
 //!
+//! The sweep parses a record once for each of its entries. To save that, it first compares a checksum of the stored entries
+//! with one from the build phase. They match unless there is an obsolete entry, or a command has changed one meanwhile.
+//!
 //! An index with a mismatch is blocked until its sweep has ended (`readiness.rs`). To know that from the first moment,
 //! [`start`] gets the findings of the host's rehearsal. Without one, only indexes that have no entries yet are blocked
 //! in advance.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +66,10 @@ pub(super) struct Cursor {
     has_begun: bool,
     /// The indexes of the current table that remain to be swept, last first. `None` in the build phase.
     sweeping: Option<Vec<String>>,
+    /// The checksum of the current index so far. `None` once it has turned out that its entries must be checked one by one.
+    checksum: Option<u64>,
+    /// Why an entry can't be stored. It is reported at the end, so that all other indexes become ready.
+    failure: Option<String>,
     /// The last record or entry that was checked.
     after: Option<Vec<u8>>,
     /// The last valid entry of a unique index: the store key without the primary key, and the primary key.
@@ -70,7 +80,7 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub fn is_done(&self) -> bool {
-        self.done == self.tables.len()
+        self.done == self.tables.len() && self.failure.is_none()
     }
 
     /// The changes and the warnings.
@@ -89,11 +99,11 @@ pub(super) fn types_of(tables: &[&'static Table], name: &str) -> Vec<&'static Ta
 }
 
 /// Decides which indexes can be used until they are verified. `is_same_code` says that neither the code nor the data has
-/// been replaced, so that no index can be new.
+/// been replaced, so that no index can be new. `will_fail` says that the rehearsal has failed.
 pub(super) fn start(
     store: &mut Store,
     tables: &[&'static Table],
-    (is_same_code, is_migrating): (bool, bool),
+    (is_same_code, is_migrating, will_fail): (bool, bool, bool),
     rehearsal: Option<&Cursor>,
 ) -> Cursor {
     let mut cursor = Cursor { rehearsed: rehearsal.map(Cursor::messages), ..Cursor::default() };
@@ -106,7 +116,12 @@ pub(super) fn start(
         if !is_migrating && is_empty(&table.record_key(&[])) && is_empty(&[table.name.as_bytes(), &[INDEX]].concat()) {
             continue;
         }
-        cursor.tables.push(Findings { table: table.name.into(), ..Findings::default() });
+        let mut existing = stored_indexes(store, table);
+        cursor.tables.push(Findings {
+            table: table.name.into(),
+            stored_indexes: existing.clone(),
+            ..Findings::default()
+        });
         // What an interrupted verification has blocked stays blocked.
         let mut readiness = Readiness::of(store, table);
         let rehearsed = rehearsal.and_then(|rehearsal| {
@@ -121,8 +136,9 @@ pub(super) fn start(
         let is_known =
             is_same_code || rehearsed.is_some_and(|(findings, is_complete)| is_complete && findings.records > 0);
         if !is_known && !is_empty(&table.record_key(&[])) {
-            let mut existing = stored_indexes(store, table);
-            existing.retain(|name| readiness.trusted.as_ref().is_none_or(|trusted| trusted.contains(name)));
+            // If maintenance won't get to an index, a mismatch would never be found.
+            existing
+                .retain(|name| !will_fail && readiness.trusted.as_ref().is_none_or(|trusted| trusted.contains(name)));
             readiness.trusted = Some(existing);
         }
         readiness.store(store, table);
@@ -132,6 +148,9 @@ pub(super) fn start(
 
 /// Continues a verification. Any migration has ended.
 pub(super) fn step(store: &mut Store, tables: &[&'static Table], cursor: &mut Cursor, mut budget: Budget) {
+    if let Some(why) = cursor.failure.take_if(|_| cursor.done == cursor.tables.len()) {
+        std::panic::panic_any(Unindexable(why));
+    }
     if !std::mem::replace(&mut cursor.has_begun, true) {
         for findings in &mut cursor.tables {
             let table = types_of(tables, &findings.table)[0];
@@ -146,26 +165,43 @@ pub(super) fn step(store: &mut Store, tables: &[&'static Table], cursor: &mut Cu
         first.extend(rest);
         cursor.tables = first;
     }
-    while budget.is_left() && !cursor.is_done() {
+    while budget.is_left() && cursor.done < cursor.tables.len() {
         let findings = &mut cursor.tables[cursor.done];
         let types = types_of(tables, &findings.table);
         let (table, readiness) = (types[0], Readiness::of(store, types[0]));
-        let mut pass = Pass { store, table, types: &types, findings, readiness, budget };
+        let mut pass = Pass { store, table, types: &types, findings, readiness, budget, failure: &mut cursor.failure };
         match &mut cursor.sweeping {
             None if pass.visit(&table.record_key(&[]), &mut cursor.after, Pass::build) => {
-                cursor.sweeping = Some(pass.indexes_to_sweep());
+                (cursor.sweeping, cursor.checksum) = (Some(pass.indexes_to_sweep()), Some(0));
             }
             None => {}
             Some(indexes) => match indexes.last() {
                 Some(name) => {
-                    let sweep = |pass: &mut Pass<'_>, entry: &Entry| pass.sweep(name, entry, &mut cursor.previous);
-                    if pass.visit(&table.index_prefix(name), &mut cursor.after, sweep) {
-                        pass.readiness.blocked.retain(|blocked| blocked != name);
+                    let (prefix, index) = (table.index_prefix(name), pass.findings.index(name));
+                    let (expected, has_failed) = (index.checksum, index.has_failed);
+                    // Duplicates are only found by looking at the entries.
+                    let is_swept = match cursor.checksum.as_mut().filter(|_| !index.is_unique) {
+                        Some(sum) => {
+                            let add = |_: &mut Pass<'_>, entry: &Entry| {
+                                *sum = sum.wrapping_add(hash(&entry.key, &entry.value))
+                            };
+                            let has_ended = pass.visit(&prefix, &mut cursor.after, add);
+                            has_ended && cursor.checksum.take() == Some(expected)
+                        }
+                        None => {
+                            let sweep =
+                                |pass: &mut Pass<'_>, entry: &Entry| pass.sweep(name, entry, &mut cursor.previous);
+                            pass.visit(&prefix, &mut cursor.after, sweep)
+                        }
+                    };
+                    if is_swept {
+                        pass.readiness.blocked.retain(|blocked| blocked != name || has_failed);
+                        cursor.checksum = Some(0);
                         indexes.pop();
                     }
                 }
                 None => {
-                    pass.readiness = Readiness::default();
+                    pass.readiness.blocked.retain(|name| pass.findings.index(name).has_failed);
                     (cursor.sweeping, cursor.previous, cursor.done) = (None, None, cursor.done + 1);
                 }
             },
@@ -178,10 +214,14 @@ pub(super) fn step(store: &mut Store, tables: &[&'static Table], cursor: &mut Cu
 /// Verifies a table at once, for a test host.
 #[cfg(not(target_arch = "wasm32"))]
 pub(crate) fn verify_now(store: &mut Store, table: &'static Table) {
-    let mut cursor = start(store, &[table], (true, false), None);
+    let mut cursor = start(store, &[table], (true, false, false), None);
     while !cursor.is_done() {
         step(store, &[table], &mut cursor, Budget::STEP);
     }
+}
+
+fn hash(entry_key: &[u8], record_key: &[u8]) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((entry_key, record_key))
 }
 
 /// The names of the indexes that have entries.
@@ -204,6 +244,7 @@ struct Pass<'a> {
     findings: &'a mut Findings,
     readiness: Readiness,
     budget: Budget,
+    failure: &'a mut Option<String>,
 }
 
 impl Pass<'_> {
@@ -268,9 +309,10 @@ impl Pass<'_> {
         if all[0].has_lost_floats {
             self.findings.lost_floats.add(example);
         }
-        let mut is_disputed = false;
+        let (mut is_disputed, mut seen) = (false, BTreeSet::new());
         for index in all.iter().flat_map(|derived| &derived.indexes) {
-            self.findings.index(index.name).is_defined = true;
+            let findings = self.findings.index(index.name);
+            (findings.is_defined, findings.is_unique) = (true, findings.is_unique || index.is_unique);
             // It isn't known which of several types has saved the record.
             if table.is_saved && all.len() > 1 && !all.iter().all(|derived| derived.indexes.contains(index)) {
                 is_disputed = true;
@@ -278,11 +320,23 @@ impl Pass<'_> {
             }
             let mut checked = self.types.iter().map(|table| checked_entry_key(table, index, key));
             let first = checked.next().expect("a table has a type");
-            let entry = checked.fold(first, Result::or).unwrap_or_else(|why| std::panic::panic_any(Unindexable(why)));
+            let entry = match checked.fold(first, Result::or) {
+                Ok(entry) => entry,
+                Err(why) => {
+                    self.failure.get_or_insert_with(|| format!("{}: {why}", table.record_name(key)));
+                    findings.has_failed = true;
+                    self.readiness.block(index.name);
+                    continue;
+                }
+            };
+            let hash = hash(&entry, at);
+            if seen.insert(hash) {
+                findings.checksum = findings.checksum.wrapping_add(hash);
+            }
             self.budget.spend(1, entry.len());
             if self.store.get(&entry).as_ref() != Some(at) {
                 self.store.set(&entry, at);
-                self.findings.index(index.name).added += 1;
+                findings.added += 1;
                 self.readiness.block(index.name);
             }
         }
@@ -303,6 +357,10 @@ impl Pass<'_> {
     /// Ends the build phase.
     fn indexes_to_sweep(&mut self) -> Vec<String> {
         self.readiness.trusted = None;
+        // A new index is complete now.
+        self.readiness
+            .blocked
+            .retain(|name| self.findings.stored_indexes.contains(name) || self.findings.index(name).has_failed);
         let mut names = stored_indexes(self.store, self.table);
         names.retain(|name| !self.readiness.blocked.contains(name));
         // Blocked indexes are swept first, and among them those that are still in use.

@@ -9,7 +9,7 @@ use std::fmt;
 use super::readiness::{Readiness, not_ready, state_key};
 use super::table::{Derived, Table};
 use super::{Index, Taken};
-use crate::guest::{KeyRange, Store, StoreView, migration};
+use crate::guest::{KeyRange, Store, StoreView, migration, sizes_max};
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::web::Problem;
 
@@ -83,8 +83,9 @@ pub(super) fn put(
     force: bool,
 ) -> Result<bool, Rejection> {
     let at = table.record_key(key);
-    check_size("its key", at.len(), KEY_BYTES_MAX).map_err(Rejection::Invalid)?;
-    check_size("its JSON", json.len(), VALUE_BYTES_MAX).map_err(Rejection::Invalid)?;
+    check_key_size(at.len(), || "its key".into()).map_err(Rejection::Invalid)?;
+    let value_max = (json.len() > VALUE_BYTES_MAX).then(sizes_max).flatten().map(|(_, value)| value);
+    check_size(json.len(), value_max, || "its JSON".into()).map_err(Rejection::Invalid)?;
     let entries: Result<Vec<_>, _> = indexes.iter().map(|index| checked_entry_key(table, index, key)).collect();
     let entries = entries.map_err(Rejection::Invalid)?;
     let mut readiness = Readiness::of(store, table);
@@ -150,14 +151,17 @@ pub(super) fn delete(store: &mut Store, table: &Table, key: &[u8], indexes: Opti
 pub(super) fn checked_entry_key(table: &Table, index: &Index, key: &[u8]) -> Result<Vec<u8>, String> {
     table.check_declared(index.name)?;
     let entry = table.entry_key(index, key);
-    if entry.len() > KEY_BYTES_MAX {
-        check_size(&format!("its entry in the index {:?}", index.name), entry.len(), KEY_BYTES_MAX)?;
-    }
-    Ok(entry)
+    check_key_size(entry.len(), || format!("its entry in the index {:?}", index.name)).map(|()| entry)
 }
 
-fn check_size(what: &str, bytes: usize, bytes_max: usize) -> Result<(), String> {
-    if bytes <= bytes_max { Ok(()) } else { Err(format!("{what} has {bytes} bytes, but the limit is {bytes_max}")) }
+/// An operator may have raised the limit. If the host doesn't tell it, or it is lower, the host's own check applies.
+fn check_key_size(bytes: usize, what: impl FnOnce() -> String) -> Result<(), String> {
+    check_size(bytes, (bytes > KEY_BYTES_MAX).then(sizes_max).flatten().map(|(key, _)| key), what)
+}
+
+fn check_size(bytes: usize, bytes_max: Option<usize>, what: impl FnOnce() -> String) -> Result<(), String> {
+    let exceeded = bytes_max.filter(|max| bytes > *max);
+    exceeded.map_or(Ok(()), |max| Err(format!("{} has {bytes} bytes, but the limit is {max}", what())))
 }
 
 fn check_unique(store: &StoreView, table: &Table, index: &Index, key: &[u8]) -> Result<(), Rejection> {

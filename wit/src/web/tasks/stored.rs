@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 use storekey::Encode;
 
-use crate::guest::{Entry, KeyRange, Store, StoreUsage};
+use crate::guest::{Entry, KeyRange, Store, StoreUsage, sizes_max};
 use crate::limits::VALUE_BYTES_MAX;
 
 const RECORDS: &[u8] = b"raftlet-tasks\0";
@@ -220,7 +220,8 @@ impl Table {
         if *capacity == 0 {
             *capacity = needed + RESERVE_BYTES;
         } else if needed > *capacity {
-            let allowed = self.free_bytes.min(VALUE_BYTES_MAX.saturating_sub(head.len() + *capacity));
+            let bytes_max = sizes_max().map_or(VALUE_BYTES_MAX, |(_, value)| value);
+            let allowed = self.free_bytes.min(bytes_max.saturating_sub(head.len() + *capacity));
             let growth = allowed.min(needed + RESERVE_BYTES - *capacity);
             (*capacity, self.free_bytes) = (*capacity + growth, self.free_bytes - growth);
         }

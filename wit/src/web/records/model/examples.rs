@@ -58,7 +58,7 @@ fn store_with(ids: std::ops::Range<u64>) -> Store {
 }
 
 fn maintain(store: &mut Store, tables: &[&'static Table]) -> (Vec<String>, Vec<String>) {
-    let mut cursor = verify::start(store, tables, (false, false), None);
+    let mut cursor = verify::start(store, tables, (false, false, false), None);
     while !cursor.is_done() {
         verify::step(store, tables, &mut cursor, Budget { items: 2, ..Budget::STEP });
     }
@@ -167,6 +167,48 @@ fn convert_does_not_move_a_record_onto_another() {
     assert_eq!(why, "record 1 of table \"products\" can't be moved to the key 2, which another record has");
 }
 
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Follows<const IS_SWAPPED: bool>(u8, u8);
+
+impl<const IS_SWAPPED: bool> Record for Follows<IS_SWAPPED> {
+    const TABLE: &'static str = "follows";
+    type Key = (u8, u8);
+
+    fn key(&self) -> (u8, u8) {
+        if IS_SWAPPED { (self.1, self.0) } else { (self.0, self.1) }
+    }
+
+    fn indexes(&self) -> Vec<Index> {
+        vec![Index::unique("pair", (self.0, self.1))]
+    }
+}
+
+#[test]
+fn convert_rejects_a_change_that_would_move_a_record_again_and_again() {
+    let why = store_with(1..3).convert(&[], |old: Product| Product { id: old.id + 10, ..old }).unwrap_err();
+    assert!(why.contains("would never end"), "{why}");
+}
+
+#[test]
+fn an_index_with_many_entries_per_record_is_verified_without_parsing_a_record_for_each() {
+    let mut store = Store::new();
+    for id in 0..20 {
+        let tags = (0..500).map(|tag| tag.to_string()).collect();
+        store.save(&Item::<1>(Data { id: id.to_string(), name: String::new(), score: 0.0, tags, code: None })).unwrap();
+    }
+    let tables = [Table::saved::<Item<1>>()];
+    let mut cursor = verify::start(&mut store, &tables, (false, false, false), None);
+    (0..6).for_each(|_| verify::step(&mut store, &tables, &mut cursor, Budget::STEP));
+    assert!(cursor.is_done());
+}
+
+#[test]
+fn no_unverified_index_is_used_if_maintenance_will_fail() {
+    let mut store = store_with(1..3);
+    verify::start(&mut store, &[Table::saved::<Product>()], (false, false, true), None);
+    assert!(panic_of(|| store.list::<Product>().by("name").all()).ends_with("is being built"));
+}
+
 /// Below feature level 4 there is no maintenance.
 #[test]
 fn queries_skip_the_entries_that_a_migration_leaves_behind() {
@@ -193,6 +235,30 @@ fn a_page_says_that_the_maximum_has_cut_it_short() {
 }
 
 proptest! {
+    #[test]
+    fn convert_moves_records_whose_new_keys_are_the_old_keys_of_others(
+        pairs in prop::collection::btree_set((0..4_u8, 0..4_u8), 2..16),
+        limit in 1..4_u32,
+    ) {
+        let (mut store, mut expected, tables) = (Store::new(), Store::new(), [Table::saved::<Follows<true>>()]);
+        for (one, other) in pairs.iter().copied() {
+            store.save(&Follows::<false>(one, other)).unwrap();
+            expected.save(&Follows::<true>(one, other)).unwrap();
+        }
+        verify::start(&mut store, &tables, (false, true, false), None);
+        let change = |json: &[u8]| parse::<Follows<true>>(json).map(|(new, _)| (Derived::of(&new), to_json(&new)));
+        let mut cursor = Some(Vec::new());
+        while let Some(at) = cursor {
+            cursor = migration::running(|| convert::step(&mut store, tables[0], (&at, limit), &change)).unwrap();
+            if Readiness::of(&store, tables[0]).is_rekeying {
+                let (one, other) = *pairs.last().unwrap();
+                assert!(panic_of(|| store.remove::<Follows<true>>((one, other))).ends_with("are being migrated"));
+            }
+        }
+        maintain(&mut store, &tables);
+        assert_eq!(entries(&store), entries(&expected));
+    }
+
     #[test]
     fn any_finite_float_is_loaded_as_it_was_saved(bits: u64) {
         let (mut store, rating) = (Store::new(), f64::from_bits(bits));
