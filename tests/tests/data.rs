@@ -144,7 +144,9 @@ fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
     deploy(&cluster, 0, &[]);
     post(&cluster, "/users", &json!([{ "id": 9, "email": "", "name": "long" }]));
     let cause = ["record 9 of table \"users\"", "its entry in the index \"name\" has 80"];
-    says(&cluster.cli(&["module", "rollback"]), &[&cause[..], &["has stopped"]].concat());
+    cluster.cli(&["module", "rollback"]);
+    let stopped = || Some(cluster.cli(&["module", "list"])).filter(|list| list.contains("has stopped"));
+    says(&wait::until("maintenance has stopped", wait::LONG, stopped), &cause);
 
     let tally =
         || cluster.client(1).request("POST", "/tally", &[("idempotency-key", "once")], b"").expect("a response");
