@@ -43,7 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The subcommand that runs the worker.
 pub const WORKER: &str = "compile-module";
-/// The environment variable with the directory for the caches of `functions.rs` and `template.rs`. `raftlet dev` sets it.
+/// The environment variable with the directory for the caches of `functions.rs` and `native/template.rs`. `raftlet dev` sets it.
 pub const FUNCTIONS: &str = "RAFTLET_FUNCTIONS";
 const BOUNDED: &str = "--bounded";
 const SMALL: &str = "--small";

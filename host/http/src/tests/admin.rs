@@ -80,7 +80,7 @@ impl Admin for Snapshots {
     }
 
     async fn data(&self, _: &str, _: DataRequest, _: &(dyn Fn() -> bool + Sync)) -> Result<DataResponse, DataError> {
-        Err(DataError::NoModule)
+        Ok(DataResponse::Json(b"{}".to_vec()))
     }
 
     fn schedule(&self) -> Vec<u8> {
@@ -206,7 +206,8 @@ async fn cross_site_requests_are_rejected() {
 #[tokio::test]
 async fn every_documented_route_exists() {
     for (method, path, ..) in crate::admin::pages() {
-        let path = path.split('?').next().unwrap().replace("{id}", "7");
+        let key = if (method, path) == ("DELETE", "/_/data?at=&table=&key=") { "?key=a" } else { "" };
+        let path = path.split('?').next().unwrap().replace("{id}", "7") + key;
         let (_server, mut client) = ask(BYTES, &format!("{method} {path}")).await;
         let head = client.head().await;
         // 503: the module that is asked here has no answer.

@@ -115,8 +115,10 @@ fn the_header_reference_lists_exactly_the_headers_in_the_source() {
             declared.extend(names_after(line, "&str = \"").chain(names_after(line, "from_static(\"")));
         }
     }
-    // Crate names, and the prefix of an invitation.
-    declared.retain(|name| !["raftlet-client", "raftlet-machine", "raftlet-invite-"].contains(&name.as_str()));
+    // Names of crates and programs, and the prefix of an invitation.
+    declared.retain(|name| {
+        !["raftlet-build", "raftlet-client", "raftlet-machine", "raftlet-invite-"].contains(&name.as_str())
+    });
     let page = fs::read_to_string(format!("{ROOT}/docs/reference/headers.md")).unwrap();
     let page = page.replace("-NAME`", "-`").to_lowercase();
     let listed: BTreeSet<String> = names_after(&page, "\n| `").collect();

@@ -238,3 +238,18 @@ fn large_tasks_are_claimed_and_listed_in_parts_and_renewed_without_copying() {
     assert_eq!([&first, &rest].map(|page| page["items"].as_array().unwrap().len()), [4, 2]);
     assert_eq!(rest["items"][1]["due_ms"], json!((SECOND + LEASE).as_millis()));
 }
+
+#[test]
+fn a_task_does_not_grow_beyond_a_lowered_limit_on_values() {
+    let (mut shop, _) = Shop::with(&["a"]);
+    let largest = |shop: &Shop| {
+        let entries = shop.0.store().scan(&crate::guest::KeyRange::all(), u32::MAX, u32::MAX);
+        entries.iter().map(|entry| entry.value.len()).max().unwrap()
+    };
+    let bytes_max = largest(&shop) + 10;
+    shop.0.settings.insert("raftlet:sizes".into(), format!("4096/{bytes_max}"));
+    let task = shop.claim("one", 1).remove(0);
+    shop.0.call(&format!("POST /mail/{}/failed?claim={}", task.id, task.claim), json!({ "error": "e".repeat(900) }));
+    shop.0.advance(SECOND);
+    assert_eq!((shop.claim("one", 1).len(), largest(&shop)), (1, bytes_max));
+}
