@@ -1,4 +1,5 @@
 // Conversions between bytes and text that work both in the module's engine and in Node.js.
+import { join } from './text.js';
 
 export const utf8 = (/** @type {string} */ text) => new TextEncoder().encode(text);
 
@@ -23,15 +24,7 @@ export function fromBase64(text) {
 }
 
 /** @type {(...parts: Uint8Array[]) => Uint8Array} */
-export function concat(...parts) {
-  const all = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
-  let at = 0;
-  for (const part of parts) {
-    all.set(part, at);
-    at += part.length;
-  }
-  return all;
-}
+export const concat = (...parts) => join(parts);
 
 /** A big-endian number without its leading zeros. */
 export const withoutZeros = (/** @type {Uint8Array} */ bytes) => bytes.subarray(Math.max(bytes.findIndex(Boolean), 0));
