@@ -3,6 +3,7 @@
 //!
 //! If the worker dies, other workers can claim its tasks when the leases expire.
 
+mod finder;
 mod queue;
 
 use std::any::Any;
@@ -14,18 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, unfold};
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::reply::Reply;
-use queue::{Claimed, ClaimedTask, Queue, accepted, read};
+use finder::{Finder, Permit};
+use queue::{ClaimedTask, Queue};
 
 /// The delay before a retry, after no response or an error from the module.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -119,7 +119,7 @@ impl Client {
         let queue = Arc::new(Queue::new(self.clone(), path));
         let renewing = tokio::spawn(queue.clone().renew()).abort_handle();
         let _renewing = Guard(|| renewing.abort());
-        let mut found = pin!(Finder::new(&queue, at_once)?.found());
+        let mut found = Box::pin(Finder::new(&queue, at_once)?.found());
         let mut running = FuturesUnordered::new();
         let mut stop = pin!(stop);
         loop {
@@ -129,7 +129,7 @@ impl Client {
                 Some(()) = running.next() => {}
                 tasks = found.next() => {
                     let tasks = tasks.expect("the stream is endless")?;
-                    running.extend(tasks.into_iter().map(|(given, free)| execute(&queue, given, free, &task)));
+                    running.extend(tasks.into_iter().map(|(given, permit)| execute(&queue, given, permit, &task)));
                 }
             }
         }
@@ -142,6 +142,8 @@ impl Client {
             if queue.is_claiming.load(Relaxed) {
                 drop(found.next().await);
             }
+            // It may be holding up the other queues of this process.
+            drop(found);
         };
         let finish = async { tokio::join!(finish, running.by_ref().for_each(|()| async {})) };
         tokio::select! {
@@ -178,8 +180,8 @@ impl<F: Fn()> Drop for Guard<F> {
     }
 }
 
-/// Executes a task and reports the result. `_free` is its concurrency slot.
-async fn execute<T, R, E, F>(queue: &Queue, given: ClaimedTask, _free: OwnedSemaphorePermit, work: &F)
+/// Executes a task and reports the result.
+async fn execute<T, R, E, F>(queue: &Queue, given: ClaimedTask, _permit: Permit, work: &F)
 where
     T: DeserializeOwned,
     R: Serialize,
@@ -203,73 +205,4 @@ where
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no reason was given")
-}
-
-/// Waits for tasks, and claims one for each free slot.
-struct Finder<'a, S> {
-    queue: &'a Queue,
-    at_once: usize,
-    free: Arc<Semaphore>,
-    /// A subscription to the next claimable task.
-    next: S,
-    /// The last claim wasn't empty, so more tasks may be due.
-    has_more: bool,
-    /// The next task needs an idle worker.
-    is_draining: bool,
-}
-
-type Found = Vec<(ClaimedTask, OwnedSemaphorePermit)>;
-
-impl<'a> Finder<'a, ()> {
-    fn new(
-        queue: &'a Queue,
-        at_once: usize,
-    ) -> Result<Finder<'a, impl Stream<Item = Result<Reply, Error>> + Send + Unpin + use<>>, Error> {
-        let next = queue.client.subscribe(&format!("{}/next", queue.path))?;
-        Ok(Finder { queue, at_once, free: Arc::new(Semaphore::new(at_once)), next, has_more: true, is_draining: false })
-    }
-}
-
-impl<'a, S: Stream<Item = Result<Reply, Error>> + Unpin> Finder<'a, S> {
-    /// An endless stream of claimed tasks.
-    fn found(self) -> impl Stream<Item = Result<Found, Error>> {
-        unfold(self, |mut finder| async move { Some((finder.find().await, finder)) })
-    }
-
-    async fn find(&mut self) -> Result<Found, Error> {
-        if self.is_draining {
-            // Another worker may take that task first, so don't wait for a long one here.
-            drop(timeout(PAUSE, self.free.acquire_many(u32::try_from(self.at_once).unwrap_or(u32::MAX))).await);
-        }
-        let mut slots = vec![self.free.clone().acquire_owned().await.expect("it isn't closed")];
-        if !self.has_more {
-            self.wait().await?;
-        }
-        slots.extend(std::iter::from_fn(|| self.free.clone().try_acquire_owned().ok()));
-        self.queue.is_claiming.store(true, Relaxed);
-        let claimed = self.queue.claim(slots.len(), self.at_once - slots.len()).await;
-        self.queue.is_claiming.store(false, Relaxed);
-        let Claimed { tasks, alone, drain, .. } = claimed?;
-        (self.has_more, self.is_draining) = (drain || !tasks.is_empty(), drain);
-        if alone {
-            // The task occupies all slots.
-            slots.split_off(1).into_iter().for_each(|slot| slots[0].merge(slot));
-        }
-        Ok(tasks.into_iter().zip(slots).collect())
-    }
-
-    /// Waits until a task can be claimed.
-    async fn wait(&mut self) -> Result<(), Error> {
-        loop {
-            match self.next.next().await.expect("the stream is endless").and_then(accepted) {
-                Ok(reply) if read::<Value>(&reply)?.is_null() => {}
-                Ok(_) => return Ok(()),
-                Err(Error::Rejected(why)) if why.status.is_none_or(|status| status >= 500) => {
-                    tracing::warn!("{}: {why}; trying again", self.queue.path);
-                    sleep(PAUSE).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
 }

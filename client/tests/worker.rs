@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use raftlet_client::{Client, Task};
@@ -11,13 +12,14 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+/// Another test's isolated task would make a worker release its tasks.
+static TESTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 #[derive(Default)]
 struct Module {
     /// The responses to the next claims.
     claims: Mutex<VecDeque<String>>,
     is_full: bool,
-    /// The field `running` of each scripted claim.
-    running: watch::Sender<Vec<u64>>,
     /// The path and body of each accepted report.
     reports: watch::Sender<Vec<String>>,
 }
@@ -38,10 +40,11 @@ impl Module {
             "/q/next" => pending().await,
             "/q/renew" => (200, "[]".into()),
             "/q/claim" => {
-                let Some(response) = self.claims.lock().unwrap().pop_front() else { return (200, claimed(&[], "")) };
-                let running = serde_json::from_str::<Value>(body).unwrap()["running"].as_u64().unwrap();
-                self.running.send_modify(|seen| seen.push(running));
-                (200, response)
+                let (mut claims, body) = (self.claims.lock().unwrap(), serde_json::from_str::<Value>(body).unwrap());
+                if claims.front().is_some_and(|next| next.contains("alone")) && body["running"] != 0 {
+                    return (200, claimed(&[], r#","drain":true"#));
+                }
+                (200, claims.pop_front().unwrap_or_else(|| claimed(&[], "")))
             }
             _ => {
                 if self.is_full && path.ends_with("/done") {
@@ -76,6 +79,15 @@ impl Module {
 
     /// Runs a worker until `count` reports have arrived, and returns them.
     async fn work(self, count: usize, task: impl AsyncFn(Task<Value>) -> Result<Value, String>) -> Vec<String> {
+        let _turn = TESTS.lock().await;
+        self.work_with_others(count, task).await
+    }
+
+    async fn work_with_others(
+        self,
+        count: usize,
+        task: impl AsyncFn(Task<Value>) -> Result<Value, String>,
+    ) -> Vec<String> {
         let (mut reports, module) = (self.reports.subscribe(), Arc::new(self));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = Client::builder([format!("http://{}", listener.local_addr().unwrap())]).batching(false);
@@ -116,16 +128,30 @@ async fn a_result_that_finds_the_store_full_is_no_failure() {
 }
 
 #[tokio::test]
-async fn an_isolated_task_runs_alone() {
-    let one = |id, more| claimed(&[(id, "0")], more);
-    let module =
-        Module::with([one("a", ""), claimed(&[], r#","drain":true"#), one("b", r#","alone":true"#), one("c", "")]);
-    let running = module.running.subscribe();
-    // The first task runs until the worker was told to drain.
+async fn an_isolated_task_runs_alone_among_all_queues_of_the_process() {
+    let (running, isolated_runs) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let task = async |task: Task<Value>| {
-        drop(running.clone().wait_for(|claims| claims.len() >= 2).await);
-        Ok(task.data)
+        let is_isolated = task.id == "isolated";
+        isolated_runs.fetch_add(usize::from(is_isolated), SeqCst);
+        running.fetch_add(1, SeqCst);
+        for _ in 0..200 {
+            assert!(!is_isolated || running.load(SeqCst) == 1, "another task runs next to the isolated one");
+            tokio::task::yield_now().await;
+        }
+        running.fetch_sub(1, SeqCst);
+        Ok(Value::Null)
     };
-    module.work(3, task).await;
-    assert_eq!(*running.borrow(), [0, 1, 0, 0]);
+    let queue = |step| {
+        let tasks = (0..30).map(|at| match at % step {
+            0 => claimed(&[("isolated", "0")], r#","alone":true"#),
+            _ => claimed(&[("ordinary", "0")], ""),
+        });
+        Module::with(tasks.collect::<Vec<_>>())
+    };
+    let (_turn, work) = (TESTS.lock().await, |step| queue(step).work_with_others(30, task));
+    let reports = tokio::join!(work(3), work(5), work(30));
+    for report in [reports.0, reports.1, reports.2].concat() {
+        assert!(report.ends_with("/done null") || report == "ordinary/release null", "{report}");
+    }
+    assert_eq!(isolated_runs.into_inner(), 17);
 }

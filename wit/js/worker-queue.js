@@ -22,6 +22,20 @@ const ERROR_CHARS_MAX = 1_000;
 /** The maximum number of leases per renewal, which bounds its fuel. */
 const RENEWAL_LEASES_MAX = 100;
 const [GONE, STORE_FULL] = [410, 507];
+/** How long a claim without a response may hold up the other queues. */
+const EXCLUSIVE_CLAIM_MS_MAX = 5_000;
+
+/**
+ * The workers of this process. A task that may have crashed a worker is isolated: if its lease expires again, that counts
+ * against it. So it is claimed only while no task of any queue runs, and none starts until it has ended.
+ * @type {Set<Worker>}
+ */
+const workers = new Set();
+/**
+ * The worker that is running an isolated task, or is waiting to claim one.
+ * @type {Worker | undefined}
+ */
+let isolating;
 
 export const sleep = (/** @type {number} */ ms) => new Promise((resolve) => setTimeout(resolve, ms));
 export const messageOf = (/** @type {any} */ error) => [error?.message ?? String(error), error?.cause?.message].filter(Boolean).join(': ');
@@ -118,7 +132,7 @@ export class Worker {
    */
   #known;
   /**
-   * Called when a slot becomes free, and at shutdown.
+   * Called when a slot becomes free, when an isolation ends, and at shutdown.
    * @type {((value?: unknown) => void) | undefined}
    */
   #wake;
@@ -143,34 +157,56 @@ export class Worker {
     };
     stopped.addEventListener('abort', stop, { once: true });
     this.#renewLater();
-    for (let hasMore = true, isAlone = false; !stopped.aborted; ) {
-      const free = isAlone && this.#claimed.size ? 0 : Math.floor(atOnce) - this.#claimed.size;
+    workers.add(this);
+    /** @type {boolean[]} */
+    let [hasMore, isDraining, isAlone] = [true, false, false];
+    while (!stopped.aborted) {
+      if (isAlone && !this.#claimed.size) {
+        isAlone = false;
+        this.#endIsolation();
+      }
+      const free = isAlone || (isolating ?? this) !== this ? 0 : Math.floor(atOnce) - this.#claimed.size;
       if (!free) await new Promise((resolve) => (this.#wake = resolve));
       else if (!hasMore) hasMore = await this.#isNext(stopped);
       else {
-        const claimed = await this.#claim(free, stopped, last.signal);
+        if (isDraining) {
+          isolating = this;
+          // Another worker may take the isolated task first, so ask again instead of waiting for a long task here.
+          await finishWithin(Worker.#running(), PAUSE_MS);
+        }
+        const timer = setTimeout(() => this.#endIsolation(), EXCLUSIVE_CLAIM_MS_MAX);
+        const claimed = await this.#claim(free, isDraining && !Worker.#running().length, stopped, last.signal).finally(() => clearTimeout(timer));
         const { tasks = [], alone = false, drain = false } = claimed ?? {};
-        [hasMore, isAlone] = [!claimed || drain || tasks.length > 0, alone];
-        for (const task of tasks) {
+        // Another queue may have begun to isolate a task meanwhile.
+        const mayStart = isolating === this || !(alone || isolating);
+        hasMore = !claimed || drain || tasks.length > 0;
+        isDraining = drain;
+        isAlone = alone && mayStart;
+        if (!isAlone && (!drain || tasks.length)) this.#endIsolation();
+        if (!mayStart) await Promise.all(tasks.map((task) => this.#release(task)));
+        for (const task of mayStart ? tasks : []) {
           /** @type {Held} */
           const held = { id: task.id, claim: task.claim, abort: new AbortController() };
           this.#claimed.add(held);
           if (!stopped.aborted) held.done = this.#execute(task, held, handle);
         }
-        // Another worker may take the isolated task first, so don't wait for a long one here.
-        if (drain) await this.#finishWithin(PAUSE_MS);
       }
     }
     const underWay = [...this.#claimed].filter(({ done }) => done);
     if (underWay.length) this.#log(`${this.#path}: shutting down after ${underWay.length} running tasks`);
-    await this.#finishWithin(STOP_MS);
+    await finishWithin(underWay, STOP_MS);
   }
 
-  /** Waits for the running tasks, but no longer than this. */
-  async #finishWithin(/** @type {number} */ ms) {
-    let timer;
-    await Promise.race([Promise.all([...this.#claimed].map(({ done }) => done)), new Promise((resolve) => (timer = setTimeout(resolve, ms)))]);
-    clearTimeout(timer);
+  /** The tasks of all queues. */
+  static #running() {
+    return [...workers].flatMap((worker) => [...worker.#claimed]);
+  }
+
+  /** Lets the other queues continue, if this one holds them up. */
+  #endIsolation() {
+    if (isolating !== this) return;
+    isolating = undefined;
+    for (const worker of workers) worker.#wake?.();
   }
 
   /** Releases the remaining tasks. */
@@ -179,6 +215,8 @@ export class Worker {
     this.#renewing = undefined;
     const held = [...this.#claimed];
     this.#claimed.clear();
+    workers.delete(this);
+    this.#endIsolation();
     for (const { abort, timer } of held) {
       clearTimeout(timer);
       abort.abort(new Error('the worker is shutting down'));
@@ -218,13 +256,13 @@ export class Worker {
   }
 
   /**
-   * Returns `undefined` after a temporary error.
-   * @type {(most: number, stopped: AbortSignal, last: AbortSignal) => Promise<Claimed | undefined>}
+   * Returns `undefined` after a temporary error. Only an idle process gets an isolated task.
+   * @type {(most: number, isIdle: boolean, stopped: AbortSignal, last: AbortSignal) => Promise<Claimed | undefined>}
    */
-  async #claim(most, stopped, last) {
+  async #claim(most, isIdle, stopped, last) {
     const asked = Date.now();
     try {
-      const claimed = await this.#send('/claim', { most: this.#claimsOne ? 1 : most, running: this.#claimed.size }, last);
+      const claimed = await this.#send('/claim', { most: this.#claimsOne ? 1 : most, running: isIdle ? 0 : 1 }, last);
       if (!Array.isArray(claimed?.tasks)) throw new TypeError(`the module has no task queue at ${this.#path}`);
       this.#leaseMs = Math.min(Math.ceil(Number(claimed.lease_ms)), TIMER_MS_MAX);
       this.#timeoutMs = Number(claimed.timeout_ms ?? Infinity);
@@ -326,6 +364,16 @@ export class Worker {
     }
     return undefined;
   }
+}
+
+/**
+ * Waits for these tasks, but no longer than this.
+ * @type {(tasks: Held[], ms: number) => Promise<void>}
+ */
+async function finishWithin(tasks, ms) {
+  let timer;
+  await Promise.race([Promise.all(tasks.map(({ done }) => done)), new Promise((resolve) => (timer = setTimeout(resolve, ms)))]);
+  clearTimeout(timer);
 }
 
 /**

@@ -57,14 +57,25 @@ test('a result that finds the store full is no failure', async () => {
   assert.deepEqual(seen, ['a/release null']);
 });
 
-test('an isolated task runs alone', async () => {
-  const script = [claimed([task('a')]), claimed([], ',"drain":true'), claimed([task('b')], ',"alone":true'), claimed([task('c')])];
-  const running = [];
-  const respond = (path, body) => {
-    if (path !== 'claim' || !script.length) return undefined;
-    running.push(body.running);
-    return script.shift();
+test('an isolated task runs alone among all queues of the process', async () => {
+  let [running, isolatedRuns] = [0, 0];
+  const handle = async ({ id }) => {
+    running++;
+    if (id === 'isolated') isolatedRuns++;
+    for (let turn = 0; turn < 20; turn++) {
+      assert.ok(id !== 'isolated' || running === 1, 'another task runs next to the isolated one');
+      await new Promise(setImmediate);
+    }
+    running--;
   };
-  await work(3, respond, () => new Promise(setImmediate));
-  assert.deepEqual(running, [0, 1, 0, 0]);
+  const queue = (step) => {
+    const script = Array.from({ length: 30 }, (_, at) => (at % step ? claimed([task('ordinary')]) : claimed([task('isolated')], ',"alone":true')));
+    return (path, body) => {
+      if (path !== 'claim') return undefined;
+      return script[0]?.includes('alone') && body.running ? claimed([], ',"drain":true') : script.shift();
+    };
+  };
+  const reports = await Promise.all([3, 5, 30].map((step) => work(30, queue(step), handle)));
+  for (const report of reports.flat()) assert.match(report, /\/done null$|^ordinary\/release null$/);
+  assert.equal(isolatedRuns, 17);
 });

@@ -143,8 +143,9 @@ impl Queue {
         }
     }
 
-    /// Claims up to `most` tasks, for a worker that is running `running` others.
-    pub(super) async fn claim(&self, mut most: usize, running: usize) -> Result<Claimed, Error> {
+    /// Claims up to `most` tasks. Only an idle process gets an isolated task.
+    pub(super) async fn claim(&self, mut most: usize, is_idle: bool) -> Result<Claimed, Error> {
+        let running = u8::from(!is_idle);
         loop {
             let asked = Instant::now();
             let why = match self.send("/claim", &json!({ "most": most, "running": running })).await.and_then(accepted) {
@@ -156,9 +157,7 @@ impl Queue {
                         self.held().extend(claimed.tasks.iter().map(ClaimedTask::lease));
                         return Ok(claimed);
                     }
-                    for task in &claimed.tasks {
-                        self.release(&task.lease()).await;
-                    }
+                    self.release_unstarted(&claimed.tasks).await;
                     "the leases expired before the response arrived".to_owned()
                 }
                 Err(Error::Rejected(why) | Error::Unknown(why)) if why.status.is_some_and(|status| status >= 500) => {
@@ -240,6 +239,13 @@ impl Queue {
 
     async fn release(&self, Held { id, claim }: &Held) {
         drop(self.send(&format!("/{id}/release?claim={claim}"), &Value::Null).await);
+    }
+
+    pub(super) async fn release_unstarted(&self, tasks: &[ClaimedTask]) {
+        for held in tasks.iter().map(ClaimedTask::lease) {
+            self.release(&held).await;
+            self.held().remove(&held);
+        }
     }
 
     /// Releases all held tasks.

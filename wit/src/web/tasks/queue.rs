@@ -43,7 +43,7 @@ pub(super) struct Options {
 #[derive(Deserialize)]
 pub(super) struct ClaimRequest {
     most: usize,
-    /// The number of tasks that the worker is running. Workers of release 0.3.0 don't send it.
+    /// 0 if the worker's process is idle, so that it can run an isolated task. Workers of release 0.3.0 don't send it.
     #[serde(default)]
     running: usize,
 }
