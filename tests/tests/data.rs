@@ -137,6 +137,34 @@ fn indexes_change_while_clients_read_and_write_and_the_leader_fails() {
 }
 
 #[test]
+fn an_index_that_differs_only_for_a_write_during_the_rehearsal_is_not_used_too_early() {
+    const USERS: u64 = 10_000;
+    let cluster = start(1, Options::with_admin());
+    let lines = (0..USERS).map(|id| format!("{}\n", user(id)).to_lowercase()).collect::<String>();
+    cluster.cli(&["data", "import", &file(&cluster, "users.ndjson", lines), "--table", "users"]);
+    let keys = || get(&cluster, "/_/status").json()["modules"][0]["keys"].as_u64().expect("a number");
+    let (before, has_ended) = (keys(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let _ended = wait::Stop(&has_ended);
+            deploy(&cluster, 2, &[]);
+        });
+        wait::until("writes are tracked", wait::LONG, || (keys() > before || has_ended.load(Relaxed)).then_some(()));
+        // It is the first in the old index, and the last in the new one.
+        let late = json!([{ "id": USERS, "email": "Zed", "name": "" }]);
+        assert_eq!(insist_json(&cluster.addresses(), 0, "POST", "/users", "late", &late).status, 200);
+    });
+    wait::until("the index is ready", wait::LONG, || {
+        assert_eq!(get(&cluster, "/by/parity/0").json()[0], USERS + 1);
+        let last = Some(get(&cluster, &format!("/by/email/{USERS}"))).filter(Response::is_success)?;
+        assert_eq!(last.json(), json!([USERS + 1, [USERS]]));
+        Some(())
+    });
+    let status = maintained(&cluster);
+    assert_eq!(keys(), before + 3 + u64::from(!status.is_null()), "no tracked key is left");
+}
+
+#[test]
 fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
     let cluster = start(1, Options::with_admin());
     import_users(&cluster, 0..3);

@@ -123,6 +123,7 @@ fn header(kind: u8, bytes: &[u8]) -> Result<EntryHeader, DecodeError> {
         11 => Kind::Upgrade,
         12 => Kind::RestoreModule,
         13 => Kind::ChangeData,
+        14 => Kind::TrackWrites,
         other => return Err(DecodeError::Kind(other)),
     };
     let id = BatchId { node: u64_at(bytes, 32), boot: u64_at(bytes, 40), sequence: u64_at(bytes, 48) };

@@ -137,6 +137,9 @@ pub enum Kind {
     RestoreModule = 12,
     /// A postcard-encoded `state::DataOrder`: an operator's changes to a module's data. Requires feature level 4.
     ChangeData = 13,
+    /// A postcard-encoded `state::TrackOrder`: records which keys a module writes while its next version is rehearsed.
+    /// Requires feature level 4.
+    TrackWrites = 14,
 }
 
 /// The metadata that the leader adds to a payload.

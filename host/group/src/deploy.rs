@@ -22,8 +22,8 @@ use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::read_module;
 use raftlet_state::{
-    Activation, CHUNK_BYTES, Deployed, MODULE_IMPORTS, Mount, NumberBound, Reach, ReachChange, Removal, RestoreOrder,
-    Retained, ScheduleChange, State, TokenChange, Uploads, View, check_path,
+    Activation, CHUNK_BYTES, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange,
+    Removal, RestoreOrder, Retained, ScheduleChange, State, TokenChange, Uploads, View, check_path,
 };
 
 /// How long a proposal waits for a leader.
@@ -195,17 +195,23 @@ impl Deployer {
         for _ in 0..ATTEMPTS {
             let Some(id) = self.upload(&module).await? else { continue };
             self.prepare(id, &activation, false).await?;
-            // As late as possible, because it can't know about the writes that follow it.
+            // As late as possible, because the module has to check the writes that follow it.
             let mut rehearsal = Vec::new();
             if self.needs_rehearsal(&activation.path, &*program) {
-                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), program).await?;
+                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), program.clone()).await?;
             }
             let order = activation.to_rehearsed_order(reach.as_ref(), &rehearsal);
             return match self.change_at(id, Kind::ActivateModule, order, basis).await {
                 Ok(deployed) => Ok(Some(deployed)),
                 // This node may have received the change in a snapshot, which doesn't contain the entry's result.
                 Err(_) if self.is_active(&activation, reach.as_ref()) => Ok(None),
-                Err(why) => Err(why),
+                Err(why) if why.to_string() == REHEARSAL_OUTDATED => continue,
+                Err(why) => {
+                    if !rehearsal.is_empty() {
+                        drop(self.track_writes(&activation.path, Duration::ZERO).await);
+                    }
+                    Err(why)
+                }
             };
         }
         Err("the module upload failed repeatedly, probably because the leader keeps changing; nothing has changed, \

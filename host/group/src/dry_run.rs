@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::deploy::check;
-use super::rehearsal::{REHEARSAL_TIME_MAX, finish, on_thread, replica};
+use super::rehearsal::{finish, on_thread, replica, time_max};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use raftlet_entry::{Entry, Kind, Proposal};
@@ -150,7 +150,7 @@ impl DryRun {
             ..Report::default()
         };
         let has_maintenance = mount.module.program.description().has_maintenance && now.has(Feature::Maintenance);
-        let time_max = if has_maintenance { REHEARSAL_TIME_MAX } else { REPLAY_TIME_MAX };
+        let time_max = if has_maintenance { time_max(mount.map.len()) } else { REPLAY_TIME_MAX };
         match finish(&mut then, &path, time_max)? {
             Ok(is_done) => report.is_incomplete = !is_done,
             Err(why) => report.would_get_stuck = Some(why),

@@ -1,25 +1,33 @@
 //! Rehearsals: a node tries a change on a copy of its state before it proposes it. Copying is O(1), and nothing is logged.
 //!
 //! Before a deployment or restore, the rehearsal runs the module's migration and maintenance. Its last cursor goes into
-//! the log entry, which tells the module from the first moment which indexes it can't use yet.
+//! the log entry, which tells the module from the first moment which indexes it can't use yet. The writes that follow the
+//! copy are tracked (`state/src/module/tracking.rs`).
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftlet_entry::Kind;
 use raftlet_program::{Compiler, Feature, Limits, LocalFault, Program, STACK_BYTES, Secret, Settings};
-use raftlet_state::{Activation, Active, ClusterSecret, ConsistentState, Installed, Replica, RestoreOrder, State};
+use raftlet_state::{
+    Activation, Active, ClusterSecret, ConsistentState, Installed, Rehearsal, Replica, RestoreOrder, State, TrackOrder,
+};
 use tokio::sync::oneshot;
 
 use super::Deployer;
 use super::deploy::is_known;
 
-/// A longer rehearsal is cut off, and its findings so far are used.
-pub(super) const REHEARSAL_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long one rehearsal runs before others get their turn.
 const TURN: Duration = Duration::from_millis(50);
 /// How many times its quota a store may have when a rehearsal is repeated.
 const QUOTA_EXCESS: u64 = 4;
+
+/// After this time, a rehearsal on a store with so many keys is cut off, and the indexes that it hasn't checked are blocked. The
+/// SDK needs a small fraction of it, so this only stops a migration or maintenance that doesn't end.
+pub(super) fn time_max(keys: u64) -> Duration {
+    Duration::from_secs(60) + Duration::from_millis(keys)
+}
 
 /// Runs `work` on a thread that has enough stack for modules.
 pub(super) async fn on_thread<T: Send + 'static>(
@@ -89,19 +97,36 @@ impl Deployer {
         module: Bytes,
         program: Arc<dyn Program>,
     ) -> Result<Vec<u8>, String> {
-        let (state, path) = (self.view.borrow().clone(), activation.path.clone());
+        let path = activation.path.clone();
+        let keys = self.view.borrow().mount(&path).map_or(0, |mount| mount.map.len());
+        // The rehearsal may be repeated, and then the deployment has to be logged.
+        self.track_writes(&path, 3 * time_max(keys)).await?;
+        let state = self.view.borrow().clone();
+        let tracked_since = Some(state.mount(&path).and_then(|mount| mount.tracked_since()).unwrap_or(0));
         let may_get_stuck =
             state.mount(&path).is_some_and(|mount| mount.is_stuck() || is_known(mount, &activation.digest));
         let compiler = Arc::new(Precompiled { program, others: self.compiler.clone() });
-        on_thread(move || {
+        let rehearsed = on_thread(move || {
             let begin = |excess| {
                 let mut replica = replica(&state, compiler.clone(), Secret::draw());
                 in_turn(|| replica.try_out(with_excess(&activation, excess), module.clone()))??;
                 Ok(replica)
             };
-            rehearse(&path, may_get_stuck, begin)
-        })
-        .await
+            rehearse(&activation.path, may_get_stuck, begin)
+        });
+        match rehearsed.await {
+            Ok(rehearsal) => Ok(Rehearsal { tracked_since, ..rehearsal }.to_bytes()),
+            Err(why) => {
+                drop(self.track_writes(&path, Duration::ZERO).await);
+                Err(why)
+            }
+        }
+    }
+
+    /// Starts to track the writes at this path for at most this long, or stops if that is zero.
+    pub(super) async fn track_writes(&self, path: &str, within: Duration) -> Result<(), String> {
+        let order = TrackOrder { path: path.into(), for_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
+        self.change(self.new_id(), Kind::TrackWrites, order.to_bytes()).await.map(drop)
     }
 
     /// Returns the result for the log entry, or nothing if the module has no maintenance.
@@ -126,7 +151,7 @@ impl Deployer {
                 Ok(replica)
             };
             // Data that is needed back is restored even if its maintenance will fail.
-            rehearse(&order.path, true, begin)
+            rehearse(&order.path, true, begin).map(|rehearsal| rehearsal.to_bytes())
         })
         .await
     }
@@ -137,9 +162,10 @@ fn rehearse(
     path: &str,
     may_get_stuck: bool,
     begin: impl Fn(u64) -> Result<Replica, String>,
-) -> Result<Vec<u8>, String> {
+) -> Result<Rehearsal, String> {
     let mut replica = begin(1)?;
-    let mut result = finish(&mut replica, path, REHEARSAL_TIME_MAX)?;
+    let within = time_max(replica.state.mount(path).map_or(0, |mount| mount.map.len()));
+    let mut result = finish(&mut replica, path, within)?;
     if let Err(why) = &result {
         if !may_get_stuck {
             return Err(format!(
@@ -149,10 +175,10 @@ fn rehearse(
         // If the quota has stopped it, this finds out about the remaining indexes, so that the unchanged ones stay usable.
         if replica.state.mount(path).is_some_and(|mount| mount.module.active.activation.limits.store_bytes_max > 0) {
             replica = begin(QUOTA_EXCESS)?;
-            result = finish(&mut replica, path, REHEARSAL_TIME_MAX)?;
+            result = finish(&mut replica, path, within)?;
         }
     }
-    Ok([&[u8::from(result.is_err())], &replica.maintenance_cursor[..]].concat())
+    Ok(Rehearsal { is_incomplete: result != Ok(true), tracked_since: None, cursor: replica.maintenance_cursor })
 }
 
 fn with_excess(activation: &Activation, factor: u64) -> Activation {

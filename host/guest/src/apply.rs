@@ -93,6 +93,11 @@ impl Program for Module {
             .step(self.configuration(), context, store, false, |exports| exports.maintain(call).map(Ok))
     }
 
+    fn check_written(&self, keys: &[&[u8]], context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<u32> {
+        let check = |exports: Exports<'_>| exports.check_written(keys).map(Ok);
+        self.apply_entry_point().step(self.configuration(), context, store, false, check)
+    }
+
     fn change_records(
         &self,
         changes: &[&RecordChange],

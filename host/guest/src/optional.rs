@@ -132,18 +132,24 @@ impl Exports<'_> {
     pub fn maintain(mut self, call: MaintenanceCall<'_>) -> wasmtime::Result<Progress> {
         let (start, step) = self.maintenance().ok_or_else(|| breach("the module has no export `maintenance`"))?;
         let called = match call {
-            MaintenanceCall::Start { cause, is_migrating, rehearsal, will_fail } => {
+            MaintenanceCall::Start { cause, is_migrating, rehearsal, is_incomplete } => {
                 let cause = match cause {
                     Cause::Deployment => WasmCause::Deployment,
                     Cause::Restore => WasmCause::Restore,
                     Cause::Recheck => WasmCause::Recheck,
                 };
-                start.call(self.1, (cause, is_migrating, rehearsal, will_fail))
+                start.call(self.1, (cause, is_migrating, rehearsal, is_incomplete))
             }
             MaintenanceCall::Step { cursor } => step.call(self.1, (cursor,)),
         };
         let WasmProgress { cursor, is_done, changes, warnings } = called.map_err(of_call)?.0;
         Ok(Progress { cursor, is_done, changes, warnings })
+    }
+
+    pub fn check_written(mut self, keys: &[&[u8]]) -> wasmtime::Result<u32> {
+        let export = self.function::<(&[&[u8]],), (u32,)>(MAINTENANCE, "check-written");
+        let export = export.ok_or_else(|| breach("the module has no export `check-written`"))?;
+        Ok(export.call(self.1, (keys,)).map_err(of_call)?.0)
     }
 
     pub fn change_records(mut self, changes: &[&RecordChange], force: bool) -> wasmtime::Result<Vec<(u32, String)>> {

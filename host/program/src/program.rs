@@ -127,6 +127,11 @@ pub trait Program: Send + Sync + 'static {
         Err(LocalFault("the module has no maintenance".into()))
     }
 
+    /// The function `check-written` of the same export.
+    fn check_written(&self, _keys: &[&[u8]], _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<u32> {
+        Err(LocalFault("the module has no maintenance".into()))
+    }
+
     /// Changes records of [`Description::tables`]. Returns the position and the reason of each rejected change.
     fn change_records(
         &self,

@@ -20,6 +20,9 @@ const FAILED: Kind = kind(3);
 const NEXT: Kind = kind(4);
 /// Not a part of the schedule: the value is the progress of the module's maintenance, from feature level 4.
 pub const MAINTENANCE: Kind = kind(5);
+/// Not a part of the schedule either: exists while the module's writes are tracked, from feature level 4. The same
+/// prefix, followed by 0 and a key of the module, says that this key was written.
+pub const TRACKING: Kind = kind(6);
 
 const fn kind(last: u8) -> Kind {
     [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, last]
@@ -154,6 +157,7 @@ pub fn is_sound<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
             NAMES => read::<Place>(value).map(drop),
             NEXT => (rest.is_empty() && value.len() == 8).then_some(()),
             MAINTENANCE => (rest.is_empty() && Feature::Maintenance.is_enabled_at(level)).then_some(()),
+            TRACKING => Feature::Maintenance.is_enabled_at(level).then_some(()),
             _ => None,
         };
         is_right.is_some()

@@ -27,7 +27,7 @@ pub enum Cause {
 /// A call of the export `maintenance`. The contract describes the arguments.
 #[derive(Debug, Clone, Copy)]
 pub enum MaintenanceCall<'a> {
-    Start { cause: Cause, is_migrating: bool, rehearsal: &'a [u8], will_fail: bool },
+    Start { cause: Cause, is_migrating: bool, rehearsal: &'a [u8], is_incomplete: bool },
     Step { cursor: &'a [u8] },
 }
 

@@ -26,8 +26,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
 /// How much of an error response is read.
 const ERROR_BYTES_MAX: usize = 64 << 10;
-/// Long enough for all nodes to compile a module, for its rehearsal, and for the first step of a migration.
+/// Long enough for all nodes to compile their modules.
 const DONE_WITHIN: Duration = Duration::from_secs(300);
+/// A deployment or restore is rehearsed first, which takes longer the more data the module has.
+const MODULE_CHANGED_WITHIN: Duration = Duration::from_secs(3_600);
 
 /// Selects the node whose admin API a command uses.
 #[derive(Args, Debug)]
@@ -101,11 +103,13 @@ impl AdminArgs {
         if target.contains(|c: char| !c.is_ascii_graphic() || c == '#') {
             bail!("names, paths and numbers can't contain spaces or special characters: {target:?}");
         }
+        let changes_module = method != Method::GET && target.starts_with("/_/module");
+        let within = if changes_module { MODULE_CHANGED_WITHIN } else { DONE_WITHIN };
         let (admin, mut connection) = self.connect().await?;
         let mut request = Request::builder().method(method).uri(target).body(body.into())?;
         request.headers_mut().extend(headers);
-        let answer = tokio::time::timeout(DONE_WITHIN, connection.exchange(request)).await;
-        let answer = answer.map_err(|_| Interrupted(format!("{admin} did not respond within {DONE_WITHIN:?}")))?;
+        let answer = tokio::time::timeout(within, connection.exchange(request)).await;
+        let answer = answer.map_err(|_| Interrupted(format!("{admin} did not respond within {within:?}")))?;
         let broken = |detail| Interrupted(format!("{:#}", self.unreachable(format_args!("{admin}: {detail}"))));
         let answer = answer.map_err(|error| broken(error.detail))?;
         Ok((answer.status, answer.body))

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::out::{counted, say, time};
 use raftlet_entry::{Entry, Kind, LogId, Upgrade};
 use raftlet_log::{Found, Place, Report, inspect};
-use raftlet_state::{Activation, DataOrder, RestoreOrder, Step};
+use raftlet_state::{Activation, DataOrder, RestoreOrder, Step, TrackOrder};
 
 /// Opening the log may make sled write a snapshot of its own into the directory.
 const INSPECT: &str = "The node must be stopped. Nothing is repaired, but opening a log may write to its directory: to preserve it exactly, inspect a copy.\n\nExample:\n  raftlet log inspect --dir /var/lib/raftlet --from 4711 --to 4711 --commands";
@@ -123,6 +123,7 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
         Kind::Upgrade => "upgrade",
         Kind::RestoreModule => "restored-module",
         Kind::ChangeData => "data",
+        Kind::TrackWrites => "tracking",
     });
     about["batch"] = json!(header.id.to_string());
     about["time"] = json!(time(header.time_ms));
@@ -150,6 +151,9 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
             about["module"] = json!({ "path": RestoreOrder::read(&proposal.bytes).map(|order| order.path) });
         }
         Kind::ChangeData => about["module"] = json!({ "path": DataOrder::head(&proposal.bytes).map(|head| head.0) }),
+        Kind::TrackWrites => {
+            about["module"] = json!({ "path": TrackOrder::read(&proposal.bytes).map(|order| order.path) })
+        }
         Kind::Upgrade => about["level"] = json!(Upgrade::read(&proposal.bytes).map(|upgrade| upgrade.level)),
         Kind::Batch | Kind::ModuleChunk | Kind::Checkpoint | Kind::ChangeTokens | Kind::Tick | Kind::ChangeSchedule => {
         }

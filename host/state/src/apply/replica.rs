@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftlet_entry::Entry;
 use raftlet_machine::record_keys::RECORD;
 use raftlet_metrics::Metrics;
-use raftlet_program::schedule::MAINTENANCE;
+use raftlet_program::schedule::{MAINTENANCE, TRACKING};
 use raftlet_program::{Compiler, LocalFault};
 
 use super::Response;
@@ -159,7 +159,8 @@ impl Replica {
         let took = started.elapsed();
         let mount = self.state.mount(&path).expect("it was just deployed");
         let mut keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, &mount.map) };
-        keys.retain(|key| *key != MAINTENANCE && mount.table_of(key).is_none_or(|(_, kind, _)| kind == RECORD));
+        keys.retain(|key| *key != MAINTENANCE && !key.starts_with(&TRACKING));
+        keys.retain(|key| mount.table_of(key).is_none_or(|(_, kind, _)| kind == RECORD));
         Ok(Ok(TakenOver { keys, took }))
     }
 

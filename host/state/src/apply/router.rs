@@ -16,7 +16,7 @@ use crate::module::task::{Outcome, Task};
 use crate::module::{Mount, find};
 use crate::{
     Activation, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Removal, RestoreOrder, ScheduleChange,
-    Step, TokenChange,
+    Step, TokenChange, TrackOrder,
 };
 
 /// What remains to be done for an entry.
@@ -79,6 +79,7 @@ impl Router<'_> {
             Kind::RemoveModule => self.remove(bytes),
             Kind::RestoreModule => self.restore(header.id, bytes),
             Kind::ChangeData => self.change_data(bytes),
+            Kind::TrackWrites => self.track_writes(bytes),
             Kind::ChangeTokens => self.change_tokens(bytes),
             Kind::ChangeSchedule => self.change_schedule(bytes),
             Kind::Upgrade => self.upgrade(bytes)?,
@@ -173,6 +174,13 @@ impl Router<'_> {
         match DataOrder::read(bytes).filter(|_| self.routed.now.has(Feature::DataChanges)) {
             Some(order) => _ = self.assign(&order.path.clone(), Task::ChangeData(Box::new(order))),
             None => self.reject("the log entry is not a valid change of data".into()),
+        }
+    }
+
+    fn track_writes(&mut self, bytes: &[u8]) {
+        match TrackOrder::read(bytes).filter(|_| self.routed.now.has(Feature::Maintenance)) {
+            Some(TrackOrder { path, for_ms }) => _ = self.assign(&path, Task::TrackWrites { for_ms }),
+            None => self.reject("the log entry is not a valid request to track writes".into()),
         }
     }
 

@@ -39,6 +39,7 @@ pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
         | Kind::Checkpoint
         | Kind::MigrateModule
         | Kind::Tick
+        | Kind::TrackWrites
         | Kind::ChangeSchedule => None,
     }
 }

@@ -11,7 +11,7 @@ use raftlet_program::{Cause, CommandStore, KeyRange, Limits, LocalFault, Order, 
 use serde::{Deserialize, Serialize};
 
 use super::Mount;
-use super::maintenance::shortened;
+use super::maintenance::{Rehearsal, shortened};
 use super::task::Effects;
 use crate::EntryContext;
 
@@ -137,7 +137,7 @@ impl Mount {
         }
         // The change may have fixed the cause of a warning or, if it was forced, added one.
         if order.force || self.maintenance().is_some_and(|maintenance| maintenance.needs_attention()) {
-            self.start_maintenance(now, (Cause::Recheck, &[]), effects)?;
+            self.start_maintenance(now, (Cause::Recheck, &Rehearsal::default()), effects)?;
             self.continue_maintenance(now, effects)?;
         }
         Ok(rejections)

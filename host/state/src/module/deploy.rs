@@ -8,6 +8,7 @@ use raftlet_program::{
     QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
 };
 
+use super::maintenance::Rehearsal;
 use super::task::{Effects, Tools};
 use super::{Installed, Migration, Mount};
 use crate::cluster::level::{MODULE_IMPORTS, check_level};
@@ -15,12 +16,15 @@ use crate::digest::Link;
 use crate::overlay::Writes;
 use crate::{Activation, Change, ClusterState, EntryContext, Reach};
 
+/// Why a deployment is rejected if the writes since its rehearsal aren't known. Its proposer starts again.
+pub const REHEARSAL_OUTDATED: &str = "the module was changed while this deployment was rehearsed";
+
 /// The content of an entry that activates a module.
 pub(crate) struct Deployment {
     pub activation: Activation,
     pub reach: Option<Reach>,
     pub module: Bytes,
-    /// The result of the proposer's rehearsal: see [`Mount::start_maintenance`].
+    /// A [`Rehearsal`], or empty.
     pub rehearsal: Vec<u8>,
 }
 
@@ -55,6 +59,10 @@ impl Mount {
         tools: &Tools,
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
+        let rehearsal = &Rehearsal::read(rehearsal);
+        if self.is_compiled() && rehearsal.tracked_since.is_some_and(|since| self.tracked_since() != Some(since)) {
+            return Ok(Err(REHEARSAL_OUTDATED.into()));
+        }
         let program = compile(&*tools.compiler, module, activation)?;
         let mut new = Installed::new(activation.clone(), module.clone(), program);
         if !now.has(Feature::StoreQuotas) {
@@ -198,7 +206,7 @@ impl Mount {
             return Ok(());
         }
         let now = EntryContext { level, ..*now };
-        self.start_maintenance(&now, (Cause::Recheck, &[]), effects)?;
+        self.start_maintenance(&now, (Cause::Recheck, &Rehearsal::default()), effects)?;
         self.continue_maintenance(&now, effects)
     }
 

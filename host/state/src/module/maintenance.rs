@@ -10,13 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use super::Mount;
 use super::task::Effects;
+use super::tracking::written_keys;
 use crate::EntryContext;
+use crate::map::Map;
 
 /// The cursor is part of a log entry, and of the store.
 const CURSOR_BYTES_MAX: usize = 256 << 10;
 /// Limits on the changes and on the warnings, which every status response has.
 const MESSAGES_MAX: usize = 50;
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
+/// Limits on the calls that check tracked keys. The module's commands wait for all of them.
+const CHECKS_MAX: u64 = 256;
+const KEYS_PER_CHECK: usize = 4_096;
 
 /// Maintenance that is in progress, has failed, or has ended with something to report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +33,28 @@ pub struct Maintenance {
     /// The error that stopped it.
     pub failed: Option<String>,
     pub progress: Progress,
+}
+
+/// The result of the proposer's rehearsal of a deployment or restore, which is a part of the log entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rehearsal {
+    /// It has failed, or run out of time.
+    pub is_incomplete: bool,
+    /// For a deployment: [`Mount::tracked_since`] in the state that it has started from.
+    pub tracked_since: Option<u64>,
+    /// The last cursor of the module's maintenance.
+    pub cursor: Vec<u8>,
+}
+
+impl Rehearsal {
+    /// Empty bytes stand for an entry without a rehearsal.
+    pub(super) fn read(bytes: &[u8]) -> Rehearsal {
+        postcard::from_bytes(bytes).unwrap_or_default()
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        postcard::to_allocvec(self).expect("numbers and bytes can be encoded")
+    }
 }
 
 impl Maintenance {
@@ -65,25 +92,51 @@ impl Mount {
         self.module.program.digest() != digest || self.maintenance().is_some_and(|own| own.needs_attention())
     }
 
-    /// Starts maintenance, and drops the progress of any earlier one. `rehearsal` is empty, or a byte that says whether the
-    /// rehearsal has failed, followed by its last cursor.
+    /// Starts maintenance, and drops the progress of any earlier one.
     pub(super) fn start_maintenance(
         &mut self,
         now: &EntryContext,
-        (cause, rehearsal): (Cause, &[u8]),
+        (cause, rehearsal): (Cause, &Rehearsal),
         effects: &mut Effects,
     ) -> Result<(), LocalFault> {
         if !now.has(Feature::Maintenance) {
             return Ok(());
         }
+        let tracked = self.map.clone();
+        if cause != Cause::Recheck {
+            self.stop_tracking(now, effects);
+        }
         if !self.module.program.description().has_maintenance {
             self.store_maintenance(now, None, effects);
             return Ok(());
         }
-        let (will_fail, rehearsal) =
-            rehearsal.split_first().map_or((false, rehearsal), |(first, cursor)| (*first != 0, cursor));
-        let call = MaintenanceCall::Start { cause, is_migrating: self.migration.is_some(), rehearsal, will_fail };
-        self.maintain(now, call, &Maintenance::default(), effects)
+        let is_migrating = self.migration.is_some();
+        let start = |rehearsal, is_incomplete| MaintenanceCall::Start { cause, is_migrating, rehearsal, is_incomplete };
+        self.maintain(now, start(&rehearsal.cursor, rehearsal.is_incomplete), &Maintenance::default(), effects)?;
+        if rehearsal.tracked_since.is_some() && !self.check_written(now, &tracked, effects)? {
+            self.maintain(now, start(&[], true), &Maintenance::default(), effects)?;
+        }
+        Ok(())
+    }
+
+    /// Shows the module the keys that were written after the rehearsal. Returns whether it has checked all of them.
+    fn check_written(&mut self, now: &EntryContext, tracked: &Map, effects: &mut Effects) -> Result<bool, LocalFault> {
+        let (mut rest, mut keys) = (written_keys(tracked), Vec::new());
+        let (context, program) = (self.step_context(now, u64::MAX), self.module.program.clone());
+        for _ in 0..CHECKS_MAX {
+            keys.extend(rest.by_ref().take(KEYS_PER_CHECK - keys.len()));
+            if keys.is_empty() {
+                return Ok(true);
+            }
+            let bytes_max = self.bytes_max(now, RESERVE_BYTES / CHECKS_MAX, RESERVE_BYTES);
+            let Ok((count, writes)) = self.step(bytes_max, |store| program.check_written(&keys, &context, store))?
+            else {
+                break;
+            };
+            effects.wrote(now, self.path(), writes);
+            keys.drain(..keys.len().min(count as usize));
+        }
+        Ok(false)
     }
 
     /// Runs the next step, if there is one and no migration is in progress.

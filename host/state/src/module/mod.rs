@@ -12,6 +12,7 @@ pub(crate) mod schedule;
 pub(crate) mod split;
 mod step;
 pub(crate) mod task;
+pub(crate) mod tracking;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

@@ -8,6 +8,7 @@ use crate::Change;
 use crate::EntryContext;
 use crate::digest::Link;
 use crate::idempotency::IdempotencyTable;
+use crate::module::maintenance::Rehearsal;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
@@ -112,7 +113,7 @@ impl Mount {
             ..self.clone()
         };
         effects.links.push(Link::Digest(blake3::hash(backup).into()));
-        restored.start_maintenance(now, (Cause::Restore, &order.rehearsal), effects)?;
+        restored.start_maintenance(now, (Cause::Restore, &Rehearsal::read(&order.rehearsal)), effects)?;
         let mut keys_migrated = 0;
         if restored.migration.is_some() {
             match restored.migrate(now)? {

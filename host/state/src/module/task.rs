@@ -39,6 +39,10 @@ pub(crate) enum Task {
     /// Replace the data with that of the backup in these chunks.
     Restore(Box<RestoreOrder>, Vec<Bytes>),
     ChangeData(Box<DataOrder>),
+    /// See [`crate::TrackOrder`].
+    TrackWrites {
+        for_ms: u64,
+    },
     /// The engine, unless it is empty, and the new feature level.
     Upgrade(Arc<str>, u32),
     /// The module's last task. With `reports_number`, the cluster continues from the module's command number.
@@ -184,7 +188,7 @@ impl Mount {
     ) -> Result<Option<Outcome>, LocalFault> {
         let _span = self.span().entered();
         let (digest, earlier_links) = (self.digest, effects.links.len());
-        let outcome = self.dispatch(now, task, tools, effects)?;
+        let outcome = self.tracked(now, effects, |mount, effects| mount.dispatch(now, task, tools, effects))?;
         if now.has(Feature::ModuleDigests) {
             self.digest = digest.after(&effects.links[earlier_links..]);
         }
@@ -218,6 +222,7 @@ impl Mount {
                     Ok(Change { what, keys_migrated: 0 })
                 }
             },
+            Task::TrackWrites { for_ms } => Ok(self.track_writes(now, *for_ms, effects)),
             Task::Deploy(deployment) => self.deploy(now, deployment, tools, effects)?,
             Task::Restore(order, backup) => self.restore(now, order, &backup.concat(), effects)?,
             Task::Reschedule(place) => self.reschedule(now, *place, false, effects),

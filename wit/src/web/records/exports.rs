@@ -69,6 +69,7 @@ pub(super) fn set_current_record(table: &'static Table, key: &[u8]) {
 pub(super) struct Operations {
     start: fn(Tables, (bool, bool, bool), &[u8]) -> Progress,
     step: fn(Tables, &[u8]) -> Progress,
+    check_written: fn(Tables, &[&[u8]]) -> usize,
     change: fn(Tables, &[Change], bool) -> Vec<Rejection>,
 }
 
@@ -84,6 +85,7 @@ pub(super) static OPERATIONS: Operations = Operations {
         verify::step(&mut store, tables, &mut cursor, Budget::STEP);
         progress(&cursor)
     },
+    check_written: |tables, keys| super::written::check(&mut begin(), tables, keys, Budget::STEP),
     change: |tables, changes, force| {
         let mut store = begin();
         let rejection = |(position, Change { table, key, json }): (u32, &Change)| {
@@ -127,14 +129,27 @@ fn maintain(run: impl FnOnce(&Operations, Tables) -> Progress) -> *const Progres
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#start")]
-extern "C" fn start(cause: u32, is_migrating: u32, first: *const u8, count: usize, will_fail: u32) -> *const Progress {
-    let flags = (cause == RECHECK, is_migrating != 0, will_fail != 0);
+extern "C" fn start(
+    cause: u32,
+    is_migrating: u32,
+    first: *const u8,
+    count: usize,
+    is_incomplete: u32,
+) -> *const Progress {
+    let flags = (cause == RECHECK, is_migrating != 0, is_incomplete != 0);
     maintain(|own, tables| (own.start)(tables, flags, List { first, count }.items()))
 }
 
 #[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#step")]
 extern "C" fn step(first: *const u8, count: usize) -> *const Progress {
     maintain(|own, tables| (own.step)(tables, List { first, count }.items()))
+}
+
+#[unsafe(export_name = "raftlet:machine/maintenance@0.1.0#check-written")]
+extern "C" fn check_written(first: *const List<u8>, count: usize) -> usize {
+    let (tables, keys) = (Table::all(), List { first, count });
+    let keys: Vec<&[u8]> = keys.items().iter().map(List::items).collect();
+    tables.first().map_or(count, |table| (table.operations.check_written)(&tables, &keys))
 }
 
 #[unsafe(export_name = "raftlet:machine/tables@0.1.0#get-tables")]

@@ -294,17 +294,36 @@ impl Run {
         store
     }
 
-    /// What the host does after it has replaced the code or the data.
-    fn begin_maintenance(&mut self) {
+    /// The indexes whose stored entries differ from those of the present version.
+    fn changed_indexes(&self) -> BTreeSet<&'static str> {
         let (stored, fresh) = (entries(&self.node.store), entries(&self.fresh_store()));
         let differs = |name: &&str| {
             let prefix = self.node.tables()[0].index_prefix(name);
             let own = |entry: &&(Vec<u8>, Vec<u8>)| entry.0.starts_with(&prefix);
             !stored.iter().filter(own).eq(fresh.iter().filter(own))
         };
+        INDEXES.into_iter().filter(differs).collect()
+    }
+
+    /// Saves records with another version, and returns the store keys that it has set.
+    fn save_late(&mut self, version: u8) -> Vec<Vec<u8>> {
+        let (table, mut keys) = (self.node.tables()[0], Vec::new());
+        for _ in 0..self.rng.random_range(0..4) {
+            let data = self.data();
+            in_version!(version, T => released_save::<T>(&mut self.node.store, &Item(data.clone())));
+            let key = encode(&(false, &data.id));
+            keys.extend(indexes(version, &data).iter().map(|index| table.entry_key(index, &key)));
+            keys.push(table.record_key(&key));
+            self.model.insert(data.id.clone(), data);
+        }
+        keys
+    }
+
+    /// What the host does when it replaces the code or the data. The `previous` version still writes after the rehearsal.
+    fn begin_maintenance(&mut self, previous: Option<u8>) {
         let was_ready = Readiness::of(&self.node.store, self.node.tables()[0]).is_ready();
         let is_predictable = was_ready && self.node.migration.is_none() && !self.model.is_empty();
-        self.affected = is_predictable.then(|| INDEXES.into_iter().filter(differs).collect());
+        self.affected = is_predictable.then(|| self.changed_indexes());
         let mut copy = self.node.copy();
         copy.start(None);
         let rehearsal = copy.finish();
@@ -313,7 +332,14 @@ impl Run {
         for name in self.affected.iter().flatten() {
             assert!(changes.iter().any(|change| change.contains(&format!("{name:?}"))), "{name}: {changes:?}");
         }
+        let written = previous.map(|version| self.save_late(version)).unwrap_or_default();
+        self.affected = self.affected.take().map(|affected| &affected | &self.changed_indexes());
         self.node.start(Some(&rehearsal));
+        let (tables, mut keys) = (self.node.tables(), written.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        while !keys.is_empty() {
+            let budget = Budget { items: self.rng.random_range(1..9), ..Budget::STEP };
+            keys.drain(..written::check(&mut self.node.store, &tables, &keys, budget));
+        }
     }
 
     fn deploy(&mut self) {
@@ -332,7 +358,15 @@ impl Run {
             }
             self.node.migration = Some(Vec::new());
         }
-        self.begin_maintenance();
+        let previous = (self.node.migration.is_none() && old != REKEYED).then_some(old);
+        if previous.is_some() && self.rng.random_bool(0.3) {
+            // Leaves the rehearsal no changed name to find.
+            for (id, _) in self.model.extract_if(.., |_, data| data.name == "A") {
+                in_version!(old, T => released_remove::<T>(&mut self.node.store, &encode(&(false, &id))));
+            }
+        }
+        self.begin_maintenance(previous);
+        (0..10).for_each(|_| self.query());
     }
 
     /// A module of release 0.3.0 writes with other indexes for a while. Then the present version is deployed again.
@@ -351,7 +385,7 @@ impl Run {
                 self.model.remove(&data.id);
             }
         }
-        self.begin_maintenance();
+        self.begin_maintenance(None);
     }
 
     fn back_up_or_restore(&mut self) {
@@ -359,7 +393,7 @@ impl Run {
         match self.backup.take() {
             Some((backup, model)) if has_same_schema(&backup) && backup.migration.is_none() => {
                 (self.node, self.model) = (Node { version: self.node.version, ..backup }, model);
-                self.begin_maintenance();
+                self.begin_maintenance(None);
             }
             _ => self.backup = Some((self.node.copy(), self.model.clone())),
         }

@@ -9,7 +9,7 @@
 //! with one from the build phase. They match unless there is an obsolete entry, or a command has changed one meanwhile.
 //!
 //! An index with a mismatch is blocked until its sweep has ended (`readiness.rs`). To know that from the first moment,
-//! [`start`] gets the findings of the host's rehearsal. Without one, only indexes that have no entries yet are blocked
+//! [`start`] gets the findings of the host's rehearsal, and `written.rs` checks the later writes. Without a rehearsal, only indexes that have no entries yet are blocked
 //! in advance.
 
 use std::collections::BTreeSet;
@@ -46,11 +46,11 @@ impl Budget {
     /// A few milliseconds, and at most about a fifth of a batch's default fuel.
     pub const STEP: Budget = Budget { items: 4_096, bytes: 1 << 20 };
 
-    fn is_left(self) -> bool {
+    pub fn is_left(self) -> bool {
         self.items > 0 && self.bytes > 0
     }
 
-    fn spend(&mut self, items: usize, bytes: usize) {
+    pub fn spend(&mut self, items: usize, bytes: usize) {
         self.items = self.items.saturating_sub(items as u32);
         self.bytes = self.bytes.saturating_sub(bytes as u32);
     }
@@ -99,11 +99,11 @@ pub(super) fn types_of(tables: &[&'static Table], name: &str) -> Vec<&'static Ta
 }
 
 /// Decides which indexes can be used until they are verified. `is_same_code` says that neither the code nor the data has
-/// been replaced, so that no index can be new. `will_fail` says that the rehearsal has failed.
+/// been replaced, so that no index can be new. `is_incomplete` says that the rehearsal has failed or run out of time.
 pub(super) fn start(
     store: &mut Store,
     tables: &[&'static Table],
-    (is_same_code, is_migrating, will_fail): (bool, bool, bool),
+    (is_same_code, is_migrating, is_incomplete): (bool, bool, bool),
     rehearsal: Option<&Cursor>,
 ) -> Cursor {
     let mut cursor = Cursor { rehearsed: rehearsal.map(Cursor::messages), ..Cursor::default() };
@@ -136,9 +136,10 @@ pub(super) fn start(
         let is_known =
             is_same_code || rehearsed.is_some_and(|(findings, is_complete)| is_complete && findings.records > 0);
         if !is_known && !is_empty(&table.record_key(&[])) {
-            // If maintenance won't get to an index, a mismatch would never be found.
-            existing
-                .retain(|name| !will_fail && readiness.trusted.as_ref().is_none_or(|trusted| trusted.contains(name)));
+            // An index that the rehearsal hasn't checked may have changed.
+            existing.retain(|name| {
+                !is_incomplete && readiness.trusted.as_ref().is_none_or(|trusted| trusted.contains(name))
+            });
             readiness.trusted = Some(existing);
         }
         readiness.store(store, table);

@@ -21,7 +21,8 @@ use super::*;
 use crate::query::subscribers::Written;
 use crate::snapshot::write_module;
 use crate::{
-    DataChange, DataOrder, Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, digest,
+    DataChange, DataOrder, Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, TrackOrder,
+    digest,
 };
 
 const SEEDS: u64 = 2_000;
@@ -290,6 +291,9 @@ impl Proposers {
             22 if rng.bool() => log.append(Kind::Batch, "not a batch".into()),
             22 => {
                 log.append_as(Kind::Batch, Batch { commands: vec![request(path, "x")] }.to_bytes().into(), Pass::Skip)
+            }
+            26 if rng.bool() => {
+                log.append(Kind::TrackWrites, TrackOrder { path: path.into(), for_ms: rng.u64(..4) * 50 }.to_bytes())
             }
             26 => {
                 let changes = vec![(1, DataChange::Set { key: b"imported".into(), value: vec![rng.u8(..)] })];

@@ -203,7 +203,7 @@ fn an_index_with_many_entries_per_record_is_verified_without_parsing_a_record_fo
 }
 
 #[test]
-fn no_unverified_index_is_used_if_maintenance_will_fail() {
+fn no_unverified_index_is_used_after_an_incomplete_rehearsal() {
     let mut store = store_with(1..3);
     verify::start(&mut store, &[Table::saved::<Product>()], (false, false, true), None);
     assert!(panic_of(|| store.list::<Product>().by("name").all()).ends_with("is being built"));
