@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::error::Error;
-use finder::{Finder, Permit};
+use finder::{Finder, Permit, UNANSWERED_MAX};
 use queue::{ClaimedTask, Queue};
 
 /// The delay before a retry, after no response or an error from the module.
@@ -181,7 +181,7 @@ impl<F: Fn()> Drop for Guard<F> {
 }
 
 /// Executes a task and reports the result.
-async fn execute<T, R, E, F>(queue: &Queue, given: ClaimedTask, _permit: Permit, work: &F)
+async fn execute<T, R, E, F>(queue: &Queue, given: ClaimedTask, permit: Permit, work: &F)
 where
     T: DeserializeOwned,
     R: Serialize,
@@ -199,7 +199,11 @@ where
             }
         }
     };
-    queue.report(&given, result).await;
+    let mut report = pin!(queue.report(&given, result));
+    if timeout(UNANSWERED_MAX, &mut report).await.is_err() {
+        drop(permit.guard);
+        report.await;
+    }
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Another test's isolated task would make a worker release its tasks.
+/// Another test's isolated task would hold up a worker.
 static TESTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[derive(Default)]
@@ -20,6 +20,8 @@ struct Module {
     /// The responses to the next claims.
     claims: Mutex<VecDeque<String>>,
     is_full: bool,
+    /// How often a worker was told to drain.
+    drains: watch::Sender<u32>,
     /// The path and body of each accepted report.
     reports: watch::Sender<Vec<String>>,
 }
@@ -42,6 +44,7 @@ impl Module {
             "/q/claim" => {
                 let (mut claims, body) = (self.claims.lock().unwrap(), serde_json::from_str::<Value>(body).unwrap());
                 if claims.front().is_some_and(|next| next.contains("alone")) && body["running"] != 0 {
+                    self.drains.send_modify(|count| *count += 1);
                     return (200, claimed(&[], r#","drain":true"#));
                 }
                 (200, claims.pop_front().unwrap_or_else(|| claimed(&[], "")))
@@ -151,7 +154,34 @@ async fn an_isolated_task_runs_alone_among_all_queues_of_the_process() {
     let (_turn, work) = (TESTS.lock().await, |step| queue(step).work_with_others(30, task));
     let reports = tokio::join!(work(3), work(5), work(30));
     for report in [reports.0, reports.1, reports.2].concat() {
-        assert!(report.ends_with("/done null") || report == "ordinary/release null", "{report}");
+        assert!(report.ends_with("/done null"), "{report}");
     }
     assert_eq!(isolated_runs.into_inner(), 17);
+}
+
+#[tokio::test]
+async fn a_task_that_waits_for_another_queue_completes_while_a_third_one_drains() {
+    let (_turn, stage) = (TESTS.lock().await, watch::Sender::new(0));
+    let reached = async |wanted| drop(stage.subscribe().wait_for(|stage| *stage >= wanted).await);
+    let task = async |task: Task<Value>| {
+        match &*task.id {
+            "waiting" => _ = (stage.send_replace(1), reached(2).await),
+            "other" => _ = stage.send_replace(2),
+            _ => {}
+        }
+        Ok(Value::Null)
+    };
+    let work = |id, more| Module::with([claimed(&[(id, "0")], more)]).work_with_others(1, task);
+    let later = async {
+        reached(1).await;
+        let isolated = Module::with([claimed(&[("isolated", "0")], r#","alone":true"#)]);
+        let mut drains = isolated.drains.subscribe();
+        let other = async {
+            drop(drains.wait_for(|count| *count >= 2).await);
+            work("other", "").await
+        };
+        tokio::join!(isolated.work_with_others(1, task), other)
+    };
+    let (waiting, (isolated, other)) = tokio::join!(work("waiting", ""), later);
+    assert_eq!([waiting, isolated, other].concat(), ["waiting/done null", "isolated/done null", "other/done null"]);
 }

@@ -1,4 +1,5 @@
 // Executes the tasks of one queue: claims, renewals, timeouts and reports. `client/src/work.rs` does the same in Rust.
+import { beginIsolation, endIsolation, enter, isHeldUp, isIdle, isIsolating, until } from './worker-isolation.js';
 
 /**
  * @import * as worker from './worker.js'
@@ -7,7 +8,8 @@
  * @property {ClaimedTask[]} tasks
  * @property {boolean} [alone] The task may have crashed a worker, so no other task may run next to it.
  * @property {boolean} [drain] The next task is such a one, and only an idle worker gets it.
- * @typedef {{ id: string, claim: string, abort: AbortController, timer?: NodeJS.Timeout, done?: Promise<void> }} Held
+ * @typedef {{ id: string, claim: string, abort: AbortController, timer?: NodeJS.Timeout, done?: Promise<void>, leave: () => void }} Held
+ *   `leave` ends the task's hold on the other queues.
  * @typedef {{ what: 'done', body: any } | { what: 'failed', body: { error: string } }} Outcome
  */
 
@@ -22,20 +24,13 @@ const ERROR_CHARS_MAX = 1_000;
 /** The maximum number of leases per renewal, which bounds its fuel. */
 const RENEWAL_LEASES_MAX = 100;
 const [GONE, STORE_FULL] = [410, 507];
-/** How long a claim without a response may hold up the other queues. */
-const EXCLUSIVE_CLAIM_MS_MAX = 5_000;
-
+/** How long a claim or a report without a response may hold up the other queues. */
+const UNANSWERED_MS_MAX = 5_000;
 /**
- * The workers of this process. A task that may have crashed a worker is isolated: if its lease expires again, that counts
- * against it. So it is claimed only while no task of any queue runs, and none starts until it has ended.
- * @type {Set<Worker>}
+ * How long a queue first waits for the process to become idle. A running task may depend on another queue, so the others then
+ * get a turn, and the next wait is twice as long.
  */
-const workers = new Set();
-/**
- * The worker that is running an isolated task, or is waiting to claim one.
- * @type {Worker | undefined}
- */
-let isolating;
+const FIRST_DRAIN_MS = 2_000;
 
 export const sleep = (/** @type {number} */ ms) => new Promise((resolve) => setTimeout(resolve, ms));
 export const messageOf = (/** @type {any} */ error) => [error?.message ?? String(error), error?.cause?.message].filter(Boolean).join(': ');
@@ -132,10 +127,19 @@ export class Worker {
    */
   #known;
   /**
-   * Called when a slot becomes free, when an isolation ends, and at shutdown.
+   * Called when a slot becomes free, and at shutdown.
    * @type {((value?: unknown) => void) | undefined}
    */
   #wake;
+  /** The last claim wasn't empty, so more tasks may be due. */
+  #hasMore = true;
+  /**
+   * Set while the next task is isolated: how long to wait for an idle process, and when that wait ends.
+   * @type {{ ms: number, until?: number } | undefined}
+   */
+  #drain;
+  /** An isolated task is running. */
+  #isAlone = false;
 
   /**
    * @param {worker.Client} client
@@ -157,56 +161,84 @@ export class Worker {
     };
     stopped.addEventListener('abort', stop, { once: true });
     this.#renewLater();
-    workers.add(this);
-    /** @type {boolean[]} */
-    let [hasMore, isDraining, isAlone] = [true, false, false];
     while (!stopped.aborted) {
-      if (isAlone && !this.#claimed.size) {
-        isAlone = false;
-        this.#endIsolation();
-      }
-      const free = isAlone || (isolating ?? this) !== this ? 0 : Math.floor(atOnce) - this.#claimed.size;
+      const free = Math.floor(atOnce) - this.#claimed.size;
       if (!free) await new Promise((resolve) => (this.#wake = resolve));
-      else if (!hasMore) hasMore = await this.#isNext(stopped);
-      else {
-        if (isDraining) {
-          isolating = this;
-          // Another worker may take the isolated task first, so ask again instead of waiting for a long task here.
-          await finishWithin(Worker.#running(), PAUSE_MS);
-        }
-        const timer = setTimeout(() => this.#endIsolation(), EXCLUSIVE_CLAIM_MS_MAX);
-        const claimed = await this.#claim(free, isDraining && !Worker.#running().length, stopped, last.signal).finally(() => clearTimeout(timer));
-        const { tasks = [], alone = false, drain = false } = claimed ?? {};
-        // Another queue may have begun to isolate a task meanwhile.
-        const mayStart = isolating === this || !(alone || isolating);
-        hasMore = !claimed || drain || tasks.length > 0;
-        isDraining = drain;
-        isAlone = alone && mayStart;
-        if (!isAlone && (!drain || tasks.length)) this.#endIsolation();
-        if (!mayStart) await Promise.all(tasks.map((task) => this.#release(task)));
-        for (const task of mayStart ? tasks : []) {
-          /** @type {Held} */
-          const held = { id: task.id, claim: task.claim, abort: new AbortController() };
-          this.#claimed.add(held);
-          if (!stopped.aborted) held.done = this.#execute(task, held, handle);
-        }
-      }
+      else if (this.#isAlone || isHeldUp(this)) await until(() => !this.#isAlone && !isHeldUp(this), stopped);
+      else if (!this.#hasMore) this.#hasMore = await this.#isNext(stopped);
+      else if (await this.#mayClaim(stopped)) await this.#start(free, handle, stopped, last.signal);
     }
+    if (!this.#isAlone) endIsolation(this);
     const underWay = [...this.#claimed].filter(({ done }) => done);
     if (underWay.length) this.#log(`${this.#path}: shutting down after ${underWay.length} running tasks`);
     await finishWithin(underWay, STOP_MS);
   }
 
-  /** The tasks of all queues. */
-  static #running() {
-    return [...workers].flatMap((worker) => [...worker.#claimed]);
+  /**
+   * If the next task is isolated, waits briefly for the process to become idle. Another worker may take that task first, so
+   * the caller then asks again in any case.
+   * @type {(stopped: AbortSignal) => Promise<boolean>}
+   */
+  async #mayClaim(stopped) {
+    if (!this.#drain) return true;
+    this.#drain.until ??= Date.now() + this.#drain.ms;
+    if (Date.now() >= this.#drain.until) {
+      this.#drain = { ms: 2 * this.#drain.ms };
+      endIsolation(this);
+      await until(() => false, stopped, PAUSE_MS);
+      return false;
+    }
+    beginIsolation(this);
+    await until(isIdle, stopped, PAUSE_MS);
+    return isIsolating(this) && !stopped.aborted;
   }
 
-  /** Lets the other queues continue, if this one holds them up. */
-  #endIsolation() {
-    if (isolating !== this) return;
-    isolating = undefined;
-    for (const worker of workers) worker.#wake?.();
+  /**
+   * Claims tasks, and starts them.
+   * @type {(most: number, handle: worker.Handle, stopped: AbortSignal, last: AbortSignal) => Promise<void>}
+   */
+  async #start(most, handle, stopped, last) {
+    const [isExclusive, leave] = [isIsolating(this) && isIdle(), enter()];
+    let isLate = false;
+    const timer = setTimeout(() => {
+      isLate = true;
+      leave();
+      endIsolation(this);
+    }, UNANSWERED_MS_MAX);
+    try {
+      const claimed = await this.#claim(most, isExclusive, stopped, last);
+      const { tasks = [], alone = false, drain = false } = claimed ?? {};
+      this.#hasMore = !claimed || drain || tasks.length > 0;
+      this.#drain = drain ? ((!tasks.length && this.#drain) || { ms: FIRST_DRAIN_MS }) : undefined;
+      // Another queue may be isolating a task by now.
+      if (isLate && (alone || isHeldUp(this))) return void (await Promise.all(tasks.map((task) => this.#release(task))));
+      this.#isAlone = alone;
+      if (!alone && (!drain || tasks.length)) endIsolation(this);
+      for (const task of tasks) {
+        const leaveTask = enter();
+        /** @type {Held} */
+        const held = { id: task.id, claim: task.claim, abort: new AbortController(), leave: alone ? this.#leaveAlone(leaveTask) : leaveTask };
+        this.#claimed.add(held);
+        if (!stopped.aborted) held.done = this.#execute(task, held, handle);
+      }
+    } finally {
+      clearTimeout(timer);
+      leave();
+    }
+  }
+
+  /**
+   * Extends an isolated task's `leave` to end the isolation too.
+   * @type {(leave: () => void) => () => void}
+   */
+  #leaveAlone(leave) {
+    let hasLeft = false;
+    return () => {
+      if (hasLeft) return;
+      [hasLeft, this.#isAlone] = [true, false];
+      leave();
+      endIsolation(this);
+    };
   }
 
   /** Releases the remaining tasks. */
@@ -215,9 +247,9 @@ export class Worker {
     this.#renewing = undefined;
     const held = [...this.#claimed];
     this.#claimed.clear();
-    workers.delete(this);
-    this.#endIsolation();
-    for (const { abort, timer } of held) {
+    endIsolation(this);
+    for (const { abort, timer, leave } of held) {
+      leave();
       clearTimeout(timer);
       abort.abort(new Error('the worker is shutting down'));
     }
@@ -257,12 +289,12 @@ export class Worker {
 
   /**
    * Returns `undefined` after a temporary error. Only an idle process gets an isolated task.
-   * @type {(most: number, isIdle: boolean, stopped: AbortSignal, last: AbortSignal) => Promise<Claimed | undefined>}
+   * @type {(most: number, isExclusive: boolean, stopped: AbortSignal, last: AbortSignal) => Promise<Claimed | undefined>}
    */
-  async #claim(most, isIdle, stopped, last) {
+  async #claim(most, isExclusive, stopped, last) {
     const asked = Date.now();
     try {
-      const claimed = await this.#send('/claim', { most: this.#claimsOne ? 1 : most, running: isIdle ? 0 : 1 }, last);
+      const claimed = await this.#send('/claim', { most: this.#claimsOne ? 1 : most, running: isExclusive ? 0 : 1 }, last);
       if (!Array.isArray(claimed?.tasks)) throw new TypeError(`the module has no task queue at ${this.#path}`);
       this.#leaseMs = Math.min(Math.ceil(Number(claimed.lease_ms)), TIMER_MS_MAX);
       this.#timeoutMs = Number(claimed.timeout_ms ?? Infinity);
@@ -330,12 +362,15 @@ export class Worker {
     clearTimeout(held.timer);
     // The task was released.
     if (!this.#claimed.has(held)) return;
+    held.timer = setTimeout(held.leave, UNANSWERED_MS_MAX);
     const failed = made.what === 'done' ? await this.#reportResult(held, made.body) : made;
     if (failed) {
       this.#log(`${this.#path}: ${id} has failed: ${failed.body.error}`);
       const late = (/** @type {unknown} */ error) => this.#log(`${this.#path}: the report on ${id} arrived too late: ${messageOf(error)}`);
       await this.#send(`/${id}/failed?claim=${held.claim}`, failed.body).catch(late);
     }
+    clearTimeout(held.timer);
+    held.leave();
     this.#claimed.delete(held);
     this.#wake?.();
   }
@@ -345,7 +380,7 @@ export class Worker {
    * @type {(held: Held, result: unknown) => Promise<Outcome | undefined>}
    */
   async #reportResult(held, result) {
-    const until = Date.now() + Math.min(this.#leaseMs, this.#timeoutMs / 2);
+    const deadline = Date.now() + Math.min(this.#leaseMs, this.#timeoutMs / 2);
     while (this.#claimed.has(held)) {
       try {
         await this.#send(`/${held.id}/done?claim=${held.claim}`, result);
@@ -356,7 +391,7 @@ export class Worker {
         if (error.status === GONE) break;
       }
       // A full store isn't the task's failure. Other tasks may free space, so the slot isn't held forever.
-      if (Date.now() >= until) {
+      if (Date.now() >= deadline) {
         await this.#release(held);
         break;
       }

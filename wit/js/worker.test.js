@@ -76,6 +76,19 @@ test('an isolated task runs alone among all queues of the process', async () => 
     };
   };
   const reports = await Promise.all([3, 5, 30].map((step) => work(30, queue(step), handle)));
-  for (const report of reports.flat()) assert.match(report, /\/done null$|^ordinary\/release null$/);
+  for (const report of reports.flat()) assert.match(report, /\/done null$/);
   assert.equal(isolatedRuns, 17);
+});
+
+test('a task that waits for another queue completes while a third one drains', async () => {
+  let [hasAsked, finish] = [false, undefined];
+  const other = new Promise((resolve) => (finish = resolve));
+  const isolated = claims(claimed([task('isolated')], ',"alone":true'));
+  const draining = (path, body) => (path === 'claim' && body.running ? ((hasAsked = true), claimed([], ',"drain":true')) : isolated(path));
+  const waiting = work(1, claims(claimed([task('waiting')])), () => other);
+  const drained = work(1, draining, () => {});
+  while (!hasAsked) await new Promise(setImmediate);
+  await new Promise(setImmediate);
+  const reports = await Promise.all([waiting, drained, work(1, claims(claimed([task('other')])), () => finish(null))]);
+  assert.deepEqual(reports.flat(), ['waiting/done null', 'isolated/done null', 'other/done null']);
 });

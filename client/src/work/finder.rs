@@ -12,25 +12,33 @@ use futures_util::stream::unfold;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::PAUSE;
 use super::queue::{Claimed, ClaimedTask, Queue, accepted, read};
 use crate::error::Error;
 use crate::reply::Reply;
 
-/// How long a claim without a response may hold up the other queues.
-const EXCLUSIVE_CLAIM_MAX: Duration = Duration::from_secs(5);
+/// How long a claim or a report without a response may hold up the other queues.
+pub(super) const UNANSWERED_MAX: Duration = Duration::from_secs(5);
+/// How long a queue first waits for the process to become idle. A running task may depend on another queue, so the others then
+/// get a turn, and the next wait is twice as long.
+const FIRST_DRAIN: Duration = Duration::from_secs(2);
 
-/// Running tasks hold this lock for reading, and an isolated one for writing. A waiting writer keeps new readers out.
+/// Claims and running tasks hold this lock for reading, and isolated ones for writing. A waiting writer keeps new readers out.
 static PROCESS: RwLock<()> = RwLock::const_new(());
 
 type Exclusive = RwLockWriteGuard<'static, ()>;
 
+pub(super) enum Guard {
+    Shared { _guard: RwLockReadGuard<'static, ()> },
+    Exclusive { _guard: Exclusive },
+}
+
 /// What a task holds while it runs.
 pub(super) struct Permit {
-    _slot: OwnedSemaphorePermit,
-    _lock: Arc<(Option<RwLockReadGuard<'static, ()>>, Option<Exclusive>)>,
+    pub(super) _slot: OwnedSemaphorePermit,
+    pub(super) guard: Arc<Guard>,
 }
 
 pub(super) struct Finder<'a, S> {
@@ -40,8 +48,11 @@ pub(super) struct Finder<'a, S> {
     next: S,
     /// The last claim wasn't empty, so more tasks may be due.
     has_more: bool,
-    /// Set while the next task is isolated. Completes when the process is idle.
-    draining: Option<BoxFuture<'static, Exclusive>>,
+    /// The next task is isolated.
+    is_draining: bool,
+    /// Completes when the process is idle. It is given up at this time.
+    idle: Option<(BoxFuture<'static, Exclusive>, Instant)>,
+    drain_max: Duration,
 }
 
 type Found = Vec<(ClaimedTask, Permit)>;
@@ -52,7 +63,15 @@ impl<'a> Finder<'a, ()> {
         at_once: usize,
     ) -> Result<Finder<'a, impl Stream<Item = Result<Reply, Error>> + Send + Unpin + use<>>, Error> {
         let next = queue.client.subscribe(&format!("{}/next", queue.path))?;
-        Ok(Finder { queue, free: Arc::new(Semaphore::new(at_once)), next, has_more: true, draining: None })
+        Ok(Finder {
+            queue,
+            free: Arc::new(Semaphore::new(at_once)),
+            next,
+            has_more: true,
+            is_draining: false,
+            idle: None,
+            drain_max: FIRST_DRAIN,
+        })
     }
 }
 
@@ -67,44 +86,53 @@ impl<'a, S: Stream<Item = Result<Reply, Error>> + Unpin> Finder<'a, S> {
         if !self.has_more {
             self.wait().await?;
         }
-        let mut exclusive = None;
-        match &mut self.draining {
-            // Another worker may take the isolated task first, so ask again instead of waiting for a long task here.
-            Some(idle) => exclusive = timeout(PAUSE, idle).await.ok(),
-            None => drop(PROCESS.read().await),
-        }
+        let mut guard =
+            if self.is_draining { self.drain().await } else { Some(Guard::Shared { _guard: PROCESS.read().await }) };
         slots.extend(std::iter::from_fn(|| self.free.clone().try_acquire_owned().ok()));
         self.queue.is_claiming.store(true, Relaxed);
-        let claimed = self.claim(slots.len(), &mut exclusive).await;
+        let claimed = self.claim(slots.len(), &mut guard).await;
         self.queue.is_claiming.store(false, Relaxed);
         let Claimed { tasks, alone, drain, .. } = claimed?;
-        self.has_more = drain || !tasks.is_empty();
-        let waiting = self.draining.take().filter(|_| drain && tasks.is_empty() && exclusive.is_none());
-        let lock = match exclusive {
-            Some(exclusive) if alone => (None, Some(exclusive)),
-            Some(exclusive) => (Some(exclusive.downgrade()), None),
-            None => (PROCESS.try_read().ok().filter(|_| !alone), None),
+        (self.has_more, self.is_draining) = (drain || !tasks.is_empty(), drain);
+        if !drain || !tasks.is_empty() {
+            (self.idle, self.drain_max) = (None, FIRST_DRAIN);
+        }
+        let guard = match guard {
+            Some(Guard::Exclusive { _guard: guard }) if !alone => Some(Guard::Shared { _guard: guard.downgrade() }),
+            None if !alone => PROCESS.try_read().ok().map(|guard| Guard::Shared { _guard: guard }),
+            guard => guard,
         };
-        self.draining = waiting.or_else(|| drain.then(|| PROCESS.write().boxed()));
-        if let (None, None) = lock {
-            // Another queue has begun to isolate a task meanwhile.
+        let Some(guard) = guard.map(Arc::new) else {
+            // Another queue may be isolating a task by now.
             self.queue.release_unstarted(&tasks).await;
             return Ok(Vec::new());
-        }
-        let lock = Arc::new(lock);
+        };
         Ok(tasks
             .into_iter()
             .zip(slots)
-            .map(|(task, slot)| (task, Permit { _slot: slot, _lock: lock.clone() }))
+            .map(|(task, slot)| (task, Permit { _slot: slot, guard: guard.clone() }))
             .collect())
     }
 
-    async fn claim(&mut self, most: usize, exclusive: &mut Option<Exclusive>) -> Result<Claimed, Error> {
-        let mut claim = std::pin::pin!(self.queue.claim(most, exclusive.is_some()));
-        if let Ok(claimed) = timeout(EXCLUSIVE_CLAIM_MAX, &mut claim).await {
+    /// Waits briefly for the process to become idle. Another worker may take the isolated task first, so the caller asks again
+    /// in any case.
+    async fn drain(&mut self) -> Option<Guard> {
+        if self.idle.take_if(|(_, until)| *until <= Instant::now()).is_some() {
+            self.drain_max *= 2;
+            sleep(PAUSE).await;
+        }
+        let (idle, _) = self.idle.get_or_insert_with(|| (PROCESS.write().boxed(), Instant::now() + self.drain_max));
+        let guard = timeout(PAUSE, idle).await.ok()?;
+        self.idle = None;
+        Some(Guard::Exclusive { _guard: guard })
+    }
+
+    async fn claim(&mut self, most: usize, guard: &mut Option<Guard>) -> Result<Claimed, Error> {
+        let mut claim = std::pin::pin!(self.queue.claim(most, matches!(guard, Some(Guard::Exclusive { .. }))));
+        if let Ok(claimed) = timeout(UNANSWERED_MAX, &mut claim).await {
             return claimed;
         }
-        (self.draining, *exclusive) = (None, None);
+        (self.idle, *guard) = (None, None);
         claim.await
     }
 

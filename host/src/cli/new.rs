@@ -158,6 +158,7 @@ const JS_SDK: &Files = &[
     ("values.js", include_str!("../../sdk/js/values.js")),
     ("web.js", include_str!("../../sdk/js/web.js")),
     ("webhook.js", include_str!("../../sdk/js/webhook.js")),
+    ("worker-isolation.js", include_str!("../../sdk/js/worker-isolation.js")),
     ("worker-queue.js", include_str!("../../sdk/js/worker-queue.js")),
     ("worker.d.ts", include_str!("../../sdk/js/worker.d.ts")),
     ("worker.js", include_str!("../../sdk/js/worker.js")),
