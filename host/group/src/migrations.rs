@@ -1,12 +1,12 @@
 //! The leader advances schema migrations and index maintenance, one entry per step. Every module has its own step in flight, so a slow or
-//! endless migration delays no other.
+//! endless migration delays no other. It also ends the write tracking of deployments that were abandoned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftlet_entry::Kind;
-use raftlet_state::{State, Step};
+use raftlet_state::{State, Step, TrackOrder};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Deployer;
@@ -22,13 +22,27 @@ fn running(state: &State) -> impl Iterator<Item = (&str, u64)> {
 }
 
 impl Deployer {
+    async fn end_abandoned_tracking(&self, state: &State) {
+        let now_ms =
+            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64).max(state.time_ms);
+        for mount in state.mounts.iter().filter(|mount| mount.tracked_until_ms().is_some_and(|until| until < now_ms)) {
+            let order = TrackOrder { path: mount.path().into(), for_ms: 0 };
+            drop(self.propose(self.new_id(), Kind::TrackWrites, order.to_bytes()).await);
+        }
+    }
+
     /// Background task: runs until the node shuts down.
     pub(super) async fn migrate(self: Arc<Self>) {
         let mut view = self.view.clone();
         // By path: the step that was proposed last, with the term and the time.
         let mut proposed: BTreeMap<String, (u64, u64, Instant)> = BTreeMap::new();
+        let mut swept = Instant::now();
         while let Some(term) = self.leads().await {
             let state = view.borrow_and_update().clone();
+            if swept.elapsed() >= RETRY {
+                swept = Instant::now();
+                self.end_abandoned_tracking(&state).await;
+            }
             proposed.retain(|path, (steps, of_term, since)| {
                 *of_term == term && since.elapsed() < RETRY && running(&state).any(|step| step == (path, *steps))
             });

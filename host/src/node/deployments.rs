@@ -53,8 +53,10 @@ impl Plan<'_> {
         let (deployer, path) = (&self.group.deployer, self.path);
         // A change is logged only if the state that it was planned on is unchanged. Otherwise it could undo another
         // one that this node hasn't applied yet, and so make a module public again, or lift a tenant's limit.
-        let is_planned_on_module = matches!(change, ModuleChange::Deploy(_) | ModuleChange::Rollback)
-            && self.group.view.borrow().mount(path).is_some();
+        // A restore's rehearsal holds only for the present version.
+        let is_planned_on_module =
+            matches!(change, ModuleChange::Deploy(_) | ModuleChange::Rollback | ModuleChange::Restore { .. })
+                && self.group.view.borrow().mount(path).is_some();
         let mut basis = None;
         if self.tenant.is_some() || is_planned_on_module {
             basis = Some(deployer.settled(path).await?);
@@ -101,7 +103,7 @@ impl Plan<'_> {
                         revoked = self.revoke_tokens().await?;
                     }
                     let created = deployer.deploy(new).await?;
-                    basis = basis.map(|basis| created.map_or(basis, |created| created.index));
+                    basis = created.map(|created| created.index).or(basis);
                 }
                 Some(deployer.restore(&order, &backup, basis).await?)
             }

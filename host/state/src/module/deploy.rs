@@ -99,6 +99,9 @@ impl Mount {
             self.module = Arc::new(new);
             self.start_maintenance(now, (Cause::Deployment, rehearsal), effects)?;
         }
+        if rehearsal.tracked_since.is_some() {
+            self.stop_tracking(now, effects);
+        }
         self.continue_maintenance(now, effects)?;
         effects.links.push(Link::Digest(activation.digest));
         if let Some(reach) = reach.as_ref().filter(|_| now.has(Feature::HostNames)) {

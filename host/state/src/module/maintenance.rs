@@ -73,11 +73,17 @@ impl Mount {
         postcard::from_bytes(ReadStore::get(&self.map, &MAINTENANCE)?).ok()
     }
 
+    /// Maintenance waits for a migration. It also pauses while the next version is rehearsed, which must be able to rely on
+    /// the index entries that it has seen.
+    fn due_maintenance(&self) -> Option<Maintenance> {
+        self.maintenance().filter(|own| own.is_running() && self.migration.is_none() && self.tracked_since().is_none())
+    }
+
     /// The number that identifies the next step of a migration or of maintenance, if one is due.
     pub fn next_step(&self) -> Option<u64> {
         match &self.migration {
             Some(migration) => migration.failed.is_none().then_some(migration.steps),
-            None => self.maintenance().filter(Maintenance::is_running).map(|maintenance| maintenance.index),
+            None => self.due_maintenance().map(|maintenance| maintenance.index),
         }
     }
 
@@ -114,6 +120,10 @@ impl Mount {
         let start = |rehearsal, is_incomplete| MaintenanceCall::Start { cause, is_migrating, rehearsal, is_incomplete };
         self.maintain(now, start(&rehearsal.cursor, rehearsal.is_incomplete), &Maintenance::default(), effects)?;
         if rehearsal.tracked_since.is_some() && !self.check_written(now, &tracked, effects)? {
+            tracing::warn!(
+                "the writes during the rehearsal at {} can't be checked at once, so its indexes aren't ready until they are verified",
+                self.path()
+            );
             self.maintain(now, start(&[], true), &Maintenance::default(), effects)?;
         }
         Ok(())
@@ -141,7 +151,7 @@ impl Mount {
 
     /// Runs the next step, if there is one and no migration is in progress.
     pub(crate) fn continue_maintenance(&mut self, now: &EntryContext, effects: &mut Effects) -> Result<(), LocalFault> {
-        match self.maintenance().filter(|maintenance| maintenance.is_running() && self.migration.is_none()) {
+        match self.due_maintenance() {
             Some(before) => {
                 self.maintain(now, MaintenanceCall::Step { cursor: &before.progress.cursor }, &before, effects)
             }

@@ -18,7 +18,7 @@ use crate::{Change, EntryContext};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrackOrder {
     pub path: String,
-    /// When tracking ends if no deployment follows. 0 ends it now.
+    /// When the leader ends the tracking if no deployment follows. 0 ends it now.
     pub for_ms: u64,
 }
 
@@ -38,6 +38,20 @@ impl TrackOrder {
     pub fn to_bytes(&self) -> Bytes {
         postcard::to_allocvec(self).expect("numbers and text can be encoded").into()
     }
+}
+
+const END: [u8; TRACKING.len()] = {
+    let mut end = TRACKING;
+    end[TRACKING.len() - 1] += 1;
+    end
+};
+const RANGE: KeyRange<'static> = KeyRange { start: Some(&TRACKING), end: Some(&END), order: Order::Ascending };
+
+/// A copy of a store without what tracking has added.
+pub(crate) fn untracked(map: &Map) -> Map {
+    let mut copy = map.clone();
+    map.scan(RANGE).for_each(|(key, _)| _ = copy.remove(key));
+    copy
 }
 
 fn marker(key: &[u8]) -> Vec<u8> {
@@ -60,6 +74,11 @@ impl Mount {
         self.tracking().map(|tracking| tracking.since)
     }
 
+    /// The time after which the leader ends the tracking. That takes an entry, because not all nodes run a module's idle ticks.
+    pub fn tracked_until_ms(&self) -> Option<u64> {
+        self.tracking().map(|tracking| tracking.until_ms)
+    }
+
     pub(super) fn track_writes(&mut self, now: &EntryContext, for_ms: u64, effects: &mut Effects) -> Change {
         if for_ms == 0 {
             self.stop_tracking(now, effects);
@@ -76,11 +95,8 @@ impl Mount {
     }
 
     pub(super) fn stop_tracking(&mut self, now: &EntryContext, effects: &mut Effects) {
-        let mut end = TRACKING;
-        end[TRACKING.len() - 1] += 1;
-        if self.map.count(Some(&TRACKING), Some(&end)) > 0 {
-            let range = KeyRange { start: Some(&TRACKING), end: Some(&end), order: Order::Ascending };
-            self.alter(now, effects, |store| store.delete_range(range));
+        if ReadStore::count(&self.map, RANGE) > 0 {
+            self.alter(now, effects, |store| store.delete_range(RANGE));
         }
     }
 
@@ -91,11 +107,7 @@ impl Mount {
         effects: &mut Effects,
         run: impl FnOnce(&mut Mount, &mut Effects) -> T,
     ) -> T {
-        let Some(tracking) = now.has(Feature::Maintenance).then(|| self.tracking()).flatten() else {
-            return run(self, effects);
-        };
-        if now.time_ms > tracking.until_ms {
-            self.stop_tracking(now, effects);
+        if !now.has(Feature::Maintenance) || self.tracking().is_none() {
             return run(self, effects);
         }
         let earlier = effects.written.replace(Vec::new());

@@ -17,6 +17,9 @@ pub(super) struct Readiness {
     pub trusted: Option<Vec<String>>,
     /// A migration is changing the primary keys, so a record may not be where it is looked for.
     pub is_rekeying: bool,
+    /// A record that was written after the rehearsal can't be checked until a migration has converted it. While the state isn't
+    /// the default, the conversion blocks any index that differs.
+    pub has_unchecked: bool,
 }
 
 /// The key of a table's [`Readiness`], and the prefix of the table's other internal keys.

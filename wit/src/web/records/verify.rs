@@ -157,6 +157,7 @@ pub(super) fn step(store: &mut Store, tables: &[&'static Table], cursor: &mut Cu
             let table = types_of(tables, &findings.table)[0];
             let mut readiness = Readiness::of(store, table);
             findings.is_rekeyed = std::mem::take(&mut readiness.is_rekeying);
+            readiness.has_unchecked = false;
             readiness.blocked.iter().for_each(|name| findings.index(name).was_blocked = true);
             readiness.store(store, table);
             store.delete_range(&KeyRange::prefix(&note_key(table, &[])));

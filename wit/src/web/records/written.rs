@@ -33,6 +33,7 @@ pub(super) fn check(store: &mut Store, tables: &[&'static Table], keys: &[&[u8]]
             all
         });
         let mut readiness = Readiness::of(store, table);
+        readiness.has_unchecked |= all.is_empty();
         let indexes = || all.iter().flatten();
         budget.spend(indexes().count() / if name.is_some() { 64 } else { 1 }, key.len());
         match name {

@@ -293,7 +293,7 @@ impl Proposers {
                 log.append_as(Kind::Batch, Batch { commands: vec![request(path, "x")] }.to_bytes().into(), Pass::Skip)
             }
             26 if rng.bool() => {
-                log.append(Kind::TrackWrites, TrackOrder { path: path.into(), for_ms: rng.u64(..4) * 50 }.to_bytes())
+                log.append(Kind::TrackWrites, TrackOrder { path: path.into(), for_ms: rng.u64(..4) }.to_bytes())
             }
             26 => {
                 let changes = vec![(1, DataChange::Set { key: b"imported".into(), value: vec![rng.u8(..)] })];
