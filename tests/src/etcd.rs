@@ -12,7 +12,7 @@ use crate::{needs, paths};
 /// the commit into a binary fails in a clone that belongs to another user.
 pub const GOFLAGS: &str = "'-gcflags=all=-l -dwarf=false' -ldflags=-s -buildvcs=false";
 
-/// The directory with `compare`, `coredns`, `etcdctl`, `etcdutl`, and `server`, which is etcd.
+/// The directory with `compare`, `coredns`, `watches`, `etcdctl`, `etcdutl`, and `server`, which is etcd.
 pub fn programs() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
@@ -22,7 +22,7 @@ pub fn programs() -> &'static Path {
         lock.lock().expect("the file can be locked");
         let out = paths::target().join("etcd/");
         let etcds = ["etcdctl", "etcdutl", "server"].map(|name| format!("go.etcd.io/etcd/{name}/v3"));
-        let packages = ["./compare", "./coredns"].map(String::from).into_iter().chain(etcds);
+        let packages = ["./compare", "./coredns", "./watches"].map(String::from).into_iter().chain(etcds);
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("etcd");
         let built = Command::new(go)
             .env("GOFLAGS", GOFLAGS)

@@ -28,6 +28,16 @@ fn random_requests_get_the_same_responses_as_from_etcd() {
     compare(&start(3, Options::calm()), &["random", "-requests", &requests, "-seed", &seed]);
 }
 
+#[test]
+fn streams_with_hundreds_of_watches_get_every_event_in_order() {
+    let (cluster, seed) = (start(3, Options::calm()), seed::rng("watches").u32(..).to_string());
+    let nodes: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
+    let checked =
+        Command::new(programs().join("watches")).args(["-seed", &seed, "-endpoints", &nodes.join(",")]).output();
+    let checked = checked.expect("it was built");
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+}
+
 /// The node that it watches, the one that it writes to, and the leader are each killed once.
 #[test]
 fn an_etcd_client_loses_nothing_when_nodes_are_killed() {

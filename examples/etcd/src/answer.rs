@@ -2,7 +2,9 @@
 
 use prost::Message;
 use raftlet_machine::guest::{Context, KeyRange, changes_with};
-use raftlet_machine::{ArchivedRequest, BEFORE, CHANGES_AT, CHANGES_WITH, FOLLOW, Reply, STREAM};
+use raftlet_machine::{
+    ArchivedRequest, BEFORE, CHANGES_AT, CHANGES_WITH, FOLLOW, FOLLOW_PARTS, NEEDS_PARTS, Reply, STREAM,
+};
 
 use crate::errors::{self, Failure};
 use crate::proto::{METHODS, Method};
@@ -113,7 +115,9 @@ pub struct Answer {
     /// The cursor with which the host polls for more messages; empty at the end of the stream.
     follow: Option<String>,
     /// The store keys whose changes wake the subscription, instead of its read set.
-    changes_with: Vec<KeyRange>,
+    changes_with: Option<String>,
+    /// The header about the parts of the subscription, and its value.
+    parts: Option<(&'static str, String)>,
     /// When to wake the subscription even without a write.
     changes_at_ms: Option<u64>,
 }
@@ -145,8 +149,21 @@ impl Answer {
         self
     }
 
-    pub fn changes_with(self, changes_with: Vec<KeyRange>) -> Self {
-        Answer { changes_with, ..self }
+    /// Asks the host to repeat the request with this part of the subscription.
+    pub fn needs(name: String) -> Self {
+        Answer { parts: Some((NEEDS_PARTS, name)), ..Default::default() }
+    }
+
+    pub fn parts(self, parts: Option<String>) -> Self {
+        Answer { parts: parts.map(|parts| (FOLLOW_PARTS, parts)), ..self }
+    }
+
+    pub fn changes_with(self, ranges: &[KeyRange]) -> Self {
+        self.changes_with_text(changes_with(ranges))
+    }
+
+    pub fn changes_with_text(self, ranges: String) -> Self {
+        Answer { changes_with: Some(ranges), ..self }
     }
 
     pub fn changes_at(self, changes_at_ms: Option<u64>) -> Self {
@@ -159,15 +176,20 @@ impl Answer {
             (1, None) => Reply::status(200).with_body("application/protobuf", self.messages.swap_remove(0)),
             // Each with its length, as gRPC frames them.
             (_, None) => {
-                let head = |message: &Vec<u8>| [&[0], &(message.len() as u32).to_be_bytes()[..]].concat();
-                let frames: Vec<_> = self.messages.into_iter().flat_map(|message| [head(&message), message]).collect();
-                Reply::status(200).with_body("application/grpc", frames.concat())
+                let mut frames = Vec::with_capacity(self.messages.iter().map(|message| 5 + message.len()).sum());
+                for message in self.messages {
+                    frames.push(0);
+                    frames.extend((message.len() as u32).to_be_bytes());
+                    frames.extend(message);
+                }
+                Reply::status(200).with_body("application/grpc", frames)
             }
             (_, Some(method)) => {
                 let json: String = self.messages.iter().map(|message| gateway::to_json(method, message)).collect();
                 Reply::json(json)
             }
         };
+        let reply = self.parts.into_iter().fold(reply, |reply, (name, value)| reply.with_header(name, value));
         let Some(follow) = self.follow else { return reply };
         let mut reply = reply.with_header(FOLLOW, follow);
         if gateway.is_some() {
@@ -176,9 +198,6 @@ impl Answer {
         if let Some(ms) = self.changes_at_ms {
             reply = reply.with_header(CHANGES_AT, ms.to_string());
         }
-        if self.changes_with.is_empty() {
-            return reply;
-        }
-        reply.with_header(CHANGES_WITH, changes_with(&self.changes_with))
+        self.changes_with.into_iter().fold(reply, |reply, ranges| reply.with_header(CHANGES_WITH, ranges))
     }
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
-use raftlet_machine::guest::KeyRange;
+use raftlet_machine::FeedPart;
+use raftlet_machine::guest::{KeyRange, changes_with};
 
 use crate::answer::Answer;
 use crate::history::{At, Version};
 use crate::keys::{Keys, View};
 use crate::proto::pb::{self, EventType, FilterType};
-use crate::watch::{Watch, Watches};
+use crate::watch_stream::{Cursor, Stream, Watch};
 
 /// The number of history records per read. The next page follows immediately.
 const PAGE: u32 = 1_000;
@@ -20,41 +21,69 @@ const LOOKS_MAX: usize = 50_000;
 const FRAGMENT_BYTES: usize = 3 << 19;
 
 /// Returns a stream's new events and its next cursor.
-pub fn answer(view: &View, mut watches: Watches) -> Answer {
+pub fn answer(view: &View, mut stream: Stream) -> Answer {
+    // A notification for the stream says that all its watches have reached the revision.
+    if stream.cursor.asks_progress && !stream.is_complete {
+        return Answer::needs(FeedPart::ALL.into());
+    }
     let mut said = Vec::new();
-    watches.watches.retain(|watch| {
-        let ended = ended(view, watch);
-        let goes_on = ended.is_none();
-        said.extend(ended);
-        goes_on
-    });
-    let progress_ms = crate::settings::progress_ms(view.ctx);
-    let (until, versions) = news(view, &watches.watches);
-    for watch in &mut watches.watches {
-        let events: Vec<_> = versions.iter().filter_map(|version| event(view, watch, version)).collect();
+    for watches in stream.lists() {
+        watches.retain(|watch| ended(view, watch).map(|response| said.push(response)).is_none());
+    }
+    let mut watches: Vec<&mut Watch> = stream.lists().flatten().collect();
+    let has_progress = watches.iter().any(|watch| watch.request.progress_notify);
+    let progress_ms = if has_progress { crate::settings::progress_ms(view.ctx) } else { 0 };
+    let (until, versions) = news(view, &watches);
+    let is_current = until == view.meta.revision;
+    for watch in &mut watches {
+        let keys = keys(watch);
+        let own = versions.iter().filter(|version| keys.contains(version.key()));
+        let events: Vec<_> = own.filter_map(|version| event(view, watch, version)).collect();
         watch.request.start_revision = watch.request.start_revision.max(until + 1);
         let is_late = watch.request.progress_notify && view.ctx.time_ms >= watch.said_ms.saturating_add(progress_ms);
-        if !events.is_empty() || is_late && until == view.meta.revision {
-            watch.said_ms = view.ctx.time_ms;
+        if !events.is_empty() || is_late && is_current {
+            watch.said_ms = if watch.request.progress_notify { said_now(view, progress_ms) } else { 0 };
             let response = pb::WatchResponse { watch_id: watch.request.watch_id, events, ..Default::default() };
             said.extend(fragments(response, watch.request.fragment));
         }
     }
     // One that begins in the future would be told of a revision before its own.
-    let all_sent =
-        until == view.meta.revision && watches.watches.iter().all(|watch| watch.request.start_revision == until + 1);
-    if watches.asks_progress && all_sent {
-        watches.asks_progress = false;
+    let all_sent = is_current && watches.iter().all(|watch| watch.request.start_revision == until + 1);
+    if stream.cursor.asks_progress && all_sent {
+        stream.cursor.asks_progress = false;
         said.push(pb::WatchResponse { watch_id: -1, ..Default::default() });
     }
     for response in &mut said {
         response.header = view.header();
     }
-    let mut changes_with: Vec<_> = watches.watches.iter().map(|watch| keys(watch).stored(b'k')).collect();
-    changes_with.push(KeyRange { start: Some(b"c".to_vec()), end: Some(b"c\0".to_vec()), descending: false });
-    let with_progress = watches.watches.iter().filter(|watch| watch.request.progress_notify);
-    let changes_at_ms = with_progress.map(|watch| watch.said_ms.saturating_add(progress_ms)).min();
-    Answer::several(&said).follow(watches.query()).changes_with(changes_with).changes_at(changes_at_ms)
+    let part = |(number, cursor): (&i64, &Cursor)| {
+        let (keys, changes_at_ms) = wakes(&cursor.watches, progress_ms);
+        let changes_with = is_current.then_some(&*keys);
+        FeedPart { name: &number.to_string(), cursor: &cursor.text(), changes_with, changes_at_ms }.to_string()
+    };
+    let parts = stream.parts.as_ref().map(|parts| parts.iter().map(part).collect());
+    let (keys, changes_at_ms) = wakes(&stream.cursor.watches, progress_ms);
+    Answer::several(&said).follow(stream.query()).parts(parts).changes_with_text(keys).changes_at(changes_at_ms)
+}
+
+/// The present time, rounded down so that the progress notifications of all watches fall on four moments per interval.
+pub fn said_now(view: &View, progress_ms: u64) -> u64 {
+    view.ctx.time_ms - view.ctx.time_ms % (progress_ms / 4)
+}
+
+/// The store keys on which these watches depend, and when the next progress notification is due.
+fn wakes(watches: &[Watch], progress_ms: u64) -> (String, Option<u64>) {
+    let mut ranges: Vec<_> = distinct_keys(watches).map(|keys| keys.stored(b'k')).collect();
+    if !watches.is_empty() {
+        ranges.push(KeyRange { start: Some(b"c".to_vec()), end: Some(b"c\0".to_vec()), descending: false });
+    }
+    let with_progress = watches.iter().filter(|watch| watch.request.progress_notify);
+    (changes_with(&ranges), with_progress.map(|watch| watch.said_ms.saturating_add(progress_ms)).min())
+}
+
+fn distinct_keys<'a>(watches: impl IntoIterator<Item = &'a Watch>) -> impl Iterator<Item = Keys> {
+    let all: BTreeSet<_> = watches.into_iter().map(|watch| (&watch.request.key, &watch.request.range_end)).collect();
+    all.into_iter().map(|(key, end)| Keys::of(key, end))
 }
 
 fn keys(watch: &Watch) -> Keys {
@@ -76,7 +105,7 @@ fn ended(view: &View, watch: &Watch) -> Option<pb::WatchResponse> {
 }
 
 /// Returns the last revision and the changes of the next revisions that some watch hasn't seen.
-fn news(view: &View, watches: &[Watch]) -> (i64, Vec<Version>) {
+fn news(view: &View, watches: &[&mut Watch]) -> (i64, Vec<Version>) {
     let revision = view.meta.revision;
     let Some(first) = watches.iter().map(|watch| watch.request.start_revision).min() else {
         return (revision, Vec::new());
@@ -84,10 +113,12 @@ fn news(view: &View, watches: &[Watch]) -> (i64, Vec<Version>) {
     if first > revision {
         return (revision, Vec::new());
     }
-    let tables = |watch| (*b"kt").map(|table| view.store.count(&keys(watch).stored(table)));
-    let count: u64 = watches.iter().flat_map(tables).sum();
-    if count < (revision - first) as u64
-        && let Some(found) = news_of_keys(view, watches, first)
+    let (keys, missed) =
+        (Vec::from_iter(distinct_keys(watches.iter().map(|watch| &**watch))), (revision - first) as u64);
+    let tables = |keys: &Keys| (*b"kt").map(|table| view.store.count(&keys.stored(table)));
+    if missed > keys.len() as u64
+        && keys.iter().flat_map(tables).sum::<u64>() < missed
+        && let Some(found) = news_of_keys(view, &keys, first)
     {
         return found;
     }
@@ -113,11 +144,11 @@ fn news(view: &View, watches: &[Watch]) -> (i64, Vec<Version>) {
 
 /// Like `news`, but follows each key's version chain, for watches that have missed more revisions than there are keys.
 /// Returns `None` if that is too much work.
-fn news_of_keys(view: &View, watches: &[Watch], first: i64) -> Option<(i64, Vec<Version>)> {
+fn news_of_keys(view: &View, watched: &[Keys], first: i64) -> Option<(i64, Vec<Version>)> {
     let (mut places, mut looks) = (BTreeSet::new(), 0);
-    for watch in watches {
+    for keys in watched {
         for table in *b"kt" {
-            view.pointers(table, &keys(watch), |_, pointer| {
+            view.pointers(table, keys, |_, pointer| {
                 let mut next = Some(pointer.at);
                 while let Some(at) = next.filter(|at| at.revision >= first && looks < LOOKS_MAX) {
                     places.insert(at);
@@ -147,10 +178,7 @@ fn event(view: &View, watch: &Watch, version: &Version) -> Option<pb::Event> {
     let (pointer, request) = (version.pointer(), &watch.request);
     let kind = if version.is_deletion() { EventType::Delete } else { EventType::Put };
     let filtered = if version.is_deletion() { FilterType::Nodelete } else { FilterType::Noput };
-    if pointer.at.revision < request.start_revision
-        || !keys(watch).contains(version.key())
-        || request.filters.contains(&filtered.into())
-    {
+    if pointer.at.revision < request.start_revision || request.filters.contains(&filtered.into()) {
         return None;
     }
     // As it was before the whole revision, not before this change.

@@ -34,6 +34,7 @@ mod snapshot;
 mod tests;
 mod txn;
 mod watch;
+mod watch_stream;
 mod write;
 
 use std::marker::PhantomData;
@@ -41,7 +42,9 @@ use std::sync::LazyLock;
 
 use history::Meta;
 use raftlet_machine::guest::{Context, Done, Machine, Route, Schedule, Store, StoreView};
-use raftlet_machine::{ArchivedRequest, CLUSTER, FOLLOW, Method, OPERATOR, Reply, Request, WITHOUT_LEADER};
+use raftlet_machine::{
+    ArchivedRequest, CLUSTER, FOLLOW, FOLLOW_PARTS, Method, OPERATOR, Reply, Request, WITHOUT_LEADER,
+};
 
 #[doc(hidden)]
 pub use raftlet_machine;
@@ -98,6 +101,7 @@ impl<R: Rules> Machine for Etcd<R> {
         auth::TOKEN_HEADERS[1],
         service::WANTS_LEADER,
         FOLLOW,
+        FOLLOW_PARTS,
         CLUSTER,
         WITHOUT_LEADER,
         OPERATOR,

@@ -90,5 +90,5 @@ pub fn observe(view: &View, call: &Call, request: &pb::LeaderRequest) -> Result<
     let seen = new.as_ref().map_or(seen, |kv| kv.mod_revision);
     let new = new.map(|kv| pb::LeaderResponse { header: view.header(), kv: Some(kv) });
     let keys = Keys::prefix(&[&*request.name, b"/"].concat());
-    Ok(Answer::several(new.as_slice()).follow(format!("seen={seen}")).changes_with(vec![keys.stored(b'k')]))
+    Ok(Answer::several(new.as_slice()).follow(format!("seen={seen}")).changes_with(&[keys.stored(b'k')]))
 }

@@ -58,7 +58,7 @@ impl Place {
         if !is_first {
             let Place { key, created, revision } = self;
             let query = format!("place={}&created={created}&revision={revision}", percent_encode(key));
-            return Ok(Answer::default().follow(query).changes_with(vec![all.stored(b'k')]));
+            return Ok(Answer::default().follow(query).changes_with(&[all.stored(b'k')]));
         }
         // Its lease may have ended meanwhile.
         let mine = view.newest(&self.key).filter(|mine| mine.created == self.created);

@@ -1,97 +1,60 @@
-//! Watches. All watches of a stream share one subscription. Its query string, which the host keeps, lists the watches
-//! and the revision at which each continues. A client's message only changes that list; `events.rs` produces the
+//! Watches. A client's message only changes its stream's list of watches (`watch_stream.rs`); `events.rs` produces the
 //! responses.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use prost::Message as _;
+use raftlet_machine::FeedPart;
 
 use crate::answer::{Answer, Call};
 use crate::errors::{COMPACTED, Failure};
+use crate::events;
 use crate::keys::View;
 use crate::proto::pb::{self, WatchOp};
+use crate::watch_stream::{Needed, Stream, Watch, position};
 
-const PARAMETER: &str = "watches";
 /// The id of a watch that could not be created.
 const NO_ID: i64 = -1;
 
-/// The watches of one stream.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Watches {
-    #[prost(message, repeated, tag = "1")]
-    pub watches: Vec<Watch>,
-    #[prost(int64, tag = "2")]
-    next_id: i64,
-    /// The client has requested a progress notification.
-    #[prost(bool, tag = "3")]
-    pub asks_progress: bool,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Watch {
-    /// The client's request, with `watch_id` set and `start_revision` advanced to where the watch continues.
-    #[prost(message, required, tag = "1")]
-    pub request: pb::WatchCreateRequest,
-    /// When the client last received a response for this watch.
-    #[prost(uint64, tag = "2")]
-    pub said_ms: u64,
-    /// The watch's start revision was already compacted.
-    #[prost(bool, tag = "3")]
-    pub is_lost: bool,
-    /// The compacted revision when the watch started. Changes up to it have no previous values.
-    #[prost(int64, tag = "4")]
-    pub compacted: i64,
-}
-
-impl Watches {
-    /// Returns `None` for an invalid cursor, which a client could have forged.
-    fn read(text: impl AsRef<[u8]>) -> Option<Watches> {
-        Watches::decode(&*URL_SAFE_NO_PAD.decode(text).ok()?).ok()
-    }
-
-    pub fn query(&self) -> String {
-        format!("{PARAMETER}={}", URL_SAFE_NO_PAD.encode(self.encode_to_vec()))
-    }
-
-    fn position(&self, id: i64) -> Option<usize> {
-        self.watches.iter().position(|watch| watch.request.watch_id == id)
-    }
-}
-
 /// `Watch`: handles a client's message, or the host's poll for new events.
 pub fn watch(view: &View, call: &Call) -> Result<Answer, Failure> {
-    if let Some(followed) = call.parameter(PARAMETER) {
-        return Ok(super::events::answer(view, Watches::read(followed).unwrap_or_default()));
+    let mut stream = Stream::of(call);
+    if stream.is_poll {
+        return Ok(events::answer(view, stream));
     }
-    let followed =
-        call.followed().and_then(|query| query.strip_prefix(PARAMETER)?.strip_prefix('=')?.split('&').next());
-    let mut watches = followed.and_then(Watches::read).unwrap_or_default();
-    let mut said = Vec::new();
+    let (before, mut said) = (stream.parts.clone().unwrap_or_default(), Vec::new());
     for message in call.messages::<pb::WatchRequest>()? {
-        let answer = take(view, &mut watches, message);
-        said.extend(answer.map(|said| pb::WatchResponse { header: view.header(), ..said }));
-    }
-    Ok(Answer::several(&said).follow(watches.query()))
-}
-
-fn take(view: &View, watches: &mut Watches, message: pb::WatchRequest) -> Option<pb::WatchResponse> {
-    match message.watch_op? {
-        WatchOp::CreateRequest(create) => Some(add(view, watches, create)),
-        WatchOp::CancelRequest(cancel) => watches.position(cancel.watch_id).map(|at| {
-            watches.watches.remove(at);
-            pb::WatchResponse { watch_id: cancel.watch_id, canceled: true, ..Default::default() }
-        }),
-        WatchOp::ProgressRequest(_) => {
-            watches.asks_progress = true;
-            None
+        match take(view, &mut stream, message) {
+            Ok(answer) => said.extend(answer.map(|said| pb::WatchResponse { header: view.header(), ..said })),
+            Err(Needed(name)) => return Ok(Answer::needs(name)),
         }
     }
+    let changed = stream.parts.iter().flatten().filter(|(number, cursor)| before.get(number) != Some(cursor));
+    let parts = changed.map(|(number, cursor)| {
+        FeedPart { name: &number.to_string(), cursor: &cursor.text(), ..FeedPart::default() }.to_string()
+    });
+    let parts = stream.parts.is_some().then(|| parts.collect());
+    Ok(Answer::several(&said).follow(stream.query()).parts(parts))
 }
 
-fn add(view: &View, watches: &mut Watches, mut request: pb::WatchCreateRequest) -> pb::WatchResponse {
+fn take(view: &View, stream: &mut Stream, message: pb::WatchRequest) -> Result<Option<pb::WatchResponse>, Needed> {
+    Ok(match message.watch_op {
+        Some(WatchOp::CreateRequest(create)) => Some(add(view, stream, create)?),
+        Some(WatchOp::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
+            let watches = stream.list_of(watch_id)?;
+            let removed = position(watches, watch_id).map(|at| watches.remove(at));
+            removed.map(|_| pb::WatchResponse { watch_id, canceled: true, ..Default::default() })
+        }
+        Some(WatchOp::ProgressRequest(_)) => {
+            stream.cursor.asks_progress = true;
+            None
+        }
+        None => None,
+    })
+}
+
+fn add(view: &View, stream: &mut Stream, mut request: pb::WatchCreateRequest) -> Result<pb::WatchResponse, Needed> {
     if request.key.is_empty() {
         request.key = vec![0];
     }
+    let exists = |stream: &mut Stream, id| stream.list_of(id).map(|watches| position(watches, id).is_some());
     let end = &*request.range_end;
     let refused = if request.start_revision < 0 {
         Some(COMPACTED.text.into_owned())
@@ -99,32 +62,40 @@ fn add(view: &View, watches: &mut Watches, mut request: pb::WatchCreateRequest) 
         Some(why.to_string())
     } else if !end.is_empty() && end != [0] && request.key.as_slice() >= end {
         Some("mvcc: watcher range is empty".into())
-    } else if request.watch_id != 0 && watches.position(request.watch_id).is_some() {
+    } else if request.watch_id != 0 && exists(stream, request.watch_id)? {
         Some("mvcc: duplicate watch ID provided on the WatchStream".into())
     } else {
         None
     };
     if let Some(cancel_reason) = refused {
-        return pb::WatchResponse {
+        return Ok(pb::WatchResponse {
             watch_id: NO_ID,
             created: true,
             canceled: true,
             cancel_reason,
             ..Default::default()
-        };
+        });
     }
     if request.watch_id == 0 {
-        while watches.position(watches.next_id).is_some() {
-            watches.next_id += 1;
+        request.watch_id = stream.cursor.next_id;
+        loop {
+            match exists(stream, request.watch_id) {
+                Ok(true) => request.watch_id += 1,
+                Ok(false) => break,
+                // The client has chosen these IDs itself, and may have taken many.
+                Err(_) if request.watch_id > stream.cursor.next_id => return Err(Needed(FeedPart::ALL.into())),
+                Err(needed) => return Err(needed),
+            }
         }
-        request.watch_id = watches.next_id;
-        watches.next_id += 1;
+        stream.cursor.next_id = request.watch_id + 1;
     }
     let is_lost = request.start_revision > 0 && request.start_revision < view.meta.compacted;
     if request.start_revision == 0 {
         request.start_revision = view.meta.revision + 1;
     }
     let watch_id = request.watch_id;
-    watches.watches.push(Watch { request, said_ms: view.ctx.time_ms, is_lost, compacted: view.meta.compacted });
-    pb::WatchResponse { watch_id, created: true, ..Default::default() }
+    let said_ms =
+        if request.progress_notify { events::said_now(view, crate::settings::progress_ms(view.ctx)) } else { 0 };
+    stream.list_of(watch_id)?.push(Watch { request, said_ms, is_lost, compacted: view.meta.compacted });
+    Ok(pb::WatchResponse { watch_id, created: true, ..Default::default() })
 }

@@ -7,10 +7,13 @@
 
 mod batches;
 mod fair_queue;
+mod large;
 mod read_index;
 mod sources;
 
+use std::collections::HashMap;
 use std::future::Future;
+use std::hash::{Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -18,18 +21,28 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftlet_machine::{Batch, Request};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::batches::WaitingBatch;
+use self::large::LargeQueries;
 use self::read_index::ReadIndexes;
 use self::sources::{Shares, Sources, source};
 use super::{BatchWaiter, Budget, ModuleQueues, REQUEST_OVERHEAD_BYTES, Waiter, weight};
 use raftlet_metrics::Metrics;
-use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, ReadSet, Refusal, RequestId, Run};
+use raftlet_program::{
+    Answer, BatchAnswer, BatchReplies, CommandReply, Failure, ReadSet, ReadSets, Refusal, RequestId, Run,
+};
 
-/// The maximum number of concurrent rounds. One can run while another waits for its read index.
+/// The maximum number of concurrent rounds. Of single queries, only one round at a time waits for its read index, and those
+/// that arrive meanwhile share the next.
 const ROUNDS_MAX: usize = 4;
+/// Limits on the rounds that update subscriptions. A write can wake thousands of subscribers, and further writes must not wait
+/// until all of them have been served. Subscribers that wait get those writes in the same update.
+const UPDATE_ROUNDS_MAX: usize = 2;
+const ROUND_UPDATES_MAX: usize = 32;
+/// If the queries of a round run one by one, the rest go into the next round once the responses have this size.
+const ROUND_REPLY_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of queries, or of client batches, in one round.
 const ROUND_QUERIES_MAX: usize = 1024;
 /// The target duration of a round of single queries. After a slower round, the size is halved.
@@ -73,11 +86,28 @@ struct ReadMode<P> {
     /// The source of read indices for linearizable reads, or `None` for stale reads.
     read_indexes: Option<Arc<ReadIndexes<P>>>,
     deadline: Duration,
+    large: Arc<LargeQueries>,
+}
+
+impl<P> ReadMode<P> {
+    fn are_updates(&self) -> bool {
+        self.is_followed && self.read_indexes.is_none()
+    }
+
+    fn round_max(&self) -> usize {
+        match (self.are_hooks, self.are_updates()) {
+            (true, _) => ROUND_HOOKS_MAX,
+            (_, true) => ROUND_UPDATES_MAX,
+            _ => ROUND_QUERIES_MAX,
+        }
+    }
 }
 
 struct Waiting {
     client: SocketAddr,
     request: Request,
+    /// See [`Reads::follow`].
+    is_repeat: bool,
     waiter: Waiter,
     since: Instant,
 }
@@ -116,13 +146,14 @@ impl Reads {
         metrics: Arc<Metrics>,
     ) -> Reads {
         let read_indexes = ReadIndexes::new(port.clone());
-        let of_port = port.clone();
+        let (of_port, large) = (port.clone(), LargeQueries::new());
         let queues = ModuleQueues::new(move |_| {
             // A module runs one client batch at a time, so that it doesn't occupy all query threads.
             let turn = Arc::new(Semaphore::new(1));
+            let large = Arc::new(large.for_module());
             let mode = |is_confirmed: bool, is_followed| {
                 let read_indexes = is_confirmed.then(|| read_indexes.clone());
-                ReadMode { is_followed, are_hooks: false, read_indexes, deadline }
+                ReadMode { is_followed, are_hooks: false, read_indexes, deadline, large: large.clone() }
             };
             let start_single = |mode| {
                 let (single, waiting) = mpsc::unbounded_channel();
@@ -162,26 +193,36 @@ impl Reads {
     /// scheduling.
     pub async fn query(&self, client: SocketAddr, request: Request, stale: bool) -> Result<Answer, Refusal> {
         let module = (self.module)(&request.path);
-        self.ask(client, request, module, &self.queues.get(module).single[usize::from(stale)]).await
+        self.ask(client, (request, false), module, &self.queues.get(module).single[usize::from(stale)]).await
     }
 
     /// Runs a `before` hook, as a linearizable query.
     pub async fn hook(&self, client: SocketAddr, request: Request) -> Result<Answer, Refusal> {
         let _share = self.hook_shares.take(source(client), weight(&request))?;
         let module = (self.module)(&request.path);
-        self.ask(client, request, module, &self.queues.get(module).hooks).await
+        self.ask(client, (request, false), module, &self.queues.get(module).hooks).await
     }
 
     /// Runs a query for a subscription. The response includes the read set, which tells when it may have changed.
-    pub async fn follow(&self, client: SocketAddr, request: Request, stale: bool) -> Result<Answer, Refusal> {
+    ///
+    /// `is_repeat` says that the subscriber has had a response before. Equal queries of that kind run once per round. The
+    /// request includes the caller, so only subscribers that the module can't tell apart share a response. A first
+    /// response is never shared, because it may contain something random, such as a token.
+    pub async fn follow(
+        &self,
+        client: SocketAddr,
+        request: Request,
+        stale: bool,
+        is_repeat: bool,
+    ) -> Result<Answer, Refusal> {
         let module = (self.module)(&request.path);
-        self.ask(client, request, module, &self.queues.get(module).followed[usize::from(stale)]).await
+        self.ask(client, (request, is_repeat), module, &self.queues.get(module).followed[usize::from(stale)]).await
     }
 
     async fn ask(
         &self,
         client: SocketAddr,
-        request: Request,
+        (request, is_repeat): (Request, bool),
         module: Option<u64>,
         queue: &Queue,
     ) -> Result<Answer, Refusal> {
@@ -189,7 +230,7 @@ impl Reads {
         let (answer, answered) = oneshot::channel();
         let since = Instant::now();
         let waiter = Waiter { answer, since, basis: 0, _reservation: reservation };
-        let waiting = Waiting { client, request, waiter, since };
+        let waiting = Waiting { client, request, is_repeat, waiter, since };
         queue.send(waiting).map_err(|_| Refusal::ShuttingDown)?;
         answered.await.unwrap_or(Err(Refusal::ShuttingDown))
     }
@@ -216,11 +257,13 @@ async fn rounds<P: ReadPort>(
     metrics: Arc<Metrics>,
 ) {
     let mode = Arc::new(mode);
-    let slots = Arc::new(Semaphore::new(ROUNDS_MAX));
-    let size = Arc::new(AtomicUsize::new(if mode.are_hooks { 1 } else { FIRST_ROUND_QUERIES }));
+    let slots = Arc::new(Semaphore::new(if mode.are_updates() { UPDATE_ROUNDS_MAX } else { ROUNDS_MAX }));
+    let confirming = Arc::new(Semaphore::new(1));
+    let size = Arc::new(AtomicUsize::new(if mode.are_hooks { 1 } else { FIRST_ROUND_QUERIES.min(mode.round_max()) }));
     let mut turns = Sources::default();
     loop {
         let slot = slots.clone().acquire_owned().await.expect("never closed");
+        let turn = confirming.clone().acquire_owned().await.expect("never closed");
         let mut arrived = Vec::new();
         if turns.is_empty() && waiting.recv_many(&mut arrived, ROUND_QUERIES_MAX).await == 0 {
             return;
@@ -233,7 +276,7 @@ async fn rounds<P: ReadPort>(
         metrics.read_rounds.inc();
         let (port, size, queue, mode) = (port.clone(), size.clone(), queue.clone(), mode.clone());
         tokio::spawn(async move {
-            for query in run_round(&*port, round, &mode, &size).await {
+            for query in run_round(&port, (round, turn), &mode, &size).await {
                 if let Some(queue) = queue.upgrade() {
                     drop(queue.send(query));
                 }
@@ -243,33 +286,38 @@ async fn rounds<P: ReadPort>(
     }
 }
 
-/// Runs one round and adapts the round size. Returns the queries that weren't run.
+/// Runs one round and adapts the round size. Returns the queries that weren't run. `turn` is held until the read index is known.
 async fn run_round<P: ReadPort>(
-    port: &P,
-    mut round: Vec<Waiting>,
+    port: &Arc<P>,
+    (mut round, turn): (Vec<Waiting>, OwnedSemaphorePermit),
     mode: &ReadMode<P>,
     size: &AtomicUsize,
 ) -> Vec<Waiting> {
-    let deadline = mode.deadline;
+    let (deadline, mut turn) = (mode.deadline, Some(turn));
     round.retain(|w| !w.waiter.gone());
     round = reject_expired(round, deadline, |waited_ms| Refusal::Timeout { waited_ms });
     while let Some(read_indexes) = &mode.read_indexes
         && let Some(oldest) = round.iter().map(|w| w.since).min()
         && let paths = round.iter().map(|w| &*w.request.path).collect::<Vec<&str>>()
-        && let Err(refusal) = confirm(port, read_indexes, &paths, oldest, deadline).await
+        && let Err(refusal) = confirm(&**port, (read_indexes, turn.take()), &paths, oldest, deadline).await
     {
         round = reject_expired(round, deadline, |_| refusal.clone());
     }
+    drop(turn);
     if round.is_empty() {
         return round;
     }
     let (began, count) = (Instant::now(), round.len());
-    let left = run_once(port, round, mode.is_followed).await;
+    let memory_bytes_max = (!mode.are_hooks).then_some(large::MEMORY_BYTES);
+    let [left, large] = run_once(&**port, round, mode.is_followed, memory_bytes_max).await;
+    large
+        .into_iter()
+        .for_each(|query| drop(tokio::spawn(mode.large.clone().run(port.clone(), query, mode.is_followed))));
     if began.elapsed() > ROUND_TIME {
         // Drop to a single hook, because cheap hooks can be followed by many that take 100 ms each.
         size.store(if mode.are_hooks { 1 } else { (count / 2).max(1) }, Relaxed);
     } else if count >= size.load(Relaxed) {
-        size.store((2 * count).min(if mode.are_hooks { ROUND_HOOKS_MAX } else { ROUND_QUERIES_MAX }), Relaxed);
+        size.store((2 * count).min(mode.round_max()), Relaxed);
     }
     left
 }
@@ -284,29 +332,45 @@ fn reject_expired(round: Vec<Waiting>, deadline: Duration, refusal: impl Fn(u64)
     left
 }
 
-/// Runs the queries on the current state. Returns those that exceeded the batch's budget and must be run again.
-async fn run_once<P: ReadPort>(port: &P, round: Vec<Waiting>, is_followed: bool) -> Vec<Waiting> {
-    let (requests, waiters): (Vec<_>, Vec<_>) =
-        round.into_iter().map(|w| (w.request, (w.client, w.waiter, w.since))).unzip();
+/// Runs the queries on the current state. Returns those that must be run again: because they exceeded the batch's budget,
+/// and because they exceeded `memory_bytes_max`.
+async fn run_once<P: ReadPort>(
+    port: &P,
+    round: Vec<Waiting>,
+    is_followed: bool,
+    memory_bytes_max: Option<u64>,
+) -> [Vec<Waiting>; 2] {
+    let positions = distinct(&round);
+    let (mut requests, mut waiters) = (Vec::new(), Vec::with_capacity(round.len()));
+    for (Waiting { client, request, is_repeat, waiter, since }, position) in round.into_iter().zip(positions) {
+        if position == requests.len() {
+            requests.push(request);
+        }
+        waiters.push((position, waiter, (client, is_repeat, since)));
+    }
     let count = requests.len();
     let id = RequestId::of_queries();
-    let run = Run { id, positions: 0..count as u32, reply_bytes_max: usize::MAX, is_followed };
+    let run =
+        Run { id, positions: 0..count as u32, reply_bytes_max: ROUND_REPLY_BYTES_MAX, memory_bytes_max, is_followed };
     let archive = Bytes::from(Batch { commands: requests }.to_bytes());
     let Ran { index, term, replies, read_sets } = match port.run(archive.clone(), run).await {
         Ok(ran) => ran,
         Err(refusal) => {
             waiters.into_iter().for_each(|(_, waiter, _)| waiter.answer(Err(refusal.clone())));
-            return Vec::new();
+            return Default::default();
         }
     };
     assert_eq!(replies.len(), count, "the guest answers every query");
-    let mut read_sets = read_sets.into_iter().map(Box::new);
-    let mut left = Vec::new();
-    for (position, ((client, waiter, since), reply)) in waiters.into_iter().zip(replies.into_each()).enumerate() {
-        let read_set = read_sets.next();
-        if matches!(reply, CommandReply::Failed(Failure::BatchBudget)) {
-            let batch = Batch::access(&archive).expect("it was archived here");
-            left.push(Waiting { client, request: batch.commands[position].to_request(), waiter, since });
+    let replies = replies.into_each();
+    let read_sets: Vec<_> =
+        read_sets.iter().zip(&replies).map(|(own, reply)| Arc::new(ReadSets::of(own, reply))).collect();
+    let mut left = [Vec::new(), Vec::new()];
+    for (position, waiter, (client, is_repeat, since)) in waiters {
+        let (reply, read_set) = (replies[position].clone(), read_sets.get(position).cloned());
+        let is_large = memory_bytes_max.is_some() && matches!(reply, CommandReply::Failed(Failure::OutOfMemory));
+        if is_large || matches!(reply, CommandReply::Failed(Failure::BatchBudget)) {
+            let request = Batch::access(&archive).expect("it was archived here").commands[position].to_request();
+            left[usize::from(is_large)].push(Waiting { client, request, is_repeat, waiter, since });
         } else {
             waiter.answer(Ok(Answer { index, term, id: id.at(position), reply, read_set }));
         }
@@ -314,11 +378,34 @@ async fn run_once<P: ReadPort>(port: &P, round: Vec<Waiting>, is_followed: bool)
     left
 }
 
+/// Numbers the queries in order. Repeats with equal requests get the same number.
+fn distinct(round: &[Waiting]) -> Vec<usize> {
+    let (mut known, mut count) = (HashMap::new(), 0);
+    let mut positions = Vec::with_capacity(round.len());
+    for Waiting { request, is_repeat, .. } in round {
+        let position = if *is_repeat { *known.entry(Same(request)).or_insert(count) } else { count };
+        count += usize::from(position == count);
+        positions.push(position);
+    }
+    positions
+}
+
+#[derive(PartialEq, Eq)]
+struct Same<'a>(&'a Request);
+
+impl Hash for Same<'_> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        let Request { path, query, headers, body, .. } = self.0;
+        (path, query, body).hash(hasher);
+        headers.iter().for_each(|header| header.value.hash(hasher));
+    }
+}
+
 /// Waits until the modules that serve these paths have applied every write acknowledged before the call. `since` is
 /// when the oldest query arrived.
 async fn confirm<P: ReadPort>(
     port: &P,
-    read_indexes: &ReadIndexes<P>,
+    (read_indexes, turn): (&ReadIndexes<P>, Option<OwnedSemaphorePermit>),
     paths: &[&str],
     since: Instant,
     deadline: Duration,
@@ -334,6 +421,7 @@ async fn confirm<P: ReadPort>(
         }
     });
     let index = index.await.map_err(|_| Refusal::NoLeader { waited_ms: waited_ms() })?;
+    drop(turn);
     let applied = tokio::time::timeout_at(until, port.applied(index, paths)).await;
     applied.map_err(|_| Refusal::Lagging { waited_ms: waited_ms() })
 }

@@ -34,7 +34,14 @@ impl ReadPort for Double {
         self.applied.subscribe().wait_for(|applied| *applied >= index).await.unwrap();
     }
 
-    async fn run(&self, _: Bytes, run: Run) -> Result<Ran, Refusal> {
+    async fn run(&self, batch: Bytes, run: Run) -> Result<Ran, Refusal> {
+        if Batch::access(&batch).is_ok_and(|batch| batch.commands[0].path == "/large") {
+            if run.memory_bytes_max.is_some() {
+                let replies = BatchReplies::Each(vec![CommandReply::Failed(Failure::OutOfMemory); run.positions.len()]);
+                return Ok(Ran { index: 0, term: 1, replies, read_sets: Vec::new() });
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
         let archive = Replies { replies: vec![self.reply.clone(); run.positions.len()] }.to_bytes().into();
         let index = *self.applied.borrow() + u64::from(run.positions.start > 0);
         let mut replies = BatchReplies::whole(archive).unwrap();
@@ -129,11 +136,12 @@ async fn a_read_joins_no_round_that_began_before_it() {
     settle().await;
     let (second, third) = (b.query(false), b.query(false));
     settle().await;
-    assert_eq!(b.port.asked.load(SeqCst), 2, "one round for the two that came later");
+    assert_eq!(b.port.asked.load(SeqCst), 1, "the later ones wait for the first request");
     b.port.confirmed.send_replace(Some(3));
     for read in [first, second, third] {
         assert_eq!(read.await.unwrap(), Ok(3));
     }
+    assert_eq!(b.port.asked.load(SeqCst), 2, "one round for the two that came later");
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,4 +218,42 @@ async fn what_a_batch_reads_is_bounded() {
     let replies = answer.replies.into_each();
     assert_eq!((replies.len(), replies.iter().filter(|r| budget(r)).count()), (3 * 4096, 4096));
     assert!(replies[2 * 4096..].iter().all(budget));
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_repeats_of_subscriptions_run_once() {
+    let bench = Bench::new();
+    let follow = |caller: &str, is_repeat| {
+        let request = Request::new(Method::Get, "/k").with_header(raftlet_machine::CALLER, caller);
+        let reads = bench.reads.clone();
+        tokio::spawn(
+            async move { reads.follow(([127, 0, 0, 1], 1).into(), request, true, is_repeat).await.unwrap().id },
+        )
+    };
+    let all = [("ann", true), ("bob", true), ("ann", false), ("ann", true), ("ann", false), ("bob", true)];
+    let mut ids = Vec::new();
+    for followed in all.map(|(caller, is_repeat)| follow(caller, is_repeat)) {
+        ids.push(followed.await.unwrap());
+    }
+    assert_eq!(
+        ids.iter().map(|id| ids.iter().position(|first| first == id).unwrap()).collect::<Vec<_>>(),
+        [0, 1, 2, 0, 4, 1]
+    );
+    assert_eq!(bench.port.runs.lock().unwrap().iter().map(|(run, _)| run.positions.len()).sum::<usize>(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_queries_run_one_at_a_time_and_hold_up_no_small_one() {
+    let (bench, began) = (Bench::new(), Instant::now());
+    let large = |_| {
+        let (reads, request) = (bench.reads.clone(), Request::new(Method::Get, "/large"));
+        tokio::spawn(async move { reads.query(([127, 0, 0, 1], 1).into(), request, true).await })
+    };
+    let all: Vec<_> = (0..12).map(large).collect();
+    settle().await;
+    assert_eq!((bench.query(true).await.unwrap(), began.elapsed()), (Ok(3), Duration::ZERO));
+    for answer in all {
+        assert!(matches!(answer.await.unwrap().unwrap().reply, CommandReply::Module(_)));
+    }
+    assert_eq!(began.elapsed().as_secs(), 12);
 }

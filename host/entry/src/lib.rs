@@ -9,6 +9,8 @@ pub mod wire;
 
 use std::fmt;
 use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -77,8 +79,34 @@ pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub struct SnapshotFile {
     pub meta: SnapshotMeta,
     pub path: PathBuf,
-    pub file: Arc<File>,
+    pub file: Arc<dyn ReadAt>,
     pub bytes: u64,
+}
+
+/// The bytes of a snapshot, which may be stored in several files.
+pub trait ReadAt: fmt::Debug + Send + Sync {
+    /// As [`FileExt::read_at`].
+    fn read_at(&self, into: &mut [u8], offset: u64) -> io::Result<usize>;
+
+    /// Reads exactly this many bytes.
+    fn read_exactly(&self, bytes: usize, offset: u64) -> io::Result<Bytes> {
+        let (mut buffer, mut filled) = (vec![0; bytes], 0);
+        while filled < bytes {
+            match self.read_at(&mut buffer[filled..], offset + filled as u64) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(read) => filled += read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(buffer.into())
+    }
+}
+
+impl ReadAt for File {
+    fn read_at(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
+        FileExt::read_at(self, into, offset)
+    }
 }
 
 /// A batch's globally unique id: the node that sealed it, that node's run, and a counter within the run.

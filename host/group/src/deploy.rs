@@ -198,14 +198,14 @@ impl Deployer {
             // As late as possible, because the module has to check the writes that follow it.
             let mut rehearsal = Vec::new();
             if self.needs_rehearsal(&activation.path, &*program) {
-                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), program.clone()).await?;
+                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), program).await?;
             }
             let order = activation.to_rehearsed_order(reach.as_ref(), &rehearsal);
             return match self.change_at(id, Kind::ActivateModule, order, basis).await {
                 Ok(deployed) => Ok(Some(deployed)),
                 // This node may have received the change in a snapshot, which doesn't contain the entry's result.
                 Err(_) if self.is_active(&activation, reach.as_ref()) => Ok(None),
-                Err(why) if why.to_string() == REHEARSAL_OUTDATED => continue,
+                Err(why) if why.to_string() == REHEARSAL_OUTDATED => Err(ChangeError::Outdated),
                 Err(why) => {
                     if !rehearsal.is_empty() {
                         drop(self.track_writes(&activation.path, Duration::ZERO).await);
@@ -271,7 +271,7 @@ impl Deployer {
             }
             let activation = &loaded.header.mounts[0].activation;
             let store_bytes = loaded.stores.iter().map(|(store, _)| store.bytes()).sum();
-            let module = Bytes::from(loaded.modules).slice(..activation.bytes as usize);
+            let module = loaded.module(activation);
             let limits = activation.limits.of_engine(compiler.identity(level));
             compiler.check(&module, limits)?;
             let program = compiler.compile(&module, limits)?;

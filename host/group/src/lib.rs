@@ -23,7 +23,7 @@ use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, LEVEL, LogId};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_machine::Request;
 use raftlet_metrics::Metrics;
-use raftlet_program::{Answer, BatchReplies, Compiler, Refusal};
+use raftlet_program::{BatchReplies, Changed, Compiler, Followed, Refusal};
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, StateSummary, quarantine};
 use raftlet_state::health::Health;
@@ -266,12 +266,18 @@ impl Group {
         client: SocketAddr,
         request: Request,
         stale: bool,
-    ) -> Result<(Answer, BoxFuture<'static, ()>), Refusal> {
+        is_repeat: bool,
+    ) -> Result<Followed, Refusal> {
         let subscriber = self.subscribers.join();
-        let mut answer = self.reads.follow(client, request, stale).await?;
-        let read_set = answer.read_set.take().unwrap_or_default().or_declared(&answer.reply);
-        let changed = Box::pin(subscriber.changed(read_set, answer.index));
-        Ok((answer, changed))
+        let mut answer = self.reads.follow(client, request, stale, is_repeat).await?;
+        let (read_sets, index) = (answer.read_set.take().unwrap_or_default(), answer.index);
+        let parts =
+            read_sets.parts.iter().map(|part| Box::pin(subscriber.fork().changed(part.clone(), index)) as Changed);
+        Ok(Followed {
+            parts: parts.collect(),
+            changed: Box::pin(subscriber.changed(read_sets.query.clone(), index)),
+            answer,
+        })
     }
 
     /// False shortly after startup, while the state may lack writes that this node acknowledged before it stopped.

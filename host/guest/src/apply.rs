@@ -123,9 +123,11 @@ impl Program for Module {
         // Queries get more fuel, because they block no command and have a time limit.
         job.limits.fuel_per_command = job.limits.fuel_per_batch;
         job.limits.fuel_per_batch = job.limits.fuel_per_batch.saturating_mul(job.count as u64).min(u64::MAX / 8);
+        job.limits.memory_bytes_max = job.limits.memory_bytes_max.min(bounds.memory_bytes_max.unwrap_or(u64::MAX));
         let run = positions(run, job.count)?;
         let mut batch_run = BatchRun::new(self.query_entry_point(), job, bounds.id, Backing::Query(store), Some(time));
         batch_run.reply_bytes_left = bounds.reply_bytes_max;
+        batch_run.has_less_memory = bounds.memory_bytes_max.is_some();
         batch_run.finish(run)
     }
 }
@@ -226,6 +228,8 @@ struct BatchRun<'a> {
     settled: BTreeMap<u32, CommandReply>,
     /// Remaining size budget for the responses to requests that run one by one.
     reply_bytes_left: usize,
+    /// See [`QueryBounds::memory_bytes_max`].
+    has_less_memory: bool,
     /// The number of failures so far, to limit logging.
     failures: usize,
 }
@@ -234,7 +238,18 @@ impl<'a> BatchRun<'a> {
     fn new(entry_point: &'a EntryPoint, job: Job<'a>, id: RequestId, backing: Backing, time: Option<Time>) -> Self {
         let budget = job.limits.fuel_per_batch;
         let (settled, reply_bytes_left) = (BTreeMap::new(), usize::MAX);
-        BatchRun { entry_point, job, id, backing, time, budget, settled, reply_bytes_left, failures: 0 }
+        BatchRun {
+            entry_point,
+            job,
+            id,
+            backing,
+            time,
+            budget,
+            settled,
+            reply_bytes_left,
+            has_less_memory: false,
+            failures: 0,
+        }
     }
 
     fn finish(&mut self, run: Vec<u32>) -> Result<BatchReplies, LocalFault> {
@@ -352,7 +367,7 @@ impl<'a> BatchRun<'a> {
     /// Logs a failure with details for the module's author. The client's error has the same request id, but no
     /// backtrace.
     fn log_failure(&mut self, position: u32, failure: &Failure, trace: &str) {
-        if matches!(failure, Failure::IndexNotReady(_)) {
+        if matches!(failure, Failure::IndexNotReady(_)) || self.has_less_memory && *failure == Failure::OutOfMemory {
             return;
         }
         self.failures += 1;

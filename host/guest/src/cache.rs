@@ -5,7 +5,7 @@
 //! damaged file is treated as a cache miss.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use std::time::SystemTime;
 use super::depth;
 use super::engine::{Engine, NATIVE_TARGET};
 
-/// The most recently used modules that are kept, whatever their size.
+/// The most recently used modules that are kept besides those in use, whatever their size.
 const MODULES_MIN: usize = 16;
 /// Older modules are kept as long as all of them together fit into this size.
-const BYTES_MAX: u64 = 128 << 20;
+pub(super) const BYTES_MAX: u64 = 128 << 20;
 /// The minimum size that each file counts as.
 const FILE_BYTES_MIN: u64 = 64 << 10;
 const HASH_BYTES: usize = 32;
@@ -44,10 +44,13 @@ pub(super) fn find(dir: &Path, name: &str) -> Option<Vec<u8>> {
         tracing::warn!("the cache file {} is damaged; recompiling the module", path.display());
         return None;
     }
-    // Mark the file as recently used. If that fails, it is merely evicted sooner.
-    let touched = File::options().append(true).open(&path).and_then(|file| file.set_modified(SystemTime::now()));
-    drop(touched);
+    touch(&path);
     Some(file.split_off(HASH_BYTES))
+}
+
+/// Marks a file as recently used. If that fails, it is merely evicted sooner.
+fn touch(path: &Path) {
+    drop(File::options().append(true).open(path).and_then(|file| file.set_modified(SystemTime::now())));
 }
 
 /// A file lock that lets one process compile a module while the others wait. The kernel releases it if the holder
@@ -69,16 +72,20 @@ impl CompileLock {
 pub(super) fn keep(dir: &Path, name: &str, code: &[u8]) -> io::Result<()> {
     let unfinished = dir.join(name).with_extension("unfinished");
     fs::write(&unfinished, [&blake3::hash(code).as_bytes()[..], code].concat())?;
-    fs::rename(unfinished, dir.join(name))?;
-    evict(dir, BYTES_MAX)
+    fs::rename(unfinished, dir.join(name))
 }
 
-/// Deletes the least recently used modules, each with its lock file and what an interrupted write has left.
-fn evict(dir: &Path, bytes_max: u64) -> io::Result<()> {
+/// Deletes the least recently used modules, each with its lock file and what an interrupted write has left. Those with the
+/// names `in_use` stay, and count as just used for other processes that share the directory.
+pub(super) fn evict(dir: &Path, in_use: &HashSet<String>, bytes_max: u64) -> io::Result<()> {
+    in_use.iter().for_each(|name| touch(&dir.join(name)));
+    let is_used = |path: &Path| {
+        path.with_extension("code").file_name().is_some_and(|name| in_use.contains(&*name.to_string_lossy()))
+    };
     let mut modules: BTreeMap<PathBuf, Vec<(PathBuf, Metadata)>> = BTreeMap::new();
     for file in fs::read_dir(dir)? {
         let path = file?.path();
-        if !is_own(&path) {
+        if !is_own(&path) || is_used(&path) {
             continue;
         }
         // Another node that shares the directory may have deleted or renamed it.
@@ -158,10 +165,13 @@ mod tests {
         let kept = || (0..total).filter(|age| dir.join(name(*age)).exists()).collect::<Vec<_>>();
         assert_eq!(kept().len(), total, "small modules are all kept");
         assert!(find(dir, &name(total - 1)).is_some(), "the oldest is used again");
-        evict(dir, (MODULES_MIN as u64 + 4) * 2 * FILE_BYTES_MIN).unwrap();
+        evict(dir, &HashSet::new(), (MODULES_MIN as u64 + 4) * 2 * FILE_BYTES_MIN).unwrap();
         assert_eq!(kept(), (0..MODULES_MIN + 3).chain([total - 1]).collect::<Vec<_>>());
-        evict(dir, 0).unwrap();
-        assert_eq!(kept(), (0..MODULES_MIN - 1).chain([total - 1]).collect::<Vec<_>>());
+        evict(dir, &[name(MODULES_MIN), name(MODULES_MIN + 1)].into(), 0).unwrap();
+        let used = [MODULES_MIN, MODULES_MIN + 1, total - 1];
+        assert_eq!(kept(), (0..MODULES_MIN - 1).chain(used).collect::<Vec<_>>(), "those in use are kept in addition");
+        evict(dir, &HashSet::new(), 0).unwrap();
+        assert_eq!(kept(), (0..MODULES_MIN - 3).chain(used).collect::<Vec<_>>());
         assert_eq!(fs::read_dir(dir).unwrap().count(), 2 * MODULES_MIN + 2, "locks go, other files stay");
     }
 }

@@ -16,10 +16,11 @@ use wasmtime::{
 
 use raftlet_program::{COUNTED, Compiler, Feature, Limits, LocalFault, MEMORY_BYTES_CAP, Program, STACK_BYTES};
 
-use super::depth;
+use super::code::LiveCode;
 use super::functions::Functions;
 use super::host::TABLE_ELEMENTS_MAX;
 use super::module::Module;
+use super::{cache, depth};
 
 /// How often query deadlines are checked while queries run.
 pub(super) const TICK: Duration = Duration::from_millis(5);
@@ -45,10 +46,12 @@ const POOLS: [Pools; 3] = [
 /// Memory that stays resident in a slot between instances. Resetting it with a copy is cheaper than releasing it to the
 /// kernel and faulting it in again. It covers a Rust module's default 1 MiB stack and its data.
 const KEEP_RESIDENT_BYTES: usize = 2 << 20;
+/// How many unused slots stay resident. Each belongs to one module's code, and other code has to map it anew.
+const WARM_SLOTS: u32 = 32;
 
 /// Maximum number of core instances in one component.
 const CORE_INSTANCES_MAX: u32 = 16;
-const MEMORIES_MAX: u32 = 3;
+pub(super) const MEMORIES_MAX: u32 = 3;
 const TABLES_MAX: u32 = 4;
 
 /// How long a precompiled module is kept. It is generous because an upgrade precompiles all modules, one after the
@@ -84,6 +87,7 @@ struct Shared {
     counted_identity: String,
     queries: Arc<Queries>,
     prepared: Mutex<Vec<Arc<Prepared>>>,
+    live_code: LiveCode,
 }
 
 /// One wasmtime engine for modules that count their call depth, and one for clusters below feature level 3, where
@@ -145,7 +149,8 @@ impl Engine {
         let version = ModuleVersionStrategy::WasmtimeVersion.as_str();
         let counted_identity = format!("wasmtime-{version} settings-{SETTINGS_VERSION}.{}{COUNTED}", depth::VERSION);
         let engines = Engines { counted: wasmtime, uncounted: OnceLock::new() };
-        let shared = Shared { engines, pools, worker, code, counted_identity, queries, prepared: Mutex::default() };
+        let (prepared, live_code) = Default::default();
+        let shared = Shared { engines, pools, worker, code, counted_identity, queries, prepared, live_code };
         Ok(Engine { shared: Arc::new(shared) })
     }
 
@@ -166,6 +171,20 @@ impl Engine {
 
     fn prepared(&self) -> MutexGuard<'_, Vec<Arc<Prepared>>> {
         self.shared.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn live_code(&self) -> &LiveCode {
+        &self.shared.live_code
+    }
+
+    /// Evicts code that isn't in use from the cache on disk. Only a deployment does this: while a node starts, it doesn't know
+    /// yet which code it will use.
+    fn trim_cache(&self) {
+        if let Some(dir) = self.worker().and_then(|worker| worker.cache.as_ref())
+            && let Err(error) = cache::evict(dir, &self.shared.live_code.cache_names(), cache::BYTES_MAX)
+        {
+            tracing::warn!("can't delete old code in {}: {error}", dir.display());
+        }
     }
 
     pub(super) fn worker(&self) -> Option<&Worker> {
@@ -240,6 +259,7 @@ impl Compiler for Engine {
             if let Err(e) = prepared.compiled(&engine, &module) {
                 tracing::error!("the new module can't be compiled on this node: {e}");
             }
+            engine.trim_cache();
         };
         // The thread needs a large stack because it also runs `describe`. If it can't be started, the first call to
         // `compile` does the work.
@@ -253,7 +273,9 @@ impl Compiler for Engine {
     }
 
     fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
-        Module::compile(self, module, limits, true).map(|module| module.level_min()).map_err(|e| e.to_string())
+        let compiled = Module::compile(self, module, limits, true);
+        self.trim_cache();
+        compiled.map(|module| module.level_min()).map_err(|e| e.to_string())
     }
 }
 
@@ -408,7 +430,7 @@ fn pool(slots: u32) -> PoolingAllocationConfig {
     pool.table_keep_resident(KEEP_RESIDENT_BYTES);
     // Reset only dirty pages, where the kernel can report them (Linux 6.7 or later).
     pool.pagemap_scan(Enabled::Auto);
-    pool.max_unused_warm_slots(4);
+    pool.max_unused_warm_slots(WARM_SLOTS);
     pool
 }
 

@@ -7,6 +7,7 @@
 mod apply;
 mod attempt;
 mod cache;
+mod code;
 mod component;
 mod contract;
 mod crypto;
@@ -23,6 +24,7 @@ mod reply;
 mod secrets;
 
 pub use apply::CULPRITS_MAX;
+pub use code::descriptors;
 pub use engine::{Engine, EngineError, Worker};
 #[doc(hidden)]
 pub use inspect::encode;

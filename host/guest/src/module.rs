@@ -1,13 +1,16 @@
 //! Validates and compiles a module, and calls its `describe` export. Batches are run in `apply.rs`.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::{fmt, io, thread};
 
 use wasmtime::Store;
 
+use super::cache;
+use super::code::{Code, Descriptors};
 use super::component::EntryPoint;
 use super::contract;
-use super::engine::Engine;
+use super::engine::{Engine, MEMORIES_MAX};
 use super::fault::{End, classify};
 use super::host::{self, Backing, HostState, TABLE_ELEMENTS_MAX};
 use super::inspect::{self, Inspection, inspect};
@@ -89,11 +92,8 @@ struct Shared {
     engine: Engine,
     limits: Limits,
     digest: [u8; 32],
-    inspection: Inspection,
     description: Description,
-    apply: EntryPoint,
-    query: EntryPoint,
-    level_min: u32,
+    code: Arc<Code>,
 }
 
 impl Module {
@@ -107,30 +107,34 @@ impl Module {
         if is_new && bytes.len() > MODULE_BYTES_MAX {
             return Err(ModuleError::TooLarge { bytes: bytes.len() });
         }
-        let inspection = inspect(bytes)?;
-        let encoded;
-        let component = if inspection.is_core {
-            check_core_imports(&inspection)?;
-            encoded = inspect::encode(bytes)?;
-            inspect(&encoded)?.check()?;
-            encoded.as_slice()
-        } else {
-            inspection.check()?;
-            bytes
-        };
+        let mut checked = None;
         if is_new {
-            check_before(engine, &inspection, bytes, component, limits)?;
+            let (inspection, component) = checked.insert(to_component(bytes)?);
+            check_before(engine, inspection, bytes, component, limits)?;
         }
-        let component = native::compile(engine, component, &limits, is_new)?;
-        let wasmtime = engine.wasmtime(&limits)?;
-        let level_min = inspect::level_min(&component);
-        let apply = EntryPoint::new(wasmtime, &component, "apply", limits.counts_depth)?;
+        let digest = *blake3::hash(bytes).as_bytes();
+        let code = engine.live_code().get_or_compile((digest, limits.counts_depth), || {
+            let (inspection, component) = checked.map_or_else(|| to_component(bytes), Ok)?;
+            let cache_name = cache::name(engine, &component, limits.counts_depth);
+            let component = native::compile(engine, (&component, &cache_name), &limits, is_new)?;
+            let wasmtime = engine.wasmtime(&limits)?;
+            let entry_point = |name| EntryPoint::new(wasmtime, &component, name, limits.counts_depth);
+            let memories = component.resources_required().map_or(MEMORIES_MAX, |required| required.num_memories);
+            Ok(Code {
+                inspection,
+                apply: entry_point("apply")?,
+                query: entry_point("query")?,
+                level_min: inspect::level_min(&component),
+                cache_name,
+                _descriptors: Descriptors::new(memories as usize),
+            })
+        })?;
         // The calling thread may have less stack than a module is allowed to use.
         let description = thread::scope(|scope| {
             let thread = thread::Builder::new().stack_size(STACK_BYTES + (1 << 20));
             let described = thread.spawn_scoped(scope, || {
                 // The module has no path here. Without a span, its log lines would pass for those of the module at `/`.
-                tracing::error_span!(target: "module", "describe").in_scope(|| describe(&apply, limits))
+                tracing::error_span!(target: "module", "describe").in_scope(|| describe(&code.apply, limits))
             });
             let fault = |error: io::Error| LocalFault(format!("can't start a thread for the module: {error}"));
             described.map_err(fault)?.join().expect("wasmtime doesn't panic")
@@ -138,10 +142,7 @@ impl Module {
         if is_new {
             check_size(&description)?;
         }
-        let query = EntryPoint::new(wasmtime, &component, "query", limits.counts_depth)?;
-        let digest = *blake3::hash(bytes).as_bytes();
-        let shared =
-            Shared { engine: engine.clone(), limits, digest, inspection, description, apply, query, level_min };
+        let shared = Shared { engine: engine.clone(), limits, digest, description, code };
         Ok(Module { shared: Arc::new(shared), settings: Arc::default() })
     }
 
@@ -155,7 +156,7 @@ impl Module {
     }
 
     pub fn inspection(&self) -> &Inspection {
-        &self.shared.inspection
+        &self.shared.code.inspection
     }
 
     pub fn limits(&self) -> &Limits {
@@ -164,7 +165,7 @@ impl Module {
 
     /// The feature level that the module requires.
     pub fn level_min(&self) -> u32 {
-        self.shared.level_min
+        self.shared.code.level_min
     }
 
     pub(super) fn settings(&self) -> &Arc<Settings> {
@@ -181,11 +182,11 @@ impl Module {
     }
 
     pub(super) fn apply_entry_point(&self) -> &EntryPoint {
-        &self.shared.apply
+        &self.shared.code.apply
     }
 
     pub(super) fn query_entry_point(&self) -> &EntryPoint {
-        &self.shared.query
+        &self.shared.code.query
     }
 }
 
@@ -194,6 +195,19 @@ impl fmt::Debug for Module {
         let Description { name, version, .. } = &self.shared.description;
         write!(f, "Module({name} {version})")
     }
+}
+
+/// Checks a module's imports and exports, and converts it if it is a core module.
+fn to_component(bytes: &[u8]) -> Result<(Inspection, Cow<'_, [u8]>), ModuleError> {
+    let inspection = inspect(bytes)?;
+    if !inspection.is_core {
+        inspection.check()?;
+        return Ok((inspection, bytes.into()));
+    }
+    check_core_imports(&inspection)?;
+    let encoded = inspect::encode(bytes)?;
+    inspect(&encoded)?.check()?;
+    Ok((inspection, encoded.into()))
 }
 
 /// Checks only the imports of a core module, because its exports are named differently from the component's. It runs

@@ -60,7 +60,7 @@ pub fn give_up() {
 /// Compiles a component, or loads it from the cache. The worker's resource limits apply only if `is_new`.
 pub(super) fn compile(
     engine: &Engine,
-    component: &[u8],
+    (component, cache_name): (&[u8], &str),
     limits: &Limits,
     is_new: bool,
 ) -> Result<Component, ModuleError> {
@@ -71,7 +71,7 @@ pub(super) fn compile(
     };
     let compile = || Worker { program, small: engine.is_small(), counts_depth, is_new }.run(component);
     let code = match cache {
-        Some(dir) => cached(dir, &cache::name(engine, component, counts_depth), compile)?,
+        Some(dir) => cached(dir, cache_name, compile)?,
         None => compile()?,
     };
     // SAFETY: this same binary produced the bytes, for a compatible engine. They come either from memory that only the

@@ -72,8 +72,15 @@ impl Server {
             let answer = answer(admin.clone(), shared.clone(), allowed_hosts.clone(), request, peer);
             async { answer.await.into_response() }
         };
-        Listener { authenticator, http1_only: true, limits, metrics: HttpMetrics::default(), answer }
-            .serve(listener, watch::Sender::default())
+        Listener {
+            authenticator,
+            http1_only: true,
+            limits,
+            metrics: HttpMetrics::default(),
+            connections_max: Box::new(|| usize::MAX),
+            answer,
+        }
+        .serve(listener, watch::Sender::default())
     }
 }
 

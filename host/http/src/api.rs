@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use raftlet_machine::Request;
-use raftlet_program::{Answer, BatchAnswer, Refusal, Scope};
+use raftlet_program::{Answer, BatchAnswer, Followed, Refusal, Scope};
 
 use super::status::Status;
 
@@ -20,9 +19,6 @@ pub enum Consistency {
     /// Reads this node's applied state, without contacting another node (`?consistency=stale`).
     Stale,
 }
-
-/// Resolves when the result of a query may have changed.
-pub type Changed = BoxFuture<'static, ()>;
 
 /// Where a request comes from.
 #[derive(Debug, Clone)]
@@ -78,16 +74,22 @@ pub trait Api: Send + Sync + 'static {
         0
     }
     async fn query(&self, client: &Client, request: Request, consistency: Consistency) -> Result<Answer, Refusal>;
-    /// Executes a query for a subscriber, and also returns a future that resolves when the result may have changed.
+    /// Executes a query for a subscriber, and also returns futures that resolve when the result may have changed.
+    /// `is_repeat` says that it has had a response before, so that it may share this one with others.
     async fn follow(
         &self,
         client: &Client,
         request: Request,
         consistency: Consistency,
-    ) -> Result<(Answer, Changed), Refusal>;
+        is_repeat: bool,
+    ) -> Result<Followed, Refusal>;
     /// Resolves, with the reason, when this node can't keep subscriptions up to date.
     async fn lost(&self) -> String;
 
+    /// How many client connections the limit on open files leaves room for.
+    fn connections_max(&self) -> usize {
+        usize::MAX
+    }
     /// Waits until the module that serves this path is compiled.
     async fn compiled(&self, _path: &str) -> Result<(), Refusal> {
         Ok(())

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use hyper::Version;
 use raftlet_config::HttpLimits;
+use raftlet_machine::FOLLOW_PARTS;
 use raftlet_metrics::HttpMetrics;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::api::Api;
 use super::authentication::Authenticator;
 use super::body::BodyBudget;
+use super::feed_parts::FeedParts;
 use super::problem::Problem;
 use super::unread::Unread;
 
@@ -37,6 +39,21 @@ impl App {
         let unread = Unread::new(limits.replies_bytes_max, metrics.clone());
         let open = Arc::new(Semaphore::new(limits.connections_max.min(Semaphore::MAX_PERMITS)));
         App { api, authenticator, limits, metrics, bodies: Arc::default(), unread, open, ending }
+    }
+
+    /// Whether the module at this path splits subscriptions into parts.
+    pub(super) fn requests_parts(&self, path: &str) -> bool {
+        self.api.request_headers(Some(path)).is_some_and(|requested| requested.iter().any(|name| name == FOLLOW_PARTS))
+    }
+
+    /// Ends a stream whose parts the module would ignore, after a rollback.
+    pub(super) fn check_parts(&self, parts: Option<&FeedParts>, path: &str) -> Result<(), Problem> {
+        if parts.is_none_or(FeedParts::is_empty) || self.requests_parts(path) {
+            return Ok(());
+        }
+        Err(Problem::stream_ended(
+            "the module was replaced by one that can't continue this stream; send the request again",
+        ))
     }
 
     /// Takes a permit for a response that the client can keep open indefinitely. HTTP/1 needs none, because the

@@ -2,18 +2,24 @@
 //! a time. Their responses are interleaved with the updates of a subscription, which a response can start or change
 //! with [`FOLLOW`]. `websocket.rs` and `grpc.rs` do the framing.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use hyper::{StatusCode, Version};
 use raftlet_machine::{FOLLOW, Header, Method, Request};
+use raftlet_program::Answer;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::api::Consistency;
 use super::app::App;
 use super::authorization::Grant;
+use super::feed_parts::FeedParts;
 use super::problem::Problem;
 use super::reply::{self, Reply};
 use super::subscription::{self, Step, Subscription};
@@ -41,6 +47,12 @@ pub(super) struct BidiStream {
     running: Option<BoxFuture<'static, Result<Reply, Problem>>>,
     /// Paused while a request is in flight, because that request may depend on the cursor.
     subscription: Option<ActiveSubscription>,
+    /// The parts of the subscription, if messages are queries.
+    parts: Option<Arc<FeedParts>>,
+    /// When the subscription's query last ended.
+    updated: Option<Instant>,
+    /// The subscription has had its turn, so a message that has arrived is next.
+    is_clients_turn: bool,
     /// The feed has ended.
     is_over: bool,
     ending: watch::Receiver<()>,
@@ -50,6 +62,7 @@ struct ActiveSubscription {
     next: BoxFuture<'static, (Option<Result<Step, Problem>>, Subscription)>,
     /// The feed's cursor, after everything that the client has been sent.
     cursor: String,
+    is_querying: Arc<AtomicBool>,
 }
 
 impl BidiStream {
@@ -65,6 +78,9 @@ impl BidiStream {
             messages: None,
             running: None,
             subscription: None,
+            parts: None,
+            updated: None,
+            is_clients_turn: false,
             is_over: false,
             ending,
         }
@@ -82,13 +98,17 @@ impl BidiStream {
 
     /// Sets the source of further messages. Without one there are none.
     pub(super) fn set_messages(&mut self, messages: BoxStream<'static, Result<Message, Problem>>) {
-        self.messages = Some(messages);
+        (self.messages, self.parts) = (Some(messages), self.reads.then(Arc::default));
+    }
+
+    pub(super) fn is_following(&self) -> bool {
+        self.subscription.is_some()
     }
 
     pub(super) fn follow(&mut self, mut subscription: Subscription) {
-        let cursor = subscription.cursor().to_owned();
+        let (cursor, is_querying) = (subscription.cursor().to_owned(), subscription.is_querying.clone());
         let next = async move { (subscription.next().await, subscription) }.boxed();
-        self.subscription = Some(ActiveSubscription { next, cursor });
+        self.subscription = Some(ActiveSubscription { next, cursor, is_querying });
     }
 
     /// The next response or update, or `None` at the end. The caller must stop after an error. Cancel-safe.
@@ -97,6 +117,16 @@ impl BidiStream {
             let BidiStream { messages, running, subscription, ending, .. } = self;
             if self.is_over || messages.is_none() && running.is_none() && subscription.is_none() {
                 return None;
+            }
+            let is_querying = subscription.as_ref().map(|subscription| subscription.is_querying.clone());
+            let is_clients_turn = std::mem::take(&mut self.is_clients_turn);
+            if is_clients_turn
+                && let Some(message) = messages.as_mut().and_then(|messages| messages.next().now_or_never())
+            {
+                if let Err(why) = self.receive(message) {
+                    return Some(Err(why));
+                }
+                continue;
             }
             tokio::select! {
                 biased;
@@ -116,7 +146,7 @@ impl BidiStream {
                     }
                     return Some(reply);
                 }
-                // Updates take priority, so that a client that keeps sending can't starve its subscription.
+                // Updates and messages take turns, so that neither starves the other.
                 Some((next, subscription)) = OptionFuture::from(subscription.as_mut().map(|subscription| &mut subscription.next)),
                     if running.is_none() =>
                 {
@@ -125,23 +155,31 @@ impl BidiStream {
                         Some(Err(why)) => return Some(Err(why)),
                         Some(Ok(step)) => {
                             self.follow(subscription);
+                            (self.updated, self.is_clients_turn) = (Some(Instant::now()), true);
                             if let Step::Update(update) = step {
                                 return Some(Ok(update.reply));
                             }
                         }
                     }
                 }
-                Some(message) = OptionFuture::from(messages.as_mut().map(|messages| messages.next())),
-                    if running.is_none() =>
-                {
-                    match message {
-                        None => self.messages = None,
-                        Some(Ok(message)) => self.running = Some(self.execute(message)),
-                        Some(Err(why)) => return Some(Err(why)),
+                message = poll_fn(|cx| match messages {
+                    Some(messages) if !is_querying.as_ref().is_some_and(|is| is.load(Relaxed)) => messages.poll_next_unpin(cx),
+                    _ => Poll::Pending,
+                }), if running.is_none() => {
+                    if let Err(why) = self.receive(message) {
+                        return Some(Err(why));
                     }
                 }
             }
         }
+    }
+
+    fn receive(&mut self, message: Option<Result<Message, Problem>>) -> Result<(), Problem> {
+        match message.transpose()? {
+            Some(message) => self.running = Some(self.execute(message)),
+            None => self.messages = None,
+        }
+        Ok(())
     }
 
     /// Discards messages until the client closes its side.
@@ -159,7 +197,7 @@ impl BidiStream {
         self.last_query = reads.then(|| request.clone());
         request.headers.extend(self.key.take());
         request.headers.extend(self.cursor());
-        let (app, grant) = (self.app.clone(), self.grant.clone());
+        let (app, grant, parts) = (self.app.clone(), self.grant.clone(), self.parts.clone());
         let answer = async move {
             let path = request.path.clone();
             let check = || app.check(&grant, Some(&path));
@@ -167,7 +205,7 @@ impl BidiStream {
                 Err(why) => check().map(|()| Err(why))?,
                 Ok(()) if reads => {
                     check()?;
-                    app.query(&grant, &path, request, Consistency::Linearizable).await
+                    query(&app, &grant, request, parts.as_deref()).await?
                 }
                 Ok(()) => app.command(&grant, &path, || check().map(|()| request.clone())).await?,
             };
@@ -191,14 +229,44 @@ impl BidiStream {
         let Some(query) = reply.headers().get(FOLLOW).and_then(|query| query.to_str().ok()) else { return };
         if query.is_empty() {
             self.subscription = None;
+            self.parts.iter().for_each(|parts| parts.clear());
             return;
         }
         let template =
             self.last_query.clone().unwrap_or_else(|| Request { method: Method::Get, ..self.template.clone() });
         let request = Request { query: query.into(), ..template };
         let id = (reply.status() != StatusCode::NO_CONTENT).then(|| subscription::tag(reply));
-        self.follow(
-            Subscription::new(&self.app, (request, Consistency::Stale), self.grant.clone(), id).with_trusted_cursor(),
-        );
+        let subscription = Subscription::new(&self.app, (request, Consistency::Stale), self.grant.clone(), id);
+        self.follow(subscription.with_trusted_cursor().with_parts(self.parts.clone()).after(self.updated));
+    }
+}
+
+/// Runs a message that is a query, with the parts that it needs. The outer error ends the stream.
+async fn query(
+    app: &App,
+    grant: &Grant,
+    request: Request,
+    parts: Option<&FeedParts>,
+) -> Result<Result<Answer, Problem>, Problem> {
+    let (path, mut consistency) = (request.path.clone(), Consistency::Linearizable);
+    app.check_parts(parts, &path)?;
+    let Some(parts) = parts.filter(|_| app.requests_parts(&path)) else {
+        return Ok(app.query(grant, &path, request, consistency).await);
+    };
+    let mut selection = parts.recent();
+    loop {
+        let mut request = request.clone();
+        request.headers.insert(0, parts.header(&selection));
+        let answered = app.query(grant, &path, request, consistency).await;
+        app.check_parts(Some(parts), &path)?;
+        let Ok(Answer { reply, .. }) = &answered else { return Ok(answered) };
+        if !selection.extend(reply)? {
+            if reply.header(FOLLOW).is_some() {
+                parts.set(reply)?;
+            }
+            return Ok(answered);
+        }
+        // This node's state is at least as new as that of the last attempt.
+        consistency = Consistency::Stale;
     }
 }

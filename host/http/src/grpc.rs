@@ -18,7 +18,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use raftlet_config::HttpLimits;
 use raftlet_machine::problems::{PROBLEMS, ProblemType};
 use raftlet_machine::{FOLLOW, Method};
-use raftlet_metrics::{Counter, GrpcMethod, GrpcMetrics};
+use raftlet_metrics::{Counter, GrpcMethod, MethodMetrics};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
@@ -39,8 +39,12 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 /// How long to wait for the first message before the response headers are sent without it.
 const FIRST_MESSAGE_WAIT: Duration = Duration::from_millis(5);
+/// The same, if all permits for streams are taken. A unary call needs none, so it is worth waiting for.
+const UNARY_WAIT: Duration = Duration::from_secs(1);
 /// A message's prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
+/// A larger message isn't copied to put its prefix in front of it.
+const COPIED_BYTES_MAX: usize = 64 << 10;
 /// The characters that must be percent-encoded in `grpc-message`.
 const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -60,35 +64,31 @@ struct Call {
     app: Arc<App>,
     path: String,
     deadline: Option<Instant>,
-    _permit: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
     counted: Counted,
     sent: Counter,
 }
 
 /// Records a call in the metrics: when it starts, and when it ends or the client disconnects.
 struct Counted {
-    metrics: GrpcMetrics,
-    method: GrpcMethod,
+    method: Arc<MethodMetrics>,
     began: std::time::Instant,
     code: &'static str,
 }
 
 impl Counted {
-    fn begin(app: &App, path: &str, module: String, is_unary: bool) -> Counted {
-        // Clients can send any method name, and labels are never freed, so only the module's own methods get one.
-        let is_known = app.api.methods(path).contains("POST");
-        let name =
-            if is_known { path.strip_prefix(module.trim_end_matches('/')).unwrap_or(path) } else { "/unknown/unknown" };
-        let (service, method) = name.trim_start_matches('/').split_once('/').unwrap_or(("unknown", name));
-        let method = GrpcMethod {
-            module,
-            grpc_service: service.into(),
-            grpc_method: method.into(),
-            grpc_type: if is_unary { "unary" } else { "bidi_stream" },
+    fn begin(app: &App, path: &str, module: &str, is_unary: bool) -> Counted {
+        let grpc_type = if is_unary { "unary" } else { "bidi_stream" };
+        let name = path.strip_prefix(module.trim_end_matches('/')).unwrap_or(path);
+        let labels = |name: &str| {
+            let (service, method) = name.trim_start_matches('/').split_once('/').unwrap_or(("unknown", name));
+            GrpcMethod { module: module.into(), grpc_service: service.into(), grpc_method: method.into(), grpc_type }
         };
-        let metrics = app.metrics.grpc.clone();
-        let method = metrics.started(method);
-        Counted { metrics, method, began: std::time::Instant::now(), code: "Canceled" }
+        // Clients can send any method name, and labels are never freed, so only the module's own methods get one.
+        let own = || labels(if app.api.methods(path).contains("POST") { name } else { "/unknown/unknown" });
+        let method = app.metrics.grpc.known(&labels(name)).unwrap_or_else(|| app.metrics.grpc.method(own()));
+        method.start();
+        Counted { method, began: std::time::Instant::now(), code: "Canceled" }
     }
 
     fn end(&mut self, status: &HeaderMap) {
@@ -99,7 +99,7 @@ impl Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.metrics.handled(self.method.clone(), self.code, self.began.elapsed());
+        self.method.end(self.code, self.began.elapsed());
     }
 }
 
@@ -126,7 +126,8 @@ const CODES: [&str; 17] = [
 
 /// The next part of a call's response.
 enum Part {
-    Messages(Bytes),
+    /// A large message is sent after its prefix, instead of being copied behind it.
+    Messages(Bytes, Option<Bytes>),
     /// The module's response has only a feed cursor, and no message.
     Nothing,
     /// The trailers, with the call's status.
@@ -142,7 +143,6 @@ pub(super) async fn answer(
     body: Incoming,
     (reads, grant): (bool, Grant),
 ) -> Result<Answered, Problem> {
-    let permit = app.stream_permit(parts.version)?;
     let key = request::idempotency_key(&parts.headers).map_err(Problem::bad_key)?;
     let mut template = head::to_head(app, parts, (Method::Post, &grant), String::new())?;
     template.headers.retain(|header| header.name != CONTENT_TYPE.as_str());
@@ -165,22 +165,35 @@ pub(super) async fn answer(
     let mut bidi = BidiStream::new(app, (template, reads), grant).with_idempotency_key(key);
     let deadline = parts.headers.get(TIMEOUT).and_then(|value| timeout(value.to_str().ok()?));
     let deadline = deadline.and_then(|timeout| Instant::now().checked_add(timeout));
-    let is_unary = match tokio::time::timeout(FIRST_MESSAGE_WAIT, messages.next()).await.ok().transpose()?.flatten() {
-        Some(body) => {
-            bidi.begin(Message { content_type, body });
-            messages.have_ended()
-        }
-        None => false,
+    let mut permit = app.stream_permit(parts.version);
+    let until = Instant::now() + if permit.is_ok() { FIRST_MESSAGE_WAIT } else { UNARY_WAIT };
+    let message = timeout_at(until, messages.next()).await.ok().transpose()?.flatten();
+    let is_unary = message.is_some() && {
+        let ended = messages.have_ended();
+        if permit.is_ok() { ended.now_or_never() } else { timeout_at(until, ended).await.ok() }.unwrap_or(false)
     };
-    let counted = Counted::begin(app, parts.uri.path(), module, is_unary);
-    let mut call = Call { app: app.clone(), path: parts.uri.path().into(), deadline, _permit: permit, counted, sent };
+    if !is_unary {
+        bidi.set_messages(messages.stream(content_type));
+    }
+    message.into_iter().for_each(|body| bidi.begin(Message { content_type, body }));
+    if is_unary {
+        permit = Ok(None);
+    }
+    let permit = permit?;
+    let counted = Counted::begin(app, parts.uri.path(), &module, is_unary);
+    let mut call = Call { app: app.clone(), path: parts.uri.path().into(), deadline, permit, counted, sent };
     let first = if is_unary {
         match call.next(&mut bidi).await {
             Part::End(status) => return Ok(Answered::Reply(without_messages(parts, status))),
+            // The response has started a feed.
+            first if bidi.is_following() => {
+                let permit = app.stream_permit(parts.version);
+                call.permit = permit.map_err(|why| if reads { why } else { why.after_command() })?;
+                Some(first)
+            }
             first => Some(first),
         }
     } else {
-        bidi.set_messages(messages.stream(content_type));
         None
     };
     let frames = stream::unfold((first, Some((call, bidi))), |(mut first, bidi)| async move {
@@ -191,7 +204,12 @@ pub(super) async fn answer(
                 None => call.next(&mut bidi).await,
             };
             match part {
-                Part::Messages(messages) => return Some((Frame::data(messages), (None, Some((call, bidi))))),
+                Part::Messages(messages, rest) => {
+                    return Some((
+                        Frame::data(messages),
+                        (rest.map(|rest| Part::Messages(rest, None)), Some((call, bidi))),
+                    ));
+                }
                 Part::Nothing => {}
                 Part::End(status) => return Some((Frame::trailers(status), (None, None))),
             }
@@ -225,7 +243,9 @@ impl Call {
     async fn next(&mut self, bidi: &mut BidiStream) -> Part {
         let part = self.part(bidi).await;
         match &part {
-            Part::Messages(messages) => drop(self.sent.inc_by(messages.len() as u64)),
+            Part::Messages(first, rest) => {
+                self.sent.inc_by((first.len() + rest.as_ref().map_or(0, Bytes::len)) as u64);
+            }
             Part::Nothing => {}
             Part::End(status) => self.counted.end(status),
         }
@@ -244,7 +264,7 @@ impl Call {
             None => Part::End(status(OK, "")),
             Some(Err(why)) => Part::End(failure(&self.app, &self.path, &reply::of_problem(why))),
             Some(Ok(reply)) if reply.status().as_u16() >= 400 => Part::End(failure(&self.app, &self.path, &reply)),
-            Some(Ok(reply)) => framed(&reply).map_or(Part::Nothing, Part::Messages),
+            Some(Ok(reply)) => framed(&reply),
         }
     }
 }
@@ -262,13 +282,13 @@ struct Messages {
 }
 
 impl Messages {
-    /// Whether the client has already ended its stream. Doesn't wait.
-    fn have_ended(&mut self) -> bool {
+    /// Waits for the end of the client's stream, or for the start of another message. Cancel-safe.
+    async fn have_ended(&mut self) -> bool {
         while self.buffer.is_empty() && !self.body.is_end_stream() {
-            match self.body.frame().now_or_never() {
-                Some(Some(Ok(frame))) => self.take(&frame.into_data().unwrap_or_default()),
-                Some(None) => break,
-                _ => return false,
+            match self.body.frame().await {
+                Some(Ok(frame)) => self.take(&frame.into_data().unwrap_or_default()),
+                None => break,
+                Some(Err(_)) => return false,
             }
         }
         self.buffer.is_empty()
@@ -345,20 +365,21 @@ impl Messages {
 }
 
 /// Frames a response body as a message. A body of type `application/grpc` is already framed, and can hold several.
-fn framed(reply: &Reply) -> Option<Bytes> {
+fn framed(reply: &Reply) -> Part {
     let body = reply.body();
     if reply.headers().get(CONTENT_TYPE).is_some_and(|name| name == CONTENT) {
-        return Some(body.clone()).filter(|body| !body.is_empty());
+        return if body.is_empty() { Part::Nothing } else { Part::Messages(body.clone(), None) };
     }
     // The response has only a feed cursor.
     if reply::is_bodiless(reply.status().as_u16()) && reply.headers().contains_key(FOLLOW) {
-        return None;
+        return Part::Nothing;
     }
-    let mut message = BytesMut::with_capacity(PREFIX_BYTES + body.len());
+    let (copied, rest) = if body.len() > COPIED_BYTES_MAX { (&[][..], Some(body.clone())) } else { (&body[..], None) };
+    let mut message = BytesMut::with_capacity(PREFIX_BYTES + copied.len());
     message.put_u8(0);
     message.put_u32(u32::try_from(body.len()).expect("replies are smaller"));
-    message.extend_from_slice(body);
-    Some(message.freeze())
+    message.extend_from_slice(copied);
+    Part::Messages(message.freeze(), rest)
 }
 
 /// The module's own status for an error of the host, such as `14 request timed out`. Some clients compare the message.

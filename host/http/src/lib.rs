@@ -21,6 +21,7 @@ mod client_ca;
 mod client_certificate;
 mod connections;
 mod credentials;
+mod feed_parts;
 mod grpc;
 mod head;
 mod live;
@@ -50,7 +51,7 @@ pub use admin::{
     Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
     ScheduleRequest, TokenRequest,
 };
-pub use api::{Admission, Api, Changed, Client, Consistency, Signer};
+pub use api::{Admission, Api, Client, Consistency, Signer};
 pub use authentication::{Authenticator, TOKEN_PREFIX};
 pub use client_ca::ClientCa;
 pub use client_certificate::{CertificateMatch, ClientCertificates};

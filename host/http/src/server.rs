@@ -76,6 +76,8 @@ pub(super) struct Listener<F> {
     pub(super) http1_only: bool,
     pub(super) limits: HttpLimits,
     pub(super) metrics: HttpMetrics,
+    /// See [`Api::connections_max`].
+    pub(super) connections_max: Box<dyn Fn() -> usize + Send + Sync>,
     /// Handles one request.
     pub(super) answer: F,
 }
@@ -93,7 +95,7 @@ impl Server {
         metrics: HttpMetrics,
     ) -> Server {
         let (stop, stopped) = watch::channel(());
-        let app = Arc::new(App::new(api, authenticator.clone(), limits.clone(), metrics.clone(), stopped));
+        let app = Arc::new(App::new(api.clone(), authenticator.clone(), limits.clone(), metrics.clone(), stopped));
         let answer = move |request, peer| {
             let app = app.clone();
             async move {
@@ -103,7 +105,8 @@ impl Server {
                 }
             }
         };
-        Listener { authenticator, http1_only: false, limits, metrics, answer }.serve(listener, stop)
+        let connections_max = Box::new(move || api.connections_max());
+        Listener { authenticator, http1_only: false, limits, metrics, connections_max, answer }.serve(listener, stop)
     }
 
     /// Stops accepting, and closes each connection after the response to its current request, or to one that arrives
@@ -165,24 +168,28 @@ where
         let open = Arc::new(Connections::default());
         // A separate receiver for the connections, so that they still see the signal after this task has consumed it.
         let stops = stopped.clone();
+        let connections_max = || self.limits.connections_max.min((self.connections_max)());
         let mut begin = |connections: &mut JoinSet<()>, socket, address| {
             self.metrics.connections_accepted.inc();
             count += 1;
             let serve = self.clone().serve_connection(open.begin(count, &stops), socket, address, stops.clone());
             connections.spawn(unread::connection(count, Box::pin(serve)));
-            if connections.len() > self.limits.connections_max {
+            if connections.len() > connections_max() {
                 open.end_idlest(count);
             }
         };
         loop {
+            let excess = connections.len().saturating_sub(connections_max());
             tokio::select! {
                 _ = stopped.changed() => break,
                 Some(_) = connections.join_next() => {}
                 // Accept one connection over the limit; an idle one is then closed to make up for it.
-                accepted = listener.accept(), if connections.len() <= self.limits.connections_max => match accepted {
+                accepted = listener.accept(), if excess == 0 => match accepted {
                     Ok((socket, address)) => begin(&mut connections, socket, address),
                     Err(error) => accept_failed(&mut errors, error).await,
-                }
+                },
+                // New modules have lowered the limit.
+                () = sleep(ACCEPT_PAUSE), if excess > 1 => (1..excess).for_each(|_| open.end_idlest(0)),
             }
         }
         // Clients in the backlog may already have sent a request. Serve them, or they wouldn't learn its outcome.

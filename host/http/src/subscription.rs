@@ -7,16 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::header::{ETAG, HeaderMap};
 use hyper::{StatusCode, Version};
-use raftlet_machine::{AGAIN, CHANGES_AT, FOLLOW, Header, Request};
-use raftlet_program::CommandReply;
+use raftlet_machine::{AGAIN, CHANGES_AT, FOLLOW, FOLLOW_PARTS, Header, Request};
+use raftlet_program::{Changed, CommandReply, Followed};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::api::{Changed, Consistency};
+use super::api::Consistency;
 use super::app::App;
 use super::authorization::Grant;
+use super::feed_parts::FeedParts;
 use super::problem::Problem;
 use super::reply::{self, Reply};
 
@@ -60,11 +63,15 @@ pub(super) struct Subscription {
     id: Option<String>,
     /// The consistency of the next execution. Only a linearizable read advances the clock that modules see.
     consistency: Consistency,
-    changed: Option<Changed>,
+    /// See [`changed_or_due`]. `None` if the query has to run again at once.
+    changed: Option<BoxFuture<'static, bool>>,
+    parts: Option<Arc<FeedParts>>,
+    /// Set while the query runs.
+    pub(super) is_querying: Arc<AtomicBool>,
+    /// The query has run before.
+    is_repeat: bool,
     /// The earliest time of the next execution.
     not_before: Instant,
-    /// The time in the last response's [`CHANGES_AT`] has come.
-    is_due: Arc<AtomicBool>,
     /// The feed has ended, or an error has occurred.
     is_last: bool,
     ending: watch::Receiver<()>,
@@ -87,8 +94,10 @@ impl Subscription {
             id,
             consistency,
             changed: None,
+            parts: None,
+            is_querying: Arc::default(),
+            is_repeat: false,
             not_before: Instant::now(),
-            is_due: Arc::default(),
             is_last: false,
             ending,
         }
@@ -97,6 +106,17 @@ impl Subscription {
     /// Marks the query string as a cursor that the module has returned to this client.
     pub(super) fn with_trusted_cursor(self) -> Self {
         Subscription { is_trusted: true, ..self }
+    }
+
+    /// Lets the module split the subscription into parts.
+    pub(super) fn with_parts(self, parts: Option<Arc<FeedParts>>) -> Self {
+        Subscription { parts, ..self }
+    }
+
+    /// Keeps the minimum interval to the last update of the subscription that this one replaces.
+    pub(super) fn after(self, updated: Option<Instant>) -> Self {
+        let Some(updated) = updated else { return self };
+        Subscription { not_before: updated + INTERVAL_MIN, changed: Some(std::future::ready(false).boxed()), ..self }
     }
 
     pub(super) fn is_last(&self) -> bool {
@@ -132,13 +152,21 @@ impl Subscription {
                 biased;
                 _ = self.ending.changed() => return Err(Problem::stream_ended("this node is shutting down")),
                 why = self.app.api.lost() => return Err(Problem::stream_ended(&why)),
-                () = changed => self.changed = None,
+                is_timed = changed => {
+                    self.changed = None;
+                    if is_timed {
+                        self.consistency = Consistency::Linearizable;
+                    }
+                }
+                Some(()) = OptionFuture::from(self.parts.as_ref().map(|parts| parts.any_due())) => self.changed = None,
                 () = sleep(KEEP_ALIVE) => {
                     self.app.check(&self.grant, Some(&self.request.path))?;
                     return Ok(false);
                 }
             }
-            sleep_until(self.not_before).await;
+            if Instant::now() < self.not_before {
+                sleep_until(self.not_before).await;
+            }
         }
         Ok(true)
     }
@@ -146,17 +174,19 @@ impl Subscription {
     /// Executes the query now.
     pub(super) async fn read(&mut self) -> Result<Current, Problem> {
         self.not_before = Instant::now() + INTERVAL_MIN;
-        let consistency = if self.is_due.swap(false, Relaxed) { Consistency::Linearizable } else { self.consistency };
-        let mut request = self.request.clone();
-        if self.is_trusted {
-            request.headers.insert(0, Header { name: AGAIN.into(), value: Vec::new() });
-        }
+        let had_parts = self.parts.as_ref().is_some_and(|parts| !parts.is_empty());
+        self.is_querying.store(true, Relaxed);
         // Boxed, so that an idle subscription doesn't hold the memory for a query's future.
-        let asked = Box::pin(self.app.api.follow(&self.grant.client, request, consistency)).await;
-        let (answer, changed) = asked.map_err(|refusal| Problem::query_refused(&refusal))?;
-        self.app.check(&self.grant, Some(&self.request.path))?;
-        self.consistency = Consistency::Stale;
-        let (changed, cursor) = (self.or_changes_at(changed, &answer.reply), header(&answer.reply, FOLLOW));
+        let followed = Box::pin(self.query()).await;
+        self.is_querying.store(false, Relaxed);
+        let Followed { answer, changed, .. } = followed?;
+        (self.consistency, self.is_repeat) = (Consistency::Stale, true);
+        let changes_at_ms = answer.reply.header(CHANGES_AT).and_then(|ms| ms.parse().ok());
+        let changed = changed_or_due(changed, changes_at_ms).boxed();
+        let cursor = answer.reply.header(FOLLOW).map(String::from);
+        // An error says nothing about the parts, so the stream can't continue without losing events.
+        self.is_last |= cursor.is_none() && had_parts;
+        let has_parts = self.parts.is_some() && answer.reply.header(FOLLOW_PARTS).is_some();
         let tag = cursor.as_ref().is_none_or(String::is_empty).then(|| tag_of(&answer.reply));
         let reply = reply::from_answer(answer, HeaderMap::new(), Version::HTTP_11, false);
         let has_content = reply.status() != StatusCode::NO_CONTENT;
@@ -165,11 +195,11 @@ impl Subscription {
                 self.changed = Some(changed);
                 tag.filter(|tag| self.id.as_ref() != Some(tag))
             }
-            // The cursor hasn't moved, so there is nothing new.
+            // The cursor hasn't moved, so there is nothing new, except in its parts.
             Some(cursor) if cursor == self.request.query => {
                 self.is_trusted = true;
                 self.changed = Some(changed);
-                None
+                (has_parts && has_content).then(String::new)
             }
             Some(cursor) if cursor.is_empty() => {
                 self.is_last = true;
@@ -179,7 +209,7 @@ impl Subscription {
             Some(cursor) => {
                 let id = format!("?{cursor}");
                 (self.request.query, self.is_trusted) = (cursor, true);
-                Some(id).filter(|id| has_content && self.id.as_ref() != Some(id))
+                Some(id).filter(|id| has_content && (has_parts || self.id.as_ref() != Some(id)))
             }
         };
         if id.is_some() {
@@ -188,23 +218,45 @@ impl Subscription {
         Ok(Current { reply, id })
     }
 
-    /// Extends `changed` to also resolve at the time in the response's [`CHANGES_AT`].
-    fn or_changes_at(&self, changed: Changed, reply: &CommandReply) -> Changed {
-        let Some(at) = header(reply, CHANGES_AT).and_then(|ms| ms.parse().ok()) else { return changed };
-        let left =
-            UNIX_EPOCH.checked_add(Duration::from_millis(at)).and_then(|at| at.duration_since(SystemTime::now()).ok());
-        let left = left.unwrap_or_default().max(TIMED_DELAY_MIN);
-        let is_due = self.is_due.clone();
-        Box::pin(async move {
-            tokio::select! { () = changed => {}, () = sleep(left) => is_due.store(true, Relaxed) }
-        })
+    /// Runs the query with the parts that are due, and advances them.
+    async fn query(&mut self) -> Result<Followed, Problem> {
+        let (mut consistency, mut given) = (self.consistency, None);
+        if let Some(parts) = self.parts.as_deref().filter(|_| self.app.requests_parts(&self.request.path)) {
+            let (selection, is_timed) = parts.due().await;
+            (consistency, given) =
+                (if is_timed { Consistency::Linearizable } else { consistency }, Some((parts, selection)));
+        }
+        loop {
+            let mut request = self.request.clone();
+            let again = self.is_trusted.then(|| Header { name: AGAIN.into(), value: Vec::new() });
+            request
+                .headers
+                .splice(..0, again.into_iter().chain(given.as_ref().map(|(parts, given)| parts.header(given))));
+            let followed = self.app.api.follow(&self.grant.client, request, consistency, self.is_repeat).await;
+            let mut followed = followed.map_err(|refusal| Problem::query_refused(&refusal))?;
+            self.app.check(&self.grant, Some(&self.request.path))?;
+            self.app.check_parts(self.parts.as_deref(), &self.request.path)?;
+            let Some((parts, mut selection)) = given else { return Ok(followed) };
+            if selection.extend(&followed.answer.reply)? {
+                // This node's state is at least as new as that of the last attempt.
+                (consistency, given) = (Consistency::Stale, Some((parts, selection)));
+                continue;
+            }
+            parts.advance(selection, &followed.answer.reply, std::mem::take(&mut followed.parts))?;
+            return Ok(followed);
+        }
     }
 }
 
-fn header(reply: &CommandReply, name: &str) -> Option<String> {
-    let CommandReply::Module(reply) = reply else { return None };
-    let header = reply.get().headers.iter().find(|header| header.name == name)?;
-    String::from_utf8(header.value.to_vec()).ok().filter(|value| !value.contains(char::is_control))
+/// Resolves to false when `changed` does, or to true at the time of a [`CHANGES_AT`].
+pub(super) async fn changed_or_due(changed: Changed, at_ms: Option<u64>) -> bool {
+    let left = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms))?.duration_since(SystemTime::now()).ok();
+    // Boxed, because few subscriptions need a timer.
+    let due = at_ms.map(|ms| Box::pin(sleep(left(ms).unwrap_or_default().max(TIMED_DELAY_MIN))));
+    tokio::select! {
+        () = changed => false,
+        Some(()) = OptionFuture::from(due) => true,
+    }
 }
 
 /// An entity tag without its quotes and `W/` prefix.

@@ -1,7 +1,7 @@
 //! The metrics of gRPC calls. Each module has a bounded number of series, and a caller sees only those of its modules.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -39,12 +39,40 @@ struct GrpcEnded {
 #[derive(Debug, Clone)]
 pub struct GrpcMetrics {
     /// The methods that have labels, by module.
-    labelled: Arc<Mutex<HashMap<String, HashSet<GrpcMethod>>>>,
+    labelled: Arc<RwLock<HashMap<String, Methods>>>,
     started: Family<GrpcMethod, Counter>,
     handled: Family<GrpcEnded, Counter>,
     seconds: Family<GrpcMethod, Histogram, fn() -> Histogram>,
     received: Family<OfModule, Counter>,
     sent: Family<OfModule, Counter>,
+}
+
+type Methods = HashMap<GrpcMethod, Arc<MethodMetrics>>;
+
+/// The series of one method, so that a call looks them up once.
+#[derive(Debug)]
+pub struct MethodMetrics {
+    labels: GrpcMethod,
+    started: Counter,
+    seconds: Histogram,
+    handled: Family<GrpcEnded, Counter>,
+    succeeded: OnceLock<Counter>,
+}
+
+impl MethodMetrics {
+    pub fn start(&self) {
+        self.started.inc();
+    }
+
+    pub fn end(&self, grpc_code: &'static str, took: Duration) {
+        self.seconds.observe(took.as_secs_f64());
+        let handled = || self.handled.get_or_create_owned(&GrpcEnded { method: self.labels.clone(), grpc_code });
+        if grpc_code == "OK" {
+            self.succeeded.get_or_init(handled).inc()
+        } else {
+            handled().inc()
+        };
+    }
 }
 
 impl Default for GrpcMetrics {
@@ -68,24 +96,32 @@ impl GrpcMetrics {
         [&self.received, &self.sent].map(|family| family.get_or_create_owned(&module))
     }
 
-    /// Counts the start of a call, and returns the labels under which it is counted. A name becomes `unknown` if it is
-    /// too long, isn't visible ASCII, or exceeds the module's limit on methods.
-    pub fn started(&self, mut method: GrpcMethod) -> GrpcMethod {
-        if self.started.get(&method).is_none() && !self.admit(&method) {
-            (method.grpc_service, method.grpc_method) = ("unknown".into(), "unknown".into());
-        }
-        self.started.get_or_create(&method).inc();
-        method
+    /// The series of a method that has been called before.
+    pub fn known(&self, method: &GrpcMethod) -> Option<Arc<MethodMetrics>> {
+        self.labelled.read().expect("no code panics under this lock").get(&method.module)?.get(method).cloned()
     }
 
-    fn admit(&self, method: &GrpcMethod) -> bool {
+    /// The series of a method. A name becomes `unknown` if it is too long, isn't visible ASCII, or exceeds the module's limit
+    /// on methods.
+    pub fn method(&self, mut labels: GrpcMethod) -> Arc<MethodMetrics> {
         let is_plain = |name: &str| name.len() <= GRPC_NAME_BYTES_MAX && name.bytes().all(|c| c.is_ascii_graphic());
-        let mut labelled = self.labelled.lock().expect("no code panics under this lock");
-        let own = labelled.entry(method.module.clone()).or_default();
-        if own.len() < GRPC_METHODS_MAX && is_plain(&method.grpc_service) && is_plain(&method.grpc_method) {
-            own.insert(method.clone());
+        let mut labelled = self.labelled.write().expect("no code panics under this lock");
+        let own = labelled.entry(labels.module.clone()).or_default();
+        let is_unknown = |known: &&GrpcMethod| known.grpc_service == "unknown" && known.grpc_method == "unknown";
+        let is_full =
+            own.len() >= GRPC_METHODS_MAX && own.len() - own.keys().filter(is_unknown).count() >= GRPC_METHODS_MAX;
+        if !own.contains_key(&labels) && (is_full || !is_plain(&labels.grpc_service) || !is_plain(&labels.grpc_method))
+        {
+            (labels.grpc_service, labels.grpc_method) = ("unknown".into(), "unknown".into());
         }
-        own.contains(method)
+        let new = |labels: &GrpcMethod| MethodMetrics {
+            started: self.started.get_or_create_owned(labels),
+            seconds: self.seconds.get_or_create_owned(labels),
+            handled: self.handled.clone(),
+            succeeded: OnceLock::new(),
+            labels: labels.clone(),
+        };
+        own.entry(labels).or_insert_with_key(|labels| Arc::new(new(labels))).clone()
     }
 
     /// Encodes the gRPC metrics of these modules only.
@@ -100,11 +136,6 @@ impl GrpcMetrics {
         };
         text.extend(all.split_inclusive('\n').filter(is_shown));
         Ok(())
-    }
-
-    pub fn handled(&self, method: GrpcMethod, grpc_code: &'static str, took: Duration) {
-        self.seconds.get_or_create(&method).observe(took.as_secs_f64());
-        self.handled.get_or_create(&GrpcEnded { method, grpc_code }).inc();
     }
 
     pub(crate) fn registry(&self) -> Registry {
@@ -137,7 +168,13 @@ mod tests {
         let metrics = Metrics::new();
         let call = |module: &str, name: &str| {
             let (module, grpc_service, grpc_method) = (module.into(), "s".into(), name.into());
-            metrics.http.grpc.started(GrpcMethod { module, grpc_service, grpc_method, grpc_type: "unary" }).grpc_method
+            metrics
+                .http
+                .grpc
+                .method(GrpcMethod { module, grpc_service, grpc_method, grpc_type: "unary" })
+                .labels
+                .grpc_method
+                .clone()
         };
         assert_eq!([call("/a", "a\u{9b}"), call("/a", &"a".repeat(GRPC_NAME_BYTES_MAX + 1))], ["unknown"; 2]);
         for name in (0..GRPC_METHODS_MAX).map(|number| number.to_string()) {

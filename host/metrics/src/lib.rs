@@ -28,7 +28,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-pub use grpc::{GrpcMethod, GrpcMetrics};
+pub use grpc::{GrpcMethod, GrpcMetrics, MethodMetrics};
 pub use histogram::{Doubling, Latency, Size};
 pub use http::HttpMetrics;
 pub use peers::PeerMetrics;

@@ -37,8 +37,8 @@ fn exported() -> String {
     metrics.peers.answered(2, Duration::ZERO);
     let grpc = &metrics.http.grpc;
     let (module, grpc_service, grpc_method) = ("/".into(), "s".into(), "m".into());
-    let method = grpc.started(GrpcMethod { module, grpc_service, grpc_method, grpc_type: "unary" });
-    grpc.handled(method, "OK", Duration::ZERO);
+    let method = grpc.method(GrpcMethod { module, grpc_service, grpc_method, grpc_type: "unary" });
+    method.end("OK", Duration::ZERO);
     grpc.bytes("/");
     let text = metrics.encode([("/", Default::default())].into_iter());
     // `Debug` is the only way to list the contents of a registry.

@@ -58,6 +58,8 @@ pub enum Feature {
     StrictMigrations,
     /// Operators can change a module's data.
     DataChanges,
+    /// A snapshot stores identical code once, and large modules in files of their own.
+    SnapshotParts,
 }
 
 impl Feature {
@@ -69,7 +71,7 @@ impl Feature {
             ResultDigests | ModuleKeys | StoreQuotas | ModuleRestore | HostHeaders | TenantTokens | CountedStack => 3,
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
             | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
-            | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges => 4,
+            | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges | SnapshotParts => 4,
         }
     }
 

@@ -17,14 +17,14 @@ pub use caller::{Access, Caller, Credential, Scope};
 pub use feature::Feature;
 pub use limits::{COUNTED, InvalidLimits, Limits, MEMORY_BYTES_CAP, SHARED};
 pub use outcome::{
-    Answer, BatchAnswer, BatchReplies, ChangeError, CommandReply, Failure, ModuleReplies, ModuleReply, Outcome,
-    Refusal, ReplyView, RequestId, Run,
+    Answer, BatchAnswer, BatchReplies, ChangeError, Changed, CommandReply, Failure, Followed, ModuleReplies,
+    ModuleReply, Outcome, Refusal, ReplyView, RequestId, Run,
 };
 pub use program::{
     Applied, Compiler, Context, Declared, Description, KeptBatch, LocalFault, Migrated, PREFIX, Program, QueryBounds,
     Route, STACK_BYTES, Settings, ValidBatch,
 };
-pub use read_set::{Observed, ReadSet, RecordedReads, Span};
+pub use read_set::{Observed, ReadSet, ReadSets, RecordedReads, Span};
 pub use secret::{Randomness, Secret, Secrets};
 pub use step::{Cause, MaintenanceCall, Progress, RecordChange, StepContext, Stepped, Table};
 pub use store::{CommandStore, KeyRange, Order, ReadStore, head};

@@ -1,10 +1,13 @@
 //! The result of a request: an [`Answer`] if it was executed, or a [`Refusal`], which says whether it may have taken
 //! effect. A client's batch request gets a [`BatchAnswer`]. Mapping these to HTTP statuses is left to `http/`.
 
+use std::pin::Pin;
+use std::sync::Arc;
+
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 
-use crate::ReadSet;
+use crate::ReadSets;
 use bytes::Bytes;
 use raftlet_machine::{ArchivedReplies, ArchivedReply, InvalidArchive, Replies, Reply};
 
@@ -16,8 +19,19 @@ pub struct Answer {
     pub term: u64,
     pub id: RequestId,
     pub reply: CommandReply,
-    /// The query's read set, if the client subscribes to it.
-    pub read_set: Option<Box<ReadSet>>,
+    /// What the response depends on, if the client subscribes to it.
+    pub read_set: Option<Arc<ReadSets>>,
+}
+
+/// Resolves when the result of a query may have changed.
+pub type Changed = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The result of a subscriber's query.
+pub struct Followed {
+    pub answer: Answer,
+    pub changed: Changed,
+    /// One for each of [`ReadSets::parts`].
+    pub parts: Vec<Changed>,
 }
 
 /// The result of a client's batch request.
@@ -95,6 +109,8 @@ pub struct Run {
     /// Maximum total size of the responses; the remaining queries fail with [`Failure::BatchBudget`]. It only applies
     /// to queries that run one by one, because the output of a single module call is bounded anyway.
     pub reply_bytes_max: usize,
+    /// Lowers the module's memory limit. The caller repeats a query that exceeds it, so that failure isn't logged.
+    pub memory_bytes_max: Option<u64>,
     /// Whether to record read sets, for a subscription.
     pub is_followed: bool,
 }
@@ -113,6 +129,13 @@ pub enum CommandReply {
 }
 
 impl CommandReply {
+    /// A header of the module's response, if it is text without control characters.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let CommandReply::Module(reply) = self else { return None };
+        let value = &reply.get().headers.iter().find(|header| header.name == name)?.value;
+        str::from_utf8(value).ok().filter(|value| !value.contains(char::is_control))
+    }
+
     /// Approximate size in memory.
     pub fn bytes(&self) -> usize {
         match self {

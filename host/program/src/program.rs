@@ -236,6 +236,8 @@ pub struct QueryBounds {
     /// Maximum total size of the responses to queries that run one by one. The remaining queries fail with
     /// [`Failure::BatchBudget`](crate::Failure::BatchBudget).
     pub reply_bytes_max: usize,
+    /// See [`crate::Run::memory_bytes_max`].
+    pub memory_bytes_max: Option<u64>,
 }
 
 /// A batch whose archive has been validated.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raftlet_machine::CHANGES_WITH;
+use raftlet_machine::{CHANGES_WITH, FOLLOW_PARTS, FeedPart};
 
 use crate::{CommandReply, KeyRange, Order, ReadStore};
 
@@ -18,6 +18,29 @@ pub struct ReadSet {
     pub module: String,
     pub keys: BTreeSet<Vec<u8>>,
     pub spans: Vec<Span>,
+}
+
+/// What a subscription waits for.
+#[derive(Debug, Default)]
+pub struct ReadSets {
+    pub query: Arc<ReadSet>,
+    /// One for each [`FeedPart`] of the response that has `changes_with`.
+    pub parts: Vec<Arc<ReadSet>>,
+}
+
+impl ReadSets {
+    /// `recorded` is what the query has read. It also stands in for an invalid declaration.
+    pub fn of(recorded: &ReadSet, reply: &CommandReply) -> ReadSets {
+        let or_recorded = |declared: Option<&str>| {
+            let declared = declared.and_then(ReadSet::parse);
+            Arc::new(
+                declared.map_or_else(|| recorded.clone(), |own| ReadSet { module: recorded.module.clone(), ..own }),
+            )
+        };
+        let parts = FeedPart::parse(reply.header(FOLLOW_PARTS).unwrap_or_default());
+        let parts = parts.filter(|part| part.changes_with.is_some()).map(|part| or_recorded(part.changes_with));
+        ReadSets { query: or_recorded(reply.header(CHANGES_WITH)), parts: parts.collect() }
+    }
 }
 
 /// Keys from `start` (inclusive) to `end` (exclusive; None: open).
@@ -36,15 +59,6 @@ impl Span {
 impl ReadSet {
     pub fn contains(&self, key: &[u8]) -> bool {
         self.keys.contains(key) || self.spans.iter().any(|span| span.contains(key))
-    }
-
-    /// Returns the read set that the response declares in [`CHANGES_WITH`], or `self` if that header is missing or
-    /// invalid.
-    pub fn or_declared(self, reply: &CommandReply) -> ReadSet {
-        let CommandReply::Module(reply) = reply else { return self };
-        let declared = reply.get().headers.iter().find(|header| header.name == CHANGES_WITH);
-        let declared = declared.and_then(|header| ReadSet::parse(str::from_utf8(&header.value).ok()?));
-        declared.map_or(self.clone(), |declared| ReadSet { module: self.module, ..declared })
     }
 
     fn parse(ranges: &str) -> Option<ReadSet> {
@@ -236,7 +250,7 @@ mod tests {
             let headers = vec![Header { name: CHANGES_WITH.into(), value: value.into() }];
             let reply = Reply { status: 200, content_type: String::new(), headers, body: Vec::new() };
             let reply = CommandReply::split(Replies { replies: vec![reply] }.to_bytes().into()).unwrap().remove(0);
-            read.clone().or_declared(&reply)
+            ReadSet::clone(&ReadSets::of(&read, &reply).query)
         };
         let declared = after("6b31,61-62,FF-");
         assert_eq!(declared.module, "/a");

@@ -183,6 +183,7 @@ async fn run(
         let batch = Bytes::from(Batch { commands }.to_bytes());
         let replies = if is_query {
             let run = Run {
+                memory_bytes_max: None,
                 id: RequestId::of_queries(),
                 positions: 0..count as u32,
                 reply_bytes_max: limits::REPLIES_BYTES_MAX,

@@ -25,6 +25,12 @@ pub(super) fn for_clients(wanted: usize) -> usize {
     fitting
 }
 
+/// How many client connections fit next to the descriptors that compiled modules hold now.
+pub(super) fn left_for_clients() -> usize {
+    let limit = getrlimit(Resource::Nofile).current;
+    fitting(limit.map(|limit| limit.saturating_sub(raftlet_guest::descriptors() as u64)), usize::MAX)
+}
+
 fn fitting(limit: Option<u64>, wanted: usize) -> usize {
     let left = limit.map_or(u64::MAX, |limit| limit.saturating_sub(RESERVED).max(limit / 2));
     wanted.min(usize::try_from(left).unwrap_or(usize::MAX)).max(1)

@@ -15,6 +15,7 @@ use raftlet_http::{
 };
 use raftlet_machine::{Header, Method, OPERATOR, Request};
 
+use raftlet_entry::ReadAt as _;
 use raftlet_program::schedule::{self, Place, ScheduledRequest};
 use raftlet_program::{
     Access, Answer, Caller, ChangeError, CommandReply, Failure, Feature, KeyRange, Order, PREFIX, ReadStore as _,
@@ -86,7 +87,13 @@ impl Operator {
         let written = tokio::task::spawn_blocking(write).await.map_err(|e| e.to_string())?;
         let (file, bytes) = written.map_err(|e| format!("the backup can't be written: {e}"))?;
         let (index, term) = (at.log_id.index, at.log_id.leader_id.term);
-        Ok(Backup { name: format!("{index}.snapshot"), index, term, bytes, file: Arc::new(file) })
+        Ok(Backup {
+            name: format!("{index}.snapshot"),
+            index,
+            term,
+            bytes,
+            read: Arc::new(move |bytes, at| file.read_exactly(bytes, at)),
+        })
     }
 
     /// Waits until this node has applied all writes that were acknowledged before the call, and returns that index.
@@ -156,7 +163,13 @@ impl Admin for Operator {
         let file = self.group.consensus.serving.at_least(index, BUILD_WITHIN).await?;
         let (index, term) = file.meta.last_log_id.map_or((0, 0), |l| (l.index, l.leader_id.term));
         let name = file.path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-        Ok(Backup { name, index, term, bytes: file.bytes, file: file.file })
+        Ok(Backup {
+            name,
+            index,
+            term,
+            bytes: file.bytes,
+            read: Arc::new(move |bytes, at| file.file.read_exactly(bytes, at)),
+        })
     }
 
     async fn change(&self, path: &str, change: ModuleChange, tenant: Option<&Scope>) -> Result<Vec<u8>, ChangeError> {

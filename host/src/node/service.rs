@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use raftlet_group::Group;
-use raftlet_http::{Admission, Api, Changed, Client, Consistency, Signer, Status};
+use raftlet_http::{Admission, Api, Client, Consistency, Signer, Status};
 use raftlet_machine::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOUT_LEADER};
-use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, Refusal, Scope};
+use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, Followed, Refusal, Scope};
 use raftlet_state::{Mount, ROOT, State};
 use serde_json::json;
 use tokio::sync::watch;
@@ -232,26 +232,27 @@ impl Api for Service {
         client: &Client,
         mut request: Request,
         consistency: Consistency,
-    ) -> Result<(Answer, Changed), Refusal> {
+        is_repeat: bool,
+    ) -> Result<Followed, Refusal> {
         let stale = consistency == Consistency::Stale;
         self.prepare_read(client, &mut request, stale)?;
         if !stale
             && !is_led(&self.group)
             && self.answers_without_leader(&request.path)
-            && let Ok((answer, change)) =
-                self.group.follow(client.address, self.with_no_leader_header(&request), true).await
-            && is_valid_without_leader(&answer)
+            && let Ok(followed) =
+                self.group.follow(client.address, self.with_no_leader_header(&request), true, is_repeat).await
+            && is_valid_without_leader(&followed.answer)
         {
-            return Ok((answer, change));
+            return Ok(followed);
         }
-        let place = Place::of(&request);
-        let (answer, changed) = self.group.follow(client.address, request, stale).await?;
+        let place = (!stale).then(|| Place::of(&request));
+        let followed = self.group.follow(client.address, request, stale, is_repeat).await?;
         // The host's own re-evaluations are stale reads. They must not trigger deferred writes, which would change the
         // subscribed data again.
-        if !stale {
-            self.then(place, &answer);
+        if let Some(place) = place {
+            self.then(place, &followed.answer);
         }
-        Ok((answer, changed))
+        Ok(followed)
     }
 
     async fn lost(&self) -> String {
@@ -260,6 +261,10 @@ impl Api for Service {
             Ok(why) => why.clone().unwrap_or_default(),
             Err(_) => "this node is shutting down".into(),
         }
+    }
+
+    fn connections_max(&self) -> usize {
+        super::descriptors::left_for_clients()
     }
 
     async fn compiled(&self, path: &str) -> Result<(), Refusal> {

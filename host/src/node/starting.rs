@@ -16,10 +16,10 @@ use tokio::sync::watch;
 use raftlet_config::NodeConfig;
 
 use raftlet_group::Stored;
-use raftlet_http::{Api, Authenticator, Changed, Client, Consistency, Server, Status};
+use raftlet_http::{Api, Authenticator, Client, Consistency, Server, Status};
 use raftlet_log::SledLog;
 use raftlet_metrics::HttpMetrics;
-use raftlet_program::{Answer, BatchAnswer, Refusal, Scope};
+use raftlet_program::{Answer, BatchAnswer, Followed, Refusal, Scope};
 use raftlet_raft::identity::Identity;
 use raftlet_raft::reconcile;
 use raftlet_raft::reload::{self, Reload};
@@ -98,7 +98,7 @@ impl Api for Starting {
         Err(Refusal::Held(self.seen.borrow().clone()))
     }
 
-    async fn follow(&self, _: &Client, _: Request, _: Consistency) -> Result<(Answer, Changed), Refusal> {
+    async fn follow(&self, _: &Client, _: Request, _: Consistency, _: bool) -> Result<Followed, Refusal> {
         Err(Refusal::Held(self.seen.borrow().clone()))
     }
 

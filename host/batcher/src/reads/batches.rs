@@ -45,7 +45,9 @@ pub(super) async fn rounds<P: ReadPort>(
             let batches = round.iter().flat_map(|batch| Batch::access(&batch.archive));
             let paths: Vec<&str> = batches.flat_map(|batch| batch.commands.iter().map(|query| &*query.path)).collect();
             let seen = match &mode.read_indexes {
-                Some(read_indexes) => confirm(&*port, read_indexes, &paths, round[0].since, mode.deadline).await,
+                Some(read_indexes) => {
+                    confirm(&*port, (read_indexes, None), &paths, round[0].since, mode.deadline).await
+                }
                 None => Ok(()),
             };
             drop(paths);
@@ -84,7 +86,7 @@ async fn run<P: ReadPort>(
         }
         let last = count.min(first + RUN_QUERIES_MAX);
         let positions = first as u32..last as u32;
-        let run = Run { id, positions, reply_bytes_max: reply_bytes_left, is_followed: false };
+        let run = Run { id, positions, reply_bytes_max: reply_bytes_left, memory_bytes_max: None, is_followed: false };
         let Ran { index, term, replies, .. } = port.run(batch.archive.clone(), run).await?;
         assert_eq!(replies.len(), last - first, "the guest answers every query");
         reply_bytes_left = reply_bytes_left.saturating_sub(body_bytes(&replies));

@@ -110,6 +110,7 @@ mod tests {
         let (answer, since) = (tokio::sync::oneshot::channel().0, Instant::now());
         let waiter = Waiter { answer, since, basis: 0, _reservation: Budget::new(1).take(0, None).unwrap() };
         Waiting {
+            is_repeat: false,
             client: client.parse().unwrap(),
             request: Request { method: Method::Post, path, query, headers, body },
             waiter,

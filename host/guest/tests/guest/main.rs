@@ -34,8 +34,12 @@ const CONTEXT: Context = Context {
     store_bytes_max: 0,
     own: None,
 };
-const LONG: QueryBounds =
-    QueryBounds { id: RequestId::of_commands(7), within: Duration::from_secs(60), reply_bytes_max: usize::MAX };
+const LONG: QueryBounds = QueryBounds {
+    id: RequestId::of_commands(7),
+    within: Duration::from_secs(60),
+    reply_bytes_max: usize::MAX,
+    memory_bytes_max: None,
+};
 
 /// A simple model of a store.
 #[derive(Clone, Default, Debug, PartialEq)]

@@ -190,3 +190,13 @@ fn a_table_that_no_instance_could_have_is_the_modules_fault() {
     let refused = Module::compile(&ENGINE, &tables.core(), Limits::default(), true);
     assert!(matches!(refused, Err(ModuleError::Invalid(_))), "{refused:?}");
 }
+
+#[test]
+fn modules_with_the_same_bytes_share_their_code_but_not_their_limits() {
+    let core = mark_and(&[], "").core();
+    let limits = Limits { fuel_per_command: 77_777, ..Limits::default() };
+    let [one, other] = [Limits::default(), limits].map(|limits| Module::compile(&ENGINE, &core, limits, true).unwrap());
+    assert!(std::ptr::eq(one.inspection(), other.inspection()));
+    assert_eq!((*one.limits(), *other.limits()), (Limits::default(), limits));
+    assert!(raftlet_guest::descriptors() > 0);
+}

@@ -1,7 +1,6 @@
 //! The interface between the admin port and the node: the trait [`Admin`] and its arguments. `admin.rs` calls it.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -185,7 +184,7 @@ pub struct ModuleLines {
 }
 
 /// A complete snapshot file, ready to be streamed.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Backup {
     /// Identifies the contents. Sent as the `ETag`.
     pub name: String,
@@ -193,5 +192,6 @@ pub struct Backup {
     pub index: u64,
     pub term: u64,
     pub bytes: u64,
-    pub file: Arc<File>,
+    /// Reads this many bytes at an offset. It blocks.
+    pub read: Arc<dyn Fn(usize, u64) -> std::io::Result<Bytes> + Send + Sync>,
 }

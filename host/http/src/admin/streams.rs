@@ -1,10 +1,7 @@
 //! The streamed responses of the admin port: backups, exports, module logs and updates of the status page.
 
 use std::convert::Infallible;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Json, Response};
@@ -104,12 +101,12 @@ pub(super) async fn snapshot(node: Node, operator: Operator, module: Option<&str
     }
     let pieces = (0..backup.bytes).step_by(PIECE_BYTES);
     let pieces = stream::iter(pieces).then(move |at| {
-        let (node, file, operator) = (node.clone(), backup.file.clone(), operator.clone());
+        let (node, read, operator) = (node.clone(), backup.read.clone(), operator.clone());
         let length = (backup.bytes - at).min(PIECE_BYTES as u64);
         async move {
             node.pace(length).await;
             operator.check().map_err(|why| io::Error::other(why.detail))?;
-            read(file, at, length as usize).await
+            tokio::task::spawn_blocking(move || read(length as usize, at)).await?
         }
     });
     Ok((headers, Body::from_stream(pieces)).into_response())
@@ -127,13 +124,4 @@ pub(super) fn lines(node: Node, operator: Operator, pieces: Box<dyn Iterator<Ite
         }
     });
     ([(CONTENT_TYPE, NDJSON)], Body::from_stream(pieces)).into_response()
-}
-
-async fn read(file: Arc<File>, at: u64, length: usize) -> io::Result<Bytes> {
-    let read = tokio::task::spawn_blocking(move || {
-        let mut buffer = vec![0; length];
-        file.read_exact_at(&mut buffer, at)?;
-        Ok::<_, io::Error>(Bytes::from(buffer))
-    });
-    read.await.map_err(io::Error::other)?
 }

@@ -1,7 +1,5 @@
 //! The admin listener, with a snapshot that is a file of known bytes.
 
-use std::io::Write;
-
 use raftlet_program::ChangeError;
 
 use crate::{
@@ -22,9 +20,10 @@ struct Snapshots {
 #[async_trait]
 impl Admin for Snapshots {
     async fn snapshot(&self, _: Option<&str>) -> Result<Backup, String> {
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(&content()).unwrap();
-        Ok(Backup { name: "seven".into(), index: 42, term: 7, bytes: self.bytes, file: Arc::new(file) })
+        let content = Bytes::from(content());
+        let read = move |bytes, at| content.get(at as usize..at as usize + bytes).map(Bytes::copy_from_slice);
+        let read = Arc::new(move |bytes, at| read(bytes, at).ok_or(std::io::ErrorKind::UnexpectedEof.into()));
+        Ok(Backup { name: "seven".into(), index: 42, term: 7, bytes: self.bytes, read })
     }
 
     async fn change(&self, path: &str, change: ModuleChange, _: Option<&Scope>) -> Result<Vec<u8>, ChangeError> {

@@ -312,3 +312,24 @@ async fn messages_can_be_compressed_with_gzip() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_unary_call_is_served_while_streams_hold_all_permits() {
+    let rig = Rig::new(HttpLimits { connections_max: 2, ..HttpLimits::default() }).await;
+    let stream = TcpStream::connect(rig.address).await.unwrap();
+    let (sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
+    let call = async |is_unary| {
+        let end =
+            if is_unary { futures_util::stream::empty().boxed() } else { futures_util::stream::pending().boxed() };
+        let body = futures_util::stream::iter([message(b"a")])
+            .chain(end)
+            .map(|bytes| Ok::<_, hyper::Error>(Frame::data(bytes)));
+        let call = Call::post("http://localhost/shop.Seats/Hold").header("content-type", "application/grpc");
+        sender.clone().send_request(call.body(StreamBody::new(body)).unwrap()).await.unwrap()
+    };
+    let _streams = [call(false).await, call(false).await];
+    assert!(call(false).await.headers().contains_key("grpc-status"), "a third stream is rejected");
+    assert_eq!(rest(call(true).await).await.1, "0");
+}

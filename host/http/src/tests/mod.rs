@@ -34,9 +34,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
-use super::{
-    Admission, Api, Authenticator, Changed, Client, Consistency, Member, MemberRole, ModuleStatus, Server, Status,
-};
+use super::{Admission, Api, Authenticator, Client, Consistency, Member, MemberRole, ModuleStatus, Server, Status};
 use raftlet_config::HttpLimits;
 use raftlet_metrics::HttpMetrics;
 use raftlet_program::{
@@ -172,10 +170,15 @@ impl Api for Node {
         _: &Client,
         request: Request,
         consistency: Consistency,
-    ) -> Result<(Answer, Changed), Refusal> {
+        _: bool,
+    ) -> Result<raftlet_program::Followed, Refusal> {
         let changed = self.changed.clone();
         let answer = self.answer(request, Some(consistency)).await?;
-        Ok((answer, Box::pin(async move { changed.notified().await })))
+        Ok(raftlet_program::Followed {
+            answer,
+            changed: Box::pin(async move { changed.notified().await }),
+            parts: Vec::new(),
+        })
     }
 
     async fn lost(&self) -> String {

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -267,10 +266,6 @@ impl Serving {
 
 /// Reads exactly `bytes` at `offset`, on a blocking thread.
 pub async fn read_at(file: SnapshotFile, offset: u64, bytes: usize) -> io::Result<Bytes> {
-    let read = tokio::task::spawn_blocking(move || {
-        let mut buffer = vec![0; bytes];
-        file.file.read_exact_at(&mut buffer, offset)?;
-        Ok::<_, io::Error>(Bytes::from(buffer))
-    });
+    let read = tokio::task::spawn_blocking(move || file.file.read_exactly(bytes, offset));
     read.await.map_err(io::Error::other)?
 }

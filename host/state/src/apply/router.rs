@@ -11,6 +11,7 @@ use raftlet_program::{BatchReplies, CommandReply, Compiler, Failure, Feature, Ke
 use crate::digest::Link;
 use crate::divergence::gate::Pass;
 use crate::module::deploy::{Deployment, warn_of_other_engine};
+use crate::module::shared_bytes::shared;
 use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::module::{Mount, find};
@@ -119,7 +120,7 @@ impl Router<'_> {
 
     /// A new path belongs to its module from this entry on. The module's first task compiles it.
     fn deploy(&mut self, id: BatchId, bytes: &[u8]) {
-        let module = Bytes::from(self.cluster.uploads.take(id).concat());
+        let module = self.cluster.uploads.take(id).concat();
         let (activation, reach, rehearsal) = match Activation::read_order(bytes) {
             Ok(order) => order,
             Err(why) => return self.reject(why),
@@ -128,6 +129,7 @@ impl Router<'_> {
             return self.reject("the module upload is incomplete; deploy it again".into());
         }
         warn_of_other_engine(&activation, self.cluster.level, self.compiler);
+        let module = shared(&activation.digest, &module);
         let deployment = Deployment { activation, reach, module, rehearsal: rehearsal.to_vec() };
         let path = &deployment.activation.path;
         let at = find(self.mounts, path).unwrap_or_else(|at| {

@@ -9,6 +9,7 @@ mod prefix;
 pub(crate) mod reach;
 pub(crate) mod restore;
 pub(crate) mod schedule;
+pub(crate) mod shared_bytes;
 pub(crate) mod split;
 mod step;
 pub(crate) mod task;

@@ -111,7 +111,12 @@ fn run(state: &State, bytes: &[u8], run: &Run) -> Result<Ran, String> {
     let text = |fault: LocalFault| fault.to_string();
     // The batch was validated on arrival, so an error here is a local fault.
     let batch = ValidBatch::new(bytes).map_err(|error| format!("a batch of queries is {error}"))?;
-    let bounds = QueryBounds { id: run.id, within: QUERY_TIME_MAX, reply_bytes_max: run.reply_bytes_max };
+    let bounds = QueryBounds {
+        id: run.id,
+        within: QUERY_TIME_MAX,
+        reply_bytes_max: run.reply_bytes_max,
+        memory_bytes_max: run.memory_bytes_max,
+    };
     let ask = |mount: usize, batch: ValidBatch<'_>, positions: &[u32]| {
         let context = state.context_of(mount).guest_context(&state.mounts[mount]);
         let _span = state.mounts[mount].span().entered();

@@ -48,7 +48,7 @@ struct Index {
 }
 
 struct Waiting {
-    read_set: ReadSet,
+    read_set: Arc<ReadSet>,
     changed: Arc<Notify>,
 }
 
@@ -108,15 +108,24 @@ impl Subscribers {
 }
 
 impl Subscriber {
+    /// Another subscriber to the same run of the query.
+    #[must_use]
+    pub fn fork(&self) -> Subscriber {
+        let mut other = self.subscribers.join();
+        other.changes = self.changes;
+        other
+    }
+
     /// Resolves when the response may have changed. `index` is that of the state on which the query ran.
-    pub async fn changed(mut self, read_set: ReadSet, index: u64) {
+    pub async fn changed(mut self, read_set: Arc<ReadSet>, index: u64) {
         {
             let mut inner = self.subscribers.lock();
-            let is_new = |written: &Written| written.index > index && written.concerns(&read_set);
+            let has_changed = |module: &Index| {
+                let mut newer = module.recent.iter().rev().take_while(|written| written.index > index);
+                index < module.forgotten || newer.any(|written| written.concerns(&read_set))
+            };
             let module = inner.modules.get(&read_set.module);
-            if self.changes != self.subscribers.changes.load(SeqCst)
-                || module.is_some_and(|module| index < module.forgotten || module.recent.iter().any(is_new))
-            {
+            if self.changes != self.subscribers.changes.load(SeqCst) || module.is_some_and(has_changed) {
                 return;
             }
             self.id = Some(inner.add(Waiting { read_set, changed: self.changed.clone() }));
@@ -256,13 +265,13 @@ mod tests {
         vec![Written { index, module: module.into(), writes: overlay.finish().1.into() }]
     }
 
-    fn read_set(keys: &[&str], spans: &[(&str, Option<&str>)]) -> ReadSet {
+    fn read_set(keys: &[&str], spans: &[(&str, Option<&str>)]) -> Arc<ReadSet> {
         let span = |(start, end): &(&str, Option<&str>)| Span { start: (*start).into(), end: end.map(Into::into) };
-        ReadSet {
+        Arc::new(ReadSet {
             module: "/".into(),
             keys: keys.iter().map(|key| key.as_bytes().to_vec()).collect(),
             spans: spans.iter().map(span).collect(),
-        }
+        })
     }
 
     #[test]

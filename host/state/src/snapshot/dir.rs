@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! {term:016x}-{index:016x}-{id:08x}.snapshot   complete; the two newest are kept
+//! {term:016x}-{index:016x}-{id:08x}.parts/     its parts, if it has any; deleted at the next start if it is gone
 //! NAME.building                                 being written; deleted at the next start
 //! NAME.partial                                  being fetched; at most one, kept for the next attempt
 //! damaged-NAME                                  no longer used; kept for inspection
@@ -16,15 +17,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use super::file::{BUILDING, Unlinked, sync_dir, write_unnamed};
-use super::load::{Loaded, Loading};
+use super::file::{BUILDING, Unlinked, free_gradually, sync_dir, write_unnamed};
+use super::load::Loaded;
+use super::pace::{Pace, lower_priority};
+use super::parts::{self, Stored};
 use super::read::ReadError;
 use super::space::{HasSpace, SpaceCheck};
-use super::write::write_state;
-use super::{Header, SnapshotError, Summary, file_name, open, reader, walk};
-use crate::{ConsistentState, Installed, Mount};
+use super::write::Data;
+use super::write_parts::{KnownDigests, Plan};
+use super::{Header, SnapshotError, file_name};
+use crate::ConsistentState;
 use raftlet_disk::failpoint;
-use raftlet_entry::SnapshotFile;
+use raftlet_entry::{LogId, SnapshotFile};
 
 const DIR: &str = "snapshots";
 const COMPLETE: &str = ".snapshot";
@@ -33,22 +37,43 @@ const DAMAGED: &str = "damaged-";
 /// The number of snapshots to keep. The log is purged only up to the oldest one, so the state can be rebuilt from any
 /// of them.
 const KEPT: usize = 2;
-/// The nice increment of the threads that write and delete snapshots.
-const NICENESS: i32 = 10;
+/// A larger fallback snapshot is verified in the background, so that it doesn't delay the start.
+const VERIFIED_AT_START_BYTES_MAX: u64 = 64 << 20;
 
 /// The snapshot directory.
 #[derive(Debug)]
 pub struct Snapshots {
     dir: PathBuf,
     /// Newest first.
-    kept: Mutex<Vec<SnapshotFile>>,
+    kept: Mutex<Vec<Kept>>,
     /// Held while a snapshot is written: one at a time.
     building: Mutex<()>,
+    known: Mutex<KnownDigests>,
     /// The names of the files that were found damaged since the directory was opened, and the reasons.
     damaged: Mutex<Vec<(String, String)>>,
     /// The content of the newest snapshot, cached from startup until the first [`Snapshots::load`].
     loaded: Mutex<Option<(PathBuf, Loaded)>>,
     space: Arc<SpaceCheck>,
+}
+
+#[derive(Debug, Clone)]
+struct Kept {
+    file: SnapshotFile,
+    stored: Arc<Stored>,
+}
+
+impl Kept {
+    fn new(stored: Stored, path: PathBuf) -> Kept {
+        let stored = Arc::new(stored);
+        Kept {
+            file: SnapshotFile { meta: stored.header.meta(), path, file: stored.clone(), bytes: stored.bytes() },
+            stored,
+        }
+    }
+
+    fn last(&self) -> LogId {
+        self.stored.header.last
+    }
 }
 
 /// A snapshot that is being fetched from a peer, as `NAME.partial`. It survives a restart, so that the transfer can
@@ -95,34 +120,59 @@ impl Snapshots {
             let name = file.map_err(io)?.file_name().to_string_lossy().into_owned();
             if name.ends_with(BUILDING) {
                 fs::remove_file(dir.join(&name)).map_err(io)?;
+            } else if is_orphan(&dir, &name) {
+                fs::remove_dir_all(dir.join(&name)).map_err(io)?;
             } else if is_name(&name) {
                 names.push(name);
             }
         }
-        let snapshots = Snapshots {
+        let snapshots = Arc::new(Snapshots {
             dir: dir.clone(),
             kept: Mutex::default(),
             building: Mutex::default(),
+            known: Mutex::default(),
             damaged: Mutex::default(),
             loaded: Mutex::default(),
             space: Arc::default(),
-        };
+        });
         // Term and index come first in a name, both of fixed length.
         names.sort_unstable_by(|a, b| b.cmp(a));
         for name in names {
             let path = dir.join(&name);
             if lock(&snapshots.kept).len() == KEPT {
                 fs::remove_file(&path).map_err(io)?;
+                drop(fs::remove_dir_all(path.with_extension(parts::EXTENSION)));
                 continue;
             }
-            let is_newest = lock(&snapshots.kept).is_empty();
-            match if is_newest { snapshots.read(&path, &name) } else { verify_checksums(&path, &name) } {
-                Ok(file) => lock(&snapshots.kept).push(file),
+            match snapshots.read(&path, &name).map_err(|e| e.at(&path)) {
+                Ok(kept) => lock(&snapshots.kept).push(kept),
                 Err(SnapshotError::Damaged { why, .. }) => snapshots.rename_damaged(&name, &why).map_err(io)?,
                 Err(e) => return Err(e),
             }
         }
-        Ok(Arc::new(snapshots))
+        let older = lock(&snapshots.kept).get(1).cloned();
+        if let Some(older) = older.filter(|older| older.file.bytes > VERIFIED_AT_START_BYTES_MAX) {
+            let snapshots = snapshots.clone();
+            std::thread::Builder::new()
+                .name("snapshot-check".into())
+                .spawn(move || snapshots.check(&older))
+                .map_err(io)?;
+        }
+        Ok(snapshots)
+    }
+
+    /// Verifies a snapshot at low priority, and sets it aside if it is damaged.
+    fn check(&self, Kept { file, stored }: &Kept) {
+        lower_priority();
+        let result =
+            match stored.files().try_for_each(|file| stored.verify_checksums(file)).map_err(|e| e.at(&file.path)) {
+                _ if stored.is_deleted.get().is_some() => Ok(()),
+                Err(SnapshotError::Damaged { why, .. }) => self.set_aside(file, &why).map_err(|e| e.to_string()),
+                other => other.map_err(|e| e.to_string()),
+            };
+        if let Err(why) = result {
+            tracing::warn!("can't verify the snapshot {}: {why}", file.path.display());
+        }
     }
 
     /// Installs the free-space check that runs before and while a snapshot is written. Call it only once.
@@ -138,16 +188,16 @@ impl Snapshots {
         self.space.check(bytes, false)
     }
 
-    /// Newest first, at most two, all verified.
+    /// Newest first, at most two. The newest is verified.
     pub fn kept(&self) -> Vec<SnapshotFile> {
-        lock(&self.kept).clone()
+        lock(&self.kept).iter().map(|kept| kept.file.clone()).collect()
     }
 
     /// Checks for a gap between the newest snapshot and the log, which was purged up to `purged`. Call it before Raft
     /// starts, which would otherwise begin with an empty state.
     pub fn gap(&self, purged: Option<u64>) -> Option<Gap> {
         let purged = purged?;
-        let snapshot = lock(&self.kept).first().and_then(index);
+        let snapshot = lock(&self.kept).first().map(|kept| kept.last().index);
         if snapshot.is_some_and(|index| index >= purged) {
             return None;
         }
@@ -180,46 +230,46 @@ impl Snapshots {
     /// Like [`Snapshots::build`], but never returns the file `damaged` as the existing snapshot.
     fn build_unless(&self, state: &ConsistentState, damaged: Option<&Path>) -> Result<SnapshotFile, SnapshotError> {
         let _one_at_a_time = lock(&self.building);
-        let Some(header) = Header::of(state) else {
+        let Some(mut header) = Header::of(state) else {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "can't take a snapshot of an empty state");
             return Err(SnapshotError::Io { path: self.dir.clone(), error });
         };
-        if let Some(same) = lock(&self.kept)
-            .iter()
-            .find(|kept| kept.meta.last_log_id == Some(header.last) && Some(kept.path.as_path()) != damaged)
-        {
-            return Ok(same.clone());
+        let kept = lock(&self.kept).clone();
+        if let Some(same) = kept.iter().find(|kept| kept.last() == header.last && Some(&*kept.file.path) != damaged) {
+            return Ok(same.file.clone());
         }
         let name = file_name(header.last, header.id);
-        let building = self.dir.join(format!("{name}{BUILDING}"));
-        let meta = header.meta();
-        let io = |error| SnapshotError::Io { path: building.clone(), error };
-        self.space.check(self.expected_bytes(state), true).map_err(io)?;
-        let result = write_unnamed(&building, Some(self.space.clone()), |out| {
-            write_state(out, header, state).map_err(ReadError::Io)
-        });
-        let (file, summary) = result.map_err(|e| e.at(&building))?;
-        let path = self.name_durably(&building, &name).map_err(io)?;
-        let file = SnapshotFile { meta, path, file: Arc::new(file), bytes: summary.file_bytes };
-        self.keep(file)
-    }
-
-    /// Estimates an upper bound for the snapshot's size. A snapshot is due when the log has grown by the size of the
-    /// last one, so it is rarely more than twice as large. That doesn't hold after the first snapshot, which may have
-    /// been taken early.
-    fn expected_bytes(&self, state: &ConsistentState) -> u64 {
-        let modules = |mount: &Arc<Mount>| {
-            let Installed { active, previous, .. } = &*mount.module;
-            mount.idempotency.bytes() + std::iter::once(active).chain(previous).map(|a| a.activation.bytes).sum::<u64>()
+        let (building, directory) =
+            (self.dir.join(format!("{name}{BUILDING}")), self.dir.join(&name).with_extension(parts::EXTENSION));
+        let data = Data::of(state);
+        let replaces_older = <&[Kept; KEPT]>::try_from(&kept[..]).ok().filter(|[newer, _]| newer.last() < header.last);
+        let plan = Plan::new(
+            &header,
+            &data,
+            &lock(&self.known),
+            replaces_older.map(|both| both.each_ref().map(|kept| &*kept.stored)),
+        );
+        // A snapshot is due when the log has grown by the size of the last one, so it is rarely more than twice as large. That
+        // doesn't hold after the first snapshot, which may have been taken early.
+        let bytes_max = if let [last, _] = &kept[..] { 2 * last.file.bytes } else { u64::MAX };
+        let write = || {
+            self.space.check(plan.plain_bytes().min(bytes_max), true).map_err(ReadError::Io)?;
+            let mut pace = Pace::yielding();
+            if !plan.is_empty() {
+                header.parts = plan.write(&directory, &self.space, &mut pace)?;
+            }
+            let write = |out| data.write(out, header, &mut pace).map_err(ReadError::Io);
+            let (file, _) = write_unnamed(&building, Some(self.space.clone()), write)?;
+            Stored::of(file, Some(directory.clone()))
         };
-        let plain = state.bytes() + state.mounts.iter().map(modules).sum::<u64>();
-        match lock(&self.kept).as_slice() {
-            [last, _, ..] => plain.min(2 * last.bytes),
-            _ => plain,
-        }
+        let stored = write().inspect_err(|_| drop(fs::remove_dir_all(&directory))).map_err(|e| e.at(&building))?;
+        let path = self.name_durably(&building, &name).map_err(|error| SnapshotError::Io { path: building, error })?;
+        *lock(&self.known) = KnownDigests::of(&stored.header, &data.stores);
+        drop(kept);
+        self.keep(Kept::new(stored, path))
     }
 
-    /// Runs [`Snapshots::build`] on a low-priority thread. The state is dropped there too, which can take a while.
+    /// Runs [`Snapshots::build`] on a thread of its own. The state is dropped there too, which can take a while.
     pub async fn build_apart(self: &Arc<Self>, state: Arc<ConsistentState>) -> Result<SnapshotFile, SnapshotError> {
         self.build_on_thread(state, None).await
     }
@@ -241,8 +291,8 @@ impl Snapshots {
         let (tx, rx) = oneshot::channel();
         let snapshots = self.clone();
         let build = move || {
-            lower_priority();
             let _ = tx.send(snapshots.build_unless(&state, damaged.as_deref()));
+            lower_priority();
         };
         let io = |error| SnapshotError::Io { path: self.dir.clone(), error };
         std::thread::Builder::new().name("snapshot".into()).spawn(build).map_err(io)?;
@@ -293,47 +343,61 @@ impl Snapshots {
         let Incoming { name, path: partial, file, .. } = incoming;
         let io = |error| SnapshotError::Io { path: partial.clone(), error };
         adopting().map_err(io)?;
-        let checked = check_file(&file, &partial, &name);
+        // A peer may send back a snapshot that this node has. With another file under its name, the parts wouldn't be found.
+        if let Some(same) = self
+            .kept()
+            .into_iter()
+            .find(|kept| kept.path == self.dir.join(&name) && kept.path.with_extension(parts::EXTENSION).is_dir())
+        {
+            return fs::remove_file(&partial).map(|()| same).map_err(io);
+        }
+        let check = || {
+            let stored = Stored::of(file.try_clone()?, None)?;
+            stored.verify()?;
+            check_name(&stored.header, &name).map(|()| stored)
+        };
+        let checked = check().map_err(|e| e.at(&partial));
         if let Err(SnapshotError::Damaged { .. }) = &checked {
             fs::remove_file(&partial).map_err(io)?;
         }
-        let summary = checked?;
+        let stored = checked?;
         if let Err(error) = synced(&file) {
             // After a failed sync the kernel drops the dirty pages, so a second sync would falsely succeed.
             fs::remove_file(&partial).map_err(io)?;
             return Err(io(error));
         }
         let path = self.name_durably(&partial, &name).map_err(io)?;
-        let meta = summary.header.meta();
-        self.keep(SnapshotFile { meta, path, file: Arc::new(file), bytes: summary.file_bytes })
+        self.keep(Kept::new(stored, path))
     }
 
     /// Renames a kept snapshot to `damaged-NAME`: it isn't used any more.
     pub fn set_aside(&self, file: &SnapshotFile, why: &str) -> io::Result<()> {
         let Some(name) = file.path.file_name().map(|name| name.to_string_lossy().into_owned()) else { return Ok(()) };
-        lock(&self.kept).retain(|kept| kept.path != file.path);
+        lock(&self.kept).retain(|kept| kept.file.path != file.path);
         self.rename_damaged(&name, why)
     }
 
     /// Loads a snapshot into memory, and verifies it while reading. Blocks.
     pub fn load(&self, file: &SnapshotFile) -> Result<Loaded, SnapshotError> {
-        if let Some((_, loaded)) = lock(&self.loaded).take().filter(|(path, _)| *path == file.path) {
-            return Ok(loaded);
-        }
-        let mut loading = Loading::default();
-        let summary = walk(&file.file, &file.path, &mut loading)?;
-        Ok(loading.finish(summary))
+        let cached = lock(&self.loaded).take().filter(|(path, _)| *path == file.path);
+        let loaded = match cached {
+            Some((_, loaded)) => loaded,
+            None => Stored::joined(file).and_then(|stored| stored.load()).map_err(|e| e.at(&file.path))?,
+        };
+        *lock(&self.known) = KnownDigests::of(&loaded.header, &loaded.stores);
+        Ok(loaded)
     }
 
-    /// Verifies a file, and caches its content for [`Snapshots::load`].
-    fn read(&self, path: &Path, name: &str) -> Result<SnapshotFile, SnapshotError> {
-        let file = open(path)?;
-        let mut loading = Loading::default();
-        let summary = walk(&file, path, &mut loading)?;
-        check_name(&summary.header, path, name)?;
-        let (meta, bytes) = (summary.header.meta(), summary.file_bytes);
-        *lock(&self.loaded) = Some((path.into(), loading.finish(summary)));
-        Ok(SnapshotFile { meta, path: path.into(), file: Arc::new(file), bytes })
+    /// Opens a snapshot at startup. The newest is verified, and its content cached for [`Snapshots::load`].
+    fn read(&self, path: &Path, name: &str) -> Result<Kept, ReadError> {
+        let stored = Stored::open(path)?;
+        check_name(&stored.header, name)?;
+        if lock(&self.kept).is_empty() {
+            *lock(&self.loaded) = Some((path.into(), stored.load()?));
+        } else if stored.bytes() <= VERIFIED_AT_START_BYTES_MAX {
+            stored.files().try_for_each(|file| stored.verify_checksums(file))?;
+        }
+        Ok(Kept::new(stored, path.into()))
     }
 
     /// Renames a synced file to its final name, and syncs the directory.
@@ -347,23 +411,23 @@ impl Snapshots {
     }
 
     /// Adds a durable file and deletes those that it makes superfluous.
-    fn keep(&self, file: SnapshotFile) -> Result<SnapshotFile, SnapshotError> {
+    fn keep(&self, new: Kept) -> Result<SnapshotFile, SnapshotError> {
         failpoint!("snapshot.before-delete");
-        let mut kept = lock(&self.kept);
-        let at = kept.partition_point(|other| other.meta.last_log_id > file.meta.last_log_id);
-        kept.insert(at, file.clone());
+        let (mut kept, file) = (lock(&self.kept), new.file.clone());
+        let at = kept.partition_point(|other| other.last() > new.last());
+        kept.insert(at, new);
         let most = kept.len().min(KEPT);
         let mut superfluous = kept.split_off(most);
         // Two snapshots of the same entry count as one, so that an older fallback is kept.
         if let [first, second] = kept.as_slice()
-            && first.meta.last_log_id == second.meta.last_log_id
+            && first.last() == second.last()
         {
             let replaced = kept.remove(1);
             let older = (!superfluous.is_empty()).then(|| superfluous.remove(0));
             kept.extend(older);
             superfluous.push(replaced);
         }
-        let obsolete = superfluous.iter().any(|other| other.path == file.path);
+        let obsolete = superfluous.iter().any(|other| other.file.path == file.path);
         drop(kept);
         self.delete(superfluous);
         if obsolete { Err(SnapshotError::Obsolete { path: file.path }) } else { Ok(file) }
@@ -371,49 +435,43 @@ impl Snapshots {
 
     /// Deletes snapshots. Current readers are not affected, because they have the file open, and the next start deletes
     /// any leftovers. The space is freed at once if the disk is nearly full, and otherwise gradually.
-    fn delete(&self, superfluous: Vec<SnapshotFile>) {
-        let (mut unlinked, mut bytes) = (Vec::new(), 0);
+    fn delete(&self, superfluous: Vec<Kept>) {
+        let mut unlinked = Vec::new();
         for other in superfluous {
-            match Unlinked::new(&other.path) {
-                Ok(gone) => {
-                    bytes += other.bytes;
-                    unlinked.push(gone);
-                }
+            match Unlinked::new(&other.file.path) {
+                Ok(gone) => unlinked.push((gone, other)),
                 Err(e) => tracing::warn!(
                     "can't delete the old snapshot {}: {e}; the next start will try again",
-                    other.path.display()
+                    other.file.path.display()
                 ),
             }
         }
-        if unlinked.is_empty() || self.check_room(bytes).is_err() {
+        if unlinked.is_empty() {
             return;
         }
-        if let Err(e) = sync_dir(&self.dir) {
-            tracing::warn!("can't sync the directory {}: {e}", self.dir.display());
-            return;
+        // Otherwise a power failure could bring back a snapshot without its content.
+        let synced =
+            sync_dir(&self.dir).inspect_err(|e| tracing::warn!("can't sync the directory {}: {e}", self.dir.display()));
+        let is_gradual = self.check_room(unlinked.iter().map(|(_, other)| other.file.bytes).sum()).is_ok();
+        if synced.is_ok() {
+            unlinked.iter().for_each(|(_, other)| _ = other.stored.is_deleted.set(is_gradual));
         }
-        let free = move || {
-            lower_priority();
-            unlinked.into_iter().for_each(Unlinked::free_when_alone);
-        };
-        if let Err(e) = std::thread::Builder::new().name("snapshot-free".into()).spawn(free) {
-            tracing::debug!("can't free a deleted snapshot gradually: {e}");
+        let unlinked: Vec<_> = unlinked.into_iter().map(|(gone, _)| gone).collect();
+        if is_gradual && synced.is_ok() {
+            free_gradually(|| unlinked.into_iter().for_each(Unlinked::free_when_alone));
         }
     }
 
     fn rename_damaged(&self, name: &str, why: &str) -> io::Result<()> {
         let aside = self.dir.join(format!("{DAMAGED}{name}"));
         fs::rename(self.dir.join(name), &aside)?;
+        // Most snapshots have no parts.
+        drop(fs::rename(self.dir.join(name).with_extension(parts::EXTENSION), aside.with_extension(parts::EXTENSION)));
         sync_dir(&self.dir)?;
         tracing::warn!("a snapshot is damaged: {why}; it was renamed to {} and is no longer used", aside.display());
         lock(&self.damaged).push((name.into(), why.into()));
         Ok(())
     }
-}
-
-/// The index of the last entry in a snapshot.
-fn index(file: &SnapshotFile) -> Option<u64> {
-    file.meta.last_log_id.map(|last| last.index)
 }
 
 fn adopting() -> io::Result<()> {
@@ -426,29 +484,21 @@ fn synced(file: &File) -> io::Result<()> {
     file.sync_all()
 }
 
-fn check_file(file: &File, path: &Path, name: &str) -> Result<Summary, SnapshotError> {
-    let summary = walk(file, path, &mut ())?;
-    check_name(&summary.header, path, name)?;
-    Ok(summary)
-}
-
-fn check_name(header: &Header, path: &Path, name: &str) -> Result<(), SnapshotError> {
+fn check_name(header: &Header, name: &str) -> Result<(), ReadError> {
     let own = file_name(header.last, header.id);
     if own == name {
         return Ok(());
     }
-    Err(SnapshotError::Damaged {
-        path: path.into(),
-        why: format!("the file name does not match its content, which is {own}"),
-    })
+    Err(ReadError::Damaged(format!("the file name does not match its content, which is {own}")))
 }
 
-/// Verifies a file's checksums without decoding its content.
-fn verify_checksums(path: &Path, name: &str) -> Result<SnapshotFile, SnapshotError> {
-    let file = open(path)?;
-    let (header, bytes) = reader(&file).and_then(|reader| reader.verify_checksums()).map_err(|e| e.at(path))?;
-    check_name(&header, path, name)?;
-    Ok(SnapshotFile { meta: header.meta(), path: path.into(), file: Arc::new(file), bytes })
+/// Whether these are the parts of a snapshot that was deleted, or never finished.
+fn is_orphan(dir: &Path, name: &str) -> bool {
+    let main = name
+        .strip_suffix(parts::EXTENSION)
+        .and_then(|stem| stem.strip_suffix('.'))
+        .map(|stem| format!("{stem}{COMPLETE}"));
+    main.is_some_and(|main| is_name(&main) && !dir.join(main).exists())
 }
 
 /// Accepts exactly `{16 hex}-{16 hex}-{8 hex}.snapshot`. The check is strict because names also come from peers.
@@ -462,11 +512,4 @@ fn is_name(name: &str) -> bool {
 /// Ignores poisoning, because a panic can't leave the guarded data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Lowers this thread's priority, as a best effort. Only on Linux, because elsewhere `nice` affects the whole process.
-fn lower_priority() {
-    if cfg!(target_os = "linux") {
-        let _ = rustix::process::nice(NICENESS);
-    }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::pace::lower_priority;
 use super::read::ReadError;
 use super::space::SpaceCheck;
 use raftlet_disk::failpoint;
@@ -138,7 +139,7 @@ impl Unlinked {
 
     /// Returns the number of bytes freed. Frees nothing if the file has another link or is open elsewhere, in any
     /// process, or if that can't be determined.
-    fn free(&self) -> io::Result<u64> {
+    pub(super) fn free(&self) -> io::Result<u64> {
         let Unlinked(Some(file)) = self else { return Ok(0) };
         let found = file.metadata()?;
         if found.nlink() > 0 || !is_open_once(file) {
@@ -151,6 +152,17 @@ impl Unlinked {
             file.sync_data()?;
         }
         Ok(found.len())
+    }
+}
+
+/// Runs `free` on a thread of low priority.
+pub(super) fn free_gradually(free: impl FnOnce() + Send + 'static) {
+    let thread = std::thread::Builder::new().name("snapshot-free".into()).spawn(|| {
+        lower_priority();
+        free();
+    });
+    if let Err(e) = thread {
+        tracing::debug!("can't free a deleted snapshot gradually: {e}");
     }
 }
 

@@ -1,9 +1,13 @@
 //! Loads a snapshot's content into memory. `restore.rs` then compiles its modules and builds the state.
 
+use std::collections::BTreeMap;
 use std::io;
+
+use bytes::Bytes;
 
 use super::read::Sink;
 use super::{Header, Summary};
+use crate::Activation;
 use crate::map::{Builder, Entry, Map};
 
 /// The content of a whole snapshot.
@@ -12,10 +16,16 @@ pub struct Loaded {
     pub header: Header,
     /// Each module's store and idempotency records.
     pub stores: Vec<(Map, Map)>,
-    /// The bytes of all modules, concatenated in the header's order.
-    pub modules: Vec<u8>,
+    /// The bytes of all modules, by digest.
+    pub code: BTreeMap<[u8; 32], Bytes>,
     /// The bytes of all unfinished uploads, concatenated.
     pub pieces: Vec<u8>,
+}
+
+impl Loaded {
+    pub fn module(&self, activation: &Activation) -> Bytes {
+        self.code.get(&activation.digest).filter(|_| activation.bytes > 0).cloned().unwrap_or_default()
+    }
 }
 
 /// A [`Sink`] that collects everything.
@@ -31,7 +41,10 @@ impl Loading {
         let Loading { mut stores, modules, pieces } = self;
         stores.resize_with(summary.header.mounts.len(), Default::default);
         let stores = stores.into_iter().map(|(map, records)| (map.finish(), records.finish())).collect();
-        Loaded { header: summary.header, stores, modules, pieces }
+        let mut modules = Bytes::from(modules);
+        let code =
+            summary.header.modules().map(|module| (module.digest, modules.split_to(module.bytes as usize))).collect();
+        Loaded { header: summary.header, stores, code, pieces }
     }
 
     fn store(&mut self, mount: usize) -> &mut (Builder, Builder) {

@@ -1,8 +1,8 @@
-//! Snapshots of the state machine. One file holds the whole state at one log index. This module owns the file format
+//! Snapshots of the state machine. A snapshot holds the whole state at one log index. This module owns the file format
 //! and the `snapshots/` directory. It never talks to a peer or touches the log, and `raft/src/snapshots/compaction.rs`
 //! decides when to take a snapshot.
 //!
-//! Reading order: `write.rs`, `block.rs` and `read.rs` (the format), then `file.rs`, `dir.rs` and `load.rs`.
+//! Reading order: `write.rs`, `block.rs` and `read.rs` (the format), then `parts.rs`, `file.rs`, `dir.rs` and `load.rs`.
 //!
 //! ```text
 //! 0   "raftletS"   8  format version (u32)   12  header size (u32)   16  CRC-32 of the preceding bytes and the header
@@ -15,41 +15,49 @@
 //! Integers are little-endian. Stores and idempotency tables are sequences of records: key length (u32), value length
 //! (u32), key, value. Modules are in the header's order, and each module's records in key order. Later versions must
 //! keep the first 20 bytes and their checksum, so that a newer format can be distinguished from damage.
+//!
+//! From version 4, identical code is stored once, and large stores and code may follow the trailer as parts (`parts.rs`).
 
 mod block;
 mod dir;
 mod file;
 mod load;
 mod module_backup;
+mod pace;
+mod parts;
 mod read;
 mod restore;
 mod space;
 #[cfg(test)]
 mod tests;
 mod write;
+mod write_parts;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, BufReader, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftlet_program::{Compiler, Credential, LocalFault};
+use raftlet_program::{Compiler, Credential, Feature, LocalFault};
 use serde::{Deserialize, Serialize};
 
 use super::digest::{self, Facts};
 use super::{ConsistentState, Leading, ModuleDigest, Reach, Retained, Token, Upload};
 use crate::Replica;
+use crate::map::{Builder, Entry};
 use crate::module::activation::Activation;
 use crate::module::{Migration, Mount};
+use pace::Pace;
+use parts::Stored;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{BatchId, FIRST_LEVEL, LogId, NodeId, SnapshotMeta, StoredMembership};
-use read::{FromStart, ReadError, Reader};
+use read::ReadError;
 
 pub use dir::{Gap, Incoming, Snapshots};
 pub use load::Loaded;
 pub use module_backup::{read_module, write_module};
+pub use parts::{Content, Part};
 pub use restore::restore;
 pub use space::HasSpace;
 
@@ -60,8 +68,6 @@ const MAGIC: &[u8; 8] = b"raftletS";
 const END: &[u8; 8] = b"Steltfar";
 /// The size of the trailer, which follows the last block.
 const TRAILER_BYTES: usize = 20;
-/// The size of the read buffer.
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// The state's metadata, which precedes the data in a snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +104,9 @@ pub struct Header {
     /// The limits of removed modules, by path. Appended from version 4.
     #[serde(skip)]
     pub retained: BTreeMap<String, Retained>,
+    /// What is stored apart from the blocks that follow this header. Appended from version 4.
+    #[serde(skip)]
+    pub parts: Vec<Part>,
 }
 
 fn first_level() -> u32 {
@@ -147,9 +156,9 @@ pub struct Summary {
     pub bytes: u64,
     /// The number of idempotency records.
     pub idempotency_keys: u64,
-    /// The content digest ([`super::digest::Content`]).
+    /// The content digest ([`super::digest::Content`]), combined with those of the parts.
     pub digest: [u8; 32],
-    /// Bytes of the file.
+    /// Bytes of the file and of its parts.
     pub file_bytes: u64,
 }
 
@@ -200,6 +209,7 @@ impl Header {
             level: state.level,
             secret: state.secret.sealed.clone(),
             retained: BTreeMap::clone(&state.retained),
+            parts: Vec::new(),
         })
     }
 
@@ -224,7 +234,7 @@ impl Header {
         }
         if self.level > 3 {
             let digests: Vec<ModuleDigest> = self.mounts.iter().map(|mount| mount.digest).collect();
-            bytes.extend(postcard::to_allocvec(&(&self.retained, digests))?);
+            bytes.extend(postcard::to_allocvec(&(&self.retained, digests, &self.parts))?);
         }
         Ok((self.level.min(VERSION), bytes))
     }
@@ -251,7 +261,7 @@ impl Header {
         }
         if version > 3 {
             let digests: Vec<ModuleDigest>;
-            ((header.retained, digests), rest) = postcard::take_from_bytes(rest)?;
+            ((header.retained, digests, header.parts), rest) = postcard::take_from_bytes(rest)?;
             header.mounts.iter_mut().zip(digests).for_each(|(mount, digest)| mount.digest = digest);
         }
         Ok((header, rest))
@@ -268,9 +278,20 @@ impl Header {
         }
     }
 
-    /// The activations of all modules whose bytes are in the file, in file order.
+    /// The activations of all modules whose bytes are in the blocks, in file order.
     fn modules(&self) -> impl Iterator<Item = &Activation> {
-        self.mounts.iter().flat_map(|mount| std::iter::once(&mount.activation).chain(&mount.previous))
+        let mut stored: BTreeSet<Content> = self.parts.iter().map(|part| part.content).collect();
+        let all = self.mounts.iter().flat_map(|mount| std::iter::once(&mount.activation).chain(&mount.previous));
+        all.filter(move |module| {
+            module.bytes > 0
+                && (!Feature::SnapshotParts.is_enabled_at(self.level) || stored.insert(Content::Code(module.digest)))
+        })
+    }
+
+    /// For each module, whether its store is in the blocks.
+    fn has_stores(&self) -> impl Iterator<Item = bool> + use<> {
+        let apart: BTreeSet<Content> = self.parts.iter().map(|part| part.content).collect();
+        (0..self.mounts.len()).map(move |mount| !apart.contains(&Content::Store(mount)))
     }
 }
 
@@ -306,36 +327,36 @@ impl Summary {
 
 /// Reads and fully verifies a snapshot, in constant memory.
 pub fn verify(path: &Path) -> Result<Summary, SnapshotError> {
-    walk(&open(path)?, path, &mut ())
+    Stored::open(path).and_then(|stored| stored.verify()).map_err(|e| e.at(path))
 }
 
 /// Reads and verifies only the header. The rest of the file may be damaged.
 pub fn header(path: &Path) -> Result<Header, SnapshotError> {
-    let file = open(path)?;
-    Ok(Reader::open(FromStart::new(&file)).map_err(|e| e.at(path))?.header)
+    let read = || Ok::<_, ReadError>(read::Reader::open(std::fs::File::open(path)?)?.header);
+    read().map_err(|e| e.at(path))
 }
 
-/// Copies a snapshot with a changed header and a new id, as a restore does to replace the membership. Replaces `to`
-/// atomically and durably.
+fn load(path: &Path) -> Result<Loaded, SnapshotError> {
+    Stored::open(path).and_then(|stored| stored.load()).map_err(|e| e.at(path))
+}
+
+/// Copies a snapshot with a changed header and a new id, as a restore does to replace the membership. Loads it into memory,
+/// and replaces `to` atomically and durably.
 ///
 /// The timestamps of idempotency records are clamped to the header's clock, so that they still expire on time.
 pub fn rewrite(from: &Path, to: &Path, change: impl FnOnce(&mut Header)) -> Result<Summary, SnapshotError> {
-    let source = open(from)?;
-    let reader = reader(&source).map_err(|e| e.at(from))?;
-    let mut header = reader.header.clone();
-    header.id = random_id();
+    let Loaded { header, mut stores, code, pieces } = load(from)?;
+    let mut header = Header { id: random_id(), parts: Vec::new(), ..header };
     change(&mut header);
-    file::write_file(to, |out| {
-        let time_ms = header.time_ms;
-        let mut writer = ClampTimes { writer: write::Writer::new(out, header).map_err(ReadError::Io)?, time_ms };
-        reader.walk(&mut writer)?;
-        writer.writer.finish().map_err(ReadError::Io)
-    })
-    .map_err(|e| match e {
-        // Damage is reported for the source, and I/O errors for the destination.
-        ReadError::Io(_) => e.at(to),
-        _ => e.at(from),
-    })
+    for (_, records) in &mut stores {
+        let mut clamped = Builder::default();
+        for record in records.iter() {
+            clamped.push(Entry::new(record.key(), &super::idempotency::clamp_time(record.value(), header.time_ms)));
+        }
+        *records = clamped.finish();
+    }
+    let data = write::Data { code, pieces: vec![pieces.into()], stores };
+    file::write_file(to, |out| data.write(out, header, &mut Pace::none()).map_err(ReadError::Io)).map_err(|e| e.at(to))
 }
 
 /// Replaces the module at `/` in a snapshot file, and migrates its data: see [`Replica::upgrade`]. Loads the whole
@@ -346,9 +367,7 @@ pub fn upgrade(
     module: Bytes,
 ) -> Result<Result<Summary, String>, SnapshotError> {
     let local = |fault: LocalFault| SnapshotError::Io { path: path.into(), error: io::Error::other(fault.to_string()) };
-    let mut loading = load::Loading::default();
-    let summary = walk(&open(path)?, path, &mut loading)?;
-    let state = restore(&*compiler, loading.finish(summary), &[]).map_err(local)?;
+    let state = restore(&*compiler, load(path)?, &[]).map_err(local)?;
     let state = match Replica::of(state, compiler, Default::default()).upgrade(module).map_err(local)? {
         Ok(state) => state,
         Err(why) => return Ok(Err(why)),
@@ -359,26 +378,6 @@ pub fn upgrade(
         .map_err(|e| e.at(path))
 }
 
-struct ClampTimes<W> {
-    writer: write::Writer<W>,
-    time_ms: u64,
-}
-
-impl<W: Write> read::Sink for ClampTimes<W> {
-    fn module(&mut self, part: &[u8]) -> io::Result<()> {
-        self.writer.module(part)
-    }
-    fn pieces(&mut self, part: &[u8]) -> io::Result<()> {
-        self.writer.pieces(part)
-    }
-    fn entry(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.writer.entry(mount, key, value)
-    }
-    fn idempotency_record(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.writer.idempotency_record(mount, key, &super::idempotency::clamp_time(value, self.time_ms))
-    }
-}
-
 fn random_id() -> u32 {
     getrandom::u32().expect("the kernel's random generator answers")
 }
@@ -386,16 +385,4 @@ fn random_id() -> u32 {
 /// The name of a snapshot's file: `{term:016x}-{index:016x}-{id:08x}.snapshot`.
 pub fn file_name(last: LogId, id: u32) -> String {
     format!("{:016x}-{:016x}-{id:08x}.snapshot", last.leader_id.term, last.index)
-}
-
-fn open(path: &Path) -> Result<File, SnapshotError> {
-    File::open(path).map_err(|error| SnapshotError::Io { path: path.into(), error })
-}
-
-fn reader(file: &File) -> Result<Reader<BufReader<FromStart<'_>>>, ReadError> {
-    Reader::open(BufReader::with_capacity(BUFFER_BYTES, FromStart::new(file)))
-}
-
-fn walk(file: &File, path: &Path, sink: &mut impl read::Sink) -> Result<Summary, SnapshotError> {
-    reader(file).and_then(|reader| reader.walk(sink)).map_err(|e| e.at(path))
 }

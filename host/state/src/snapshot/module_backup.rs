@@ -7,8 +7,11 @@ use std::sync::Arc;
 use super::read::{Reader, Sink};
 use super::{Header, Loaded, MAGIC, load, write};
 use crate::cluster::level::check_level;
+use crate::map::Map;
 use crate::module::Installed;
+use crate::module::tracking::untracked;
 use crate::{COMMAND_NUMBER_MAX, ClusterState, ConsistentState, Mount, State, idempotency};
+use raftlet_machine::limits::{KEY_BYTES_MAX, REPLIES_BYTES_MAX, VALUE_BYTES_MAX};
 use raftlet_program::{Feature, schedule};
 
 /// Maximum decompressed size of a backup's content.
@@ -17,7 +20,7 @@ const CONTENT_BYTES_MAX: u64 = 1 << 30;
 const HEADER_BYTES_MAX: u32 = 1 << 20;
 
 /// Writes a backup of the module at this path, and returns its size. Returns None if there is no such module.
-pub fn write_module(state: &State, path: &str, out: impl Write) -> Option<io::Result<u64>> {
+pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option<io::Result<u64>> {
     let (mount, applied) = (state.mount(path)?, state.find_context(path)?);
     let Installed { active, program, .. } = &*mount.module;
     let module = Arc::new(Installed { active: active.clone(), program: program.clone(), previous: None });
@@ -30,7 +33,7 @@ pub fn write_module(state: &State, path: &str, out: impl Write) -> Option<io::Re
         level: state.level,
         ..ClusterState::default()
     };
-    let mounts = vec![Arc::new(Mount { module, ..mount.clone() })];
+    let mounts = vec![Arc::new(Mount { module, map: untracked(&mount.map), ..mount.clone() })];
     let alone = ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [0; 32] };
     let header = Header::of(&alone)?;
     Some(write::write_state(out, header, &alone).map(|(_, summary)| summary.file_bytes))
@@ -58,10 +61,18 @@ pub fn read_module(bytes: &[u8], level: u32) -> Result<Loaded, String> {
         );
     };
     // Nodes of 0.3.0 can't read these, and all nodes must decide alike.
-    if version > 3 || loaded.stores.iter().any(|(_, records)| idempotency::needs_level_4(records)) {
+    let exceeds = |map: &Map, (key_max, value_max)| {
+        map.iter().any(|own| own.key().len() > key_max || own.value().len() > value_max)
+    };
+    let needs_level_4 = |(map, records): &(Map, Map)| {
+        idempotency::needs_level_4(records)
+            || exceeds(map, (KEY_BYTES_MAX, VALUE_BYTES_MAX))
+            || exceeds(records, (64 << 10, REPLIES_BYTES_MAX + (1 << 20)))
+    };
+    if version > 3 || loaded.stores.iter().any(needs_level_4) {
         check_level(level, Feature::SealedResponses.level(), "backups in this format are")?;
     }
-    let is_sound = head.activation.bytes <= loaded.modules.len() as u64
+    let is_sound = loaded.header.parts.is_empty()
         && head.first_command < COMMAND_NUMBER_MAX
         && loaded.stores.iter().all(|(map, _)| schedule::is_sound(map, level));
     if is_sound { Ok(loaded) } else { Err("the backup has invalid content that no Raftlet cluster writes".into()) }
@@ -106,7 +117,7 @@ impl Sink for Bounded {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Entry, Map};
+    use crate::map::Entry;
     use crate::testing::{at_level, mount};
 
     fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<Loaded, String> {
@@ -135,6 +146,17 @@ mod tests {
             [read(3, 3, 1 << 19), read(3, 3, 1 << 20), read(4, 4, 0), read(4, 3, 0)],
             [true, false, true, false]
         );
+    }
+
+    #[test]
+    fn keys_and_values_above_the_default_limits_are_read_back() {
+        for (key, value) in [(KEY_BYTES_MAX + 1, 0), (1, VALUE_BYTES_MAX + 1)] {
+            let map = Map::from_iter([Entry::new(&vec![b'k'; key], &vec![7; value])]);
+            let (state, mut bytes) = (State { mounts: vec![mount("/a", map).into()], ..at_level(3, &[]) }, Vec::new());
+            write_module(&state, "/a", &mut bytes).unwrap().unwrap();
+            assert_eq!(read_module(&bytes, 4).unwrap().stores[0].0.bytes(), (key + value) as u64);
+            assert!(read_module(&bytes, 3).is_err(), "release 0.3.0 rejects it");
+        }
     }
 
     #[test]

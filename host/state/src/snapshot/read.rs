@@ -1,24 +1,21 @@
 //! Streams a snapshot's content to a [`Sink`], in constant memory. All validation is here: checksums, order, lengths,
 //! counts, the content digest, and missing or trailing data. Invalid bytes cause an error, never a panic.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use raftlet_machine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use raftlet_program::MEMORY_BYTES_CAP;
 
 use super::block::{BlockReader, Section, checksum, u32_at};
-use super::{END, Footer, Header, MAGIC, SnapshotError, Summary, TRAILER_BYTES, VERSION};
+use super::{END, Footer, Header, MAGIC, MountHead, SnapshotError, Summary, TRAILER_BYTES, VERSION};
 use crate::digest::Content;
 
 /// The size of the fixed prefix before the header.
 const START_BYTES: usize = 20;
 /// Maximum size of a module, and of all unfinished uploads together.
 const MODULE_BYTES_MAX: u64 = 1 << 30;
-/// Maximum sizes of an idempotency key and of its record, which holds a whole response.
-const IDEMPOTENCY_RECORD_KEY_BYTES_MAX: usize = 64 << 10;
-const IDEMPOTENCY_RECORD_BYTES_MAX: usize = raftlet_machine::limits::REPLIES_BYTES_MAX + (1 << 20);
+/// Operators can raise the limits on keys, values and responses, but each has been in a module's memory.
+const RECORD_BYTES_MAX: usize = MEMORY_BYTES_CAP as usize + (1 << 20);
 /// A record begins with the lengths of its key and its value.
 const RECORD_HEAD_BYTES: usize = 8;
 
@@ -82,27 +79,7 @@ impl ReadError {
     }
 }
 
-/// Reads a shared file from the beginning, without using or moving its file offset.
-pub(super) struct FromStart<'a> {
-    file: &'a File,
-    at: u64,
-}
-
-impl<'a> FromStart<'a> {
-    pub(super) fn new(file: &'a File) -> Self {
-        FromStart { file, at: 0 }
-    }
-}
-
-impl Read for FromStart<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read_at(into, self.at)?;
-        self.at += read as u64;
-        Ok(read)
-    }
-}
-
-fn damaged<T>(why: impl Into<String>) -> Result<T, ReadError> {
+pub(super) fn damaged<T>(why: impl Into<String>) -> Result<T, ReadError> {
     Err(ReadError::Damaged(why.into()))
 }
 
@@ -149,14 +126,14 @@ impl<R: Read> Reader<R> {
     /// discard whatever the sink has received.
     pub(super) fn walk(mut self, sink: &mut impl Sink) -> Result<Summary, ReadError> {
         let mut blocks = BlockReader::new(self.header.id);
-        let mut parts = Parts::new(&self.header);
+        let mut sections = Sections::new(&self.header);
         let mut bytes = self.start;
         let footer: Footer = loop {
             let before = blocks.count();
             let (section, data) = blocks.read(&mut Counting { input: &mut self.input, bytes: &mut bytes })?;
-            parts.enter(section)?;
+            sections.enter(section)?;
             if section != Section::Footer {
-                parts.take(data, sink)?;
+                sections.take(data, sink)?;
                 continue;
             }
             let (footer, rest): (Footer, _) =
@@ -166,7 +143,7 @@ impl<R: Read> Reader<R> {
             }
             break footer;
         };
-        if parts.finish(&self.header)? != footer {
+        if sections.finish(&self.header)? != footer {
             return damaged("the content does not match the footer");
         }
         self.check_end(bytes)?;
@@ -213,7 +190,7 @@ impl<R: Read> Read for Counting<'_, R> {
 }
 
 /// Reassembles and validates the sections from their blocks.
-struct Parts {
+struct Sections {
     section: Section,
     /// The start of a record that continues in the next block.
     open: Vec<u8>,
@@ -233,16 +210,19 @@ struct Parts {
     blocks: u64,
 }
 
-impl Parts {
+impl Sections {
     fn new(header: &Header) -> Self {
+        let records = |(mount, has_store): (&MountHead, bool)| {
+            if has_store { [mount.keys, mount.idempotency_keys] } else { [0; 2] }
+        };
         let modules: Vec<_> = header.modules().map(|active| (active.bytes, active.digest)).collect();
-        Parts {
+        Sections {
             section: Section::Module,
             open: Vec::new(),
             last_key: None,
-            modules: modules.into_iter().rev().filter(|(bytes, _)| *bytes > 0).collect(),
+            modules: modules.into_iter().rev().collect(),
             module: blake3::Hasher::new(),
-            records: header.mounts.iter().map(|mount| [mount.keys, mount.idempotency_keys]).collect(),
+            records: header.mounts.iter().zip(header.has_stores()).map(records).collect(),
             mount: 0,
             taken: 0,
             pieces_bytes: 0,
@@ -294,11 +274,7 @@ impl Parts {
         let mut at = 0;
         while let Some(head) = buffer[at..].first_chunk::<RECORD_HEAD_BYTES>() {
             let (key_len, value_len) = (u32_at(head, 0) as usize, u32_at(head, 4) as usize);
-            let (key_max, value_max) = match self.section {
-                Section::Map => (KEY_BYTES_MAX, VALUE_BYTES_MAX),
-                _ => (IDEMPOTENCY_RECORD_KEY_BYTES_MAX, IDEMPOTENCY_RECORD_BYTES_MAX),
-            };
-            if key_len > key_max || value_len > value_max {
+            if key_len + value_len > RECORD_BYTES_MAX {
                 return damaged("a record exceeds the maximum size");
             }
             let Some(record) = buffer[at + RECORD_HEAD_BYTES..].get(..key_len + value_len) else { break };

@@ -8,6 +8,7 @@ use raftlet_program::{Compiler, LocalFault};
 use super::{Loaded, PiecesHead};
 use crate::idempotency::IdempotencyTable;
 use crate::module::deploy::{compile, warn_of_other_engine};
+use crate::module::shared_bytes::shared;
 use crate::{
     Activation, Active, Changes, ClusterSecret, ClusterState, ConsistentState, Installed, Mount, State, Upload, Uploads,
 };
@@ -15,14 +16,13 @@ use crate::{
 /// Builds the state that a snapshot holds. Compiles its modules unless they are in `active`, which may take seconds. An
 /// error is this machine's, because another node has run these modules.
 pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &[Arc<Mount>]) -> Result<ConsistentState, LocalFault> {
-    let Loaded { header, stores, modules, pieces } = loaded;
-    let mut modules = Bytes::from(modules);
+    let Loaded { header, stores, code, pieces } = loaded;
     let mut mounts = Vec::new();
     for (head, (map, records)) in header.mounts.into_iter().zip(stores) {
         let idempotency = IdempotencyTable::restore(records)
             .map_err(|e| LocalFault(format!("the snapshot's idempotency keys can't be read: {e}")))?;
-        let mut next = |activation: Activation| {
-            let module = modules.split_to(activation.bytes as usize);
+        let next = |activation: Activation| {
+            let module = shared(&activation.digest, code.get(&activation.digest).map_or(&[], |module| module));
             Active { activation, module }
         };
         let (new, previous) = (next(head.activation), head.previous.map(next));

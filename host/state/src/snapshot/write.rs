@@ -1,15 +1,29 @@
 //! Streams a snapshot to a writer: header, modules, uploads, store entries, idempotency records and footer. It buffers
 //! one block, whatever the state's size. `dir.rs` manages the files.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use bytes::Bytes;
+
 use super::block::{BlockWriter, DATA_BYTES_MAX, Section, checksum};
-use super::read::Sink;
+use super::pace::{Pace, SLICE_BYTES};
 use super::{END, Footer, Header, MAGIC, Summary};
 use crate::digest::Content;
+use crate::map::Map;
 use crate::{ConsistentState, Installed};
 
-pub(super) struct Writer<W> {
+/// What a snapshot's header describes. Cloning the parts of a state for it is cheap.
+#[derive(Default)]
+pub(super) struct Data {
+    /// By digest.
+    pub code: BTreeMap<[u8; 32], Bytes>,
+    pub pieces: Vec<Bytes>,
+    /// Each module's store and idempotency records.
+    pub stores: Vec<(Map, Map)>,
+}
+
+struct Writer<W> {
     out: Counted<W>,
     header: Header,
     blocks: BlockWriter,
@@ -39,7 +53,7 @@ impl<W: Write> Write for Counted<W> {
 }
 
 impl<W: Write> Writer<W> {
-    pub(super) fn new(out: W, header: Header) -> io::Result<Self> {
+    fn new(out: W, header: Header) -> io::Result<Self> {
         let mut out = Counted { out, bytes: 0 };
         let (version, encoded) = header.encode().map_err(io::Error::other)?;
         let mut start = Vec::from(MAGIC);
@@ -60,7 +74,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the footer and the trailer. Returns the output and a summary.
-    pub(super) fn finish(mut self) -> io::Result<(W, Summary)> {
+    fn finish(mut self) -> io::Result<(W, Summary)> {
         self.enter(Section::Footer)?;
         self.footer.blocks = self.blocks.count();
         self.footer.digest = self.digest.finish();
@@ -103,6 +117,12 @@ impl<W: Write> Writer<W> {
     }
 
     fn record(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
+        if self.section == Section::Map {
+            self.footer.keys += 1;
+            self.footer.bytes += (key.len() + value.len()) as u64;
+        } else {
+            self.footer.idempotency_keys += 1;
+        }
         self.put(&(key.len() as u32).to_le_bytes())?;
         self.put(&(value.len() as u32).to_le_bytes())?;
         self.put(key)?;
@@ -120,45 +140,52 @@ impl<W: Write> Writer<W> {
     }
 }
 
-impl<W: Write> Sink for Writer<W> {
-    fn module(&mut self, part: &[u8]) -> io::Result<()> {
-        self.enter(Section::Module)?;
-        self.put(part)
+impl Data {
+    pub(super) fn of(state: &ConsistentState) -> Data {
+        let mut data = Data::default();
+        for mount in &state.mounts {
+            let Installed { active, previous, .. } = &*mount.module;
+            let modules = std::iter::once(active).chain(previous);
+            data.code.extend(modules.map(|module| (module.activation.digest, module.module.clone())));
+            data.stores.push((mount.map.clone(), mount.idempotency.records().clone()));
+        }
+        data.pieces.extend(state.uploads.0.iter().flat_map(|upload| upload.chunks.iter().cloned()));
+        data
     }
 
-    fn pieces(&mut self, part: &[u8]) -> io::Result<()> {
-        self.enter(Section::Pieces)?;
-        self.put(part)
-    }
-
-    fn entry(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.enter(Section::Map)?;
-        self.footer.keys += 1;
-        self.footer.bytes += (key.len() + value.len()) as u64;
-        self.record(mount, key, value)
-    }
-
-    fn idempotency_record(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.enter(Section::Idempotency)?;
-        self.footer.idempotency_keys += 1;
-        self.record(mount, key, value)
+    /// Writes all that isn't in one of the header's parts.
+    pub(super) fn write<W: Write + Send>(&self, out: W, header: Header, pace: &mut Pace) -> io::Result<(W, Summary)> {
+        let code: Vec<&Bytes> = header.modules().filter_map(|module| self.code.get(&module.digest)).collect();
+        let stores: Vec<_> = self.stores.iter().enumerate().zip(header.has_stores()).filter(|(_, has)| *has).collect();
+        let mut writer = Writer::new(out, header)?;
+        code.into_iter().try_for_each(|module| writer.put(module))?;
+        writer.enter(Section::Pieces)?;
+        self.pieces.iter().try_for_each(|chunk| writer.put(chunk))?;
+        for section in [Section::Map, Section::Idempotency] {
+            writer.enter(section)?;
+            let mut records = stores.iter().flat_map(|((mount, (map, records)), _)| {
+                if section == Section::Map { map } else { records }.iter().map(|record| (*mount, record))
+            });
+            pace.run(|| {
+                let mut bytes = 0;
+                while bytes < SLICE_BYTES
+                    && let Some((mount, record)) = records.next()
+                {
+                    writer.record(mount, record.key(), record.value())?;
+                    bytes += record.size();
+                }
+                Ok(bytes)
+            })?;
+        }
+        writer.finish()
     }
 }
 
-/// Writes a whole state.
-pub(super) fn write_state<W: Write>(out: W, header: Header, state: &ConsistentState) -> io::Result<(W, Summary)> {
-    let mut writer = Writer::new(out, header)?;
-    for mount in &state.mounts {
-        let Installed { active, previous, .. } = &*mount.module;
-        std::iter::once(active).chain(previous).try_for_each(|active| writer.module(&active.module))?;
-    }
-    state.uploads.0.iter().flat_map(|upload| &upload.chunks).try_for_each(|chunk| writer.pieces(chunk))?;
-    for (at, mount) in state.mounts.iter().enumerate() {
-        mount.map.iter().try_for_each(|entry| writer.entry(at, entry.key(), entry.value()))?;
-    }
-    for (at, mount) in state.mounts.iter().enumerate() {
-        let records = mount.idempotency.records();
-        records.iter().try_for_each(|record| writer.idempotency_record(at, record.key(), record.value()))?;
-    }
-    writer.finish()
+/// Writes a whole state as one file without parts.
+pub(super) fn write_state<W: Write + Send>(
+    out: W,
+    header: Header,
+    state: &ConsistentState,
+) -> io::Result<(W, Summary)> {
+    Data::of(state).write(out, header, &mut Pace::none())
 }

@@ -10,7 +10,7 @@ mod cursor;
 mod packed;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 pub use builder::Builder;
 pub use cursor::{Ascending, Descending};
@@ -27,6 +27,17 @@ pub struct Map {
     root: Arc<Node>,
     len: u64,
     bytes: u64,
+}
+
+/// Recognizes a map that hasn't changed, without keeping its content alive. A write never changes a node in place while a
+/// `Weak` points to it.
+#[derive(Debug, Clone)]
+pub struct Version(Weak<Node>);
+
+impl PartialEq for Version {
+    fn eq(&self, other: &Version) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
 }
 
 // Each node has its own allocation already, so boxing a variant would only add an indirection to each lookup.
@@ -53,6 +64,10 @@ type Split = (Vec<u8>, Arc<Node>);
 impl Map {
     pub fn new() -> Self {
         Map { root: Arc::new(Node::Leaf(Packed::new())), len: 0, bytes: 0 }
+    }
+
+    pub fn version(&self) -> Version {
+        Version(Arc::downgrade(&self.root))
     }
 
     /// Number of keys.
@@ -287,12 +302,15 @@ fn insert(node: &mut Arc<Node>, entry: Entry<'_>, keep: impl FnOnce(Old<'_>)) ->
                 (false, None)
             }
             Err(at) => {
+                let is_ascending = at == usize::from(leaf.after_last);
                 leaf.insert(at, entry);
                 if leaf.len() <= NODE_MAX {
                     return (true, None);
                 }
-                // When keys are inserted in ascending order, keep the leaves full instead of half full.
-                let cut = if at == NODE_MAX { NODE_MAX } else { leaf.len() / 2 };
+                // When keys are inserted in ascending order, keep the leaves full instead of half full. If other keys follow
+                // them, split those off.
+                let is_run = at == NODE_MAX || is_ascending && at >= NODE_MAX / 2;
+                let cut = if is_run { NODE_MAX.min(at + 1) } else { leaf.len() / 2 };
                 (true, Some(split_leaf(leaf, cut)))
             }
         },

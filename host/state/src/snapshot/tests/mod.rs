@@ -5,6 +5,7 @@ mod dir;
 mod golden;
 mod install;
 mod latency;
+mod parts;
 mod round_trip;
 
 use std::sync::Arc;

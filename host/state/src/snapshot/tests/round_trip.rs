@@ -15,8 +15,8 @@ fn at_level(level: u32) -> ConsistentState {
     state
 }
 
-fn assert_same(state: &ConsistentState, loaded: &Loaded) {
-    let header = Header { id: loaded.header.id, ..Header::of(state).unwrap() };
+pub(super) fn assert_same(state: &ConsistentState, loaded: &Loaded) {
+    let header = Header { id: loaded.header.id, parts: loaded.header.parts.clone(), ..Header::of(state).unwrap() };
     assert_eq!(loaded.header, header);
     assert_eq!(loaded.stores.len(), state.mounts.len());
     for ((map, records), mount) in loaded.stores.iter().zip(&state.mounts) {
@@ -26,8 +26,7 @@ fn assert_same(state: &ConsistentState, loaded: &Loaded) {
     let of = |mount: &Arc<Mount>| {
         std::iter::once(&mount.module.active).chain(&mount.module.previous).cloned().collect::<Vec<_>>()
     };
-    let modules: Vec<u8> = state.mounts.iter().flat_map(of).flat_map(|active| active.module).collect();
-    assert_eq!(loaded.modules, modules);
+    state.mounts.iter().flat_map(of).for_each(|active| assert_eq!(loaded.module(&active.activation), active.module));
     let pieces: Vec<u8> = state.uploads.0.iter().flat_map(|pieces| pieces.chunks.concat()).collect();
     assert_eq!(loaded.pieces, pieces);
 }

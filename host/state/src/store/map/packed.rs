@@ -126,6 +126,8 @@ pub(super) struct Packed {
     /// Bytes of `bytes` that no slot points to.
     dead: usize,
     alone: Vec<Long>,
+    /// The index after the entry that was inserted last, to recognize ascending inserts.
+    pub after_last: u8,
 }
 
 /// The eight bytes after `skip`, as a number with the same order. Short keys are padded with zeros, so keys with equal
@@ -158,6 +160,7 @@ impl Packed {
             bytes: Vec::with_capacity(bytes),
             dead: 0,
             alone: Vec::new(),
+            after_last: 0,
         }
     }
 
@@ -210,6 +213,7 @@ impl Packed {
     pub(super) fn insert(&mut self, at: usize, entry: Entry<'_>) {
         let slot = self.store(entry);
         self.place(at, entry.key, slot);
+        self.after_last = at as u8 + 1;
     }
 
     fn place(&mut self, at: usize, key: &[u8], slot: Slot) {
@@ -317,6 +321,10 @@ impl Packed {
             return self.store_long(Long::new(entry));
         }
         let at = self.bytes.len() as u16;
+        if self.bytes.capacity() - self.bytes.len() < entry.size() as usize {
+            // Doubling would leave a quarter of the memory unused.
+            self.bytes.reserve_exact(entry.size() as usize + self.bytes.len() / 8);
+        }
         self.bytes.extend_from_slice(entry.key);
         self.bytes.extend_from_slice(entry.value);
         Slot { at, key: entry.key.len() as u16, value: entry.value.len() as u16 }

@@ -208,3 +208,16 @@ fn it_may_be_read_from_other_threads() {
     fn shared<T: Send + Sync>() {}
     shared::<Map>();
 }
+
+#[test]
+fn ascending_inserts_fill_their_leaves_even_before_other_keys() {
+    fn leaves(node: &Node) -> usize {
+        match node {
+            Node::Leaf(_) => 1,
+            Node::Branch(branch) => branch.children.iter().map(|child| leaves(child)).sum(),
+        }
+    }
+    let mut map = Map::from_iter([Entry::new(b"z", b"")]);
+    (0..100 * NODE_MAX as u32).for_each(|number| _ = map.insert(Entry::new(&number.to_be_bytes(), b"")));
+    assert!(leaves(&map.root) <= 102, "{}", leaves(&map.root));
+}

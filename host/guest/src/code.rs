@@ -1,0 +1,83 @@
+//! Compiled code. Modules with the same bytes share it, which saves memory, file descriptors and compilation, and lets
+//! them reuse each other's warm instance slots.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::component::EntryPoint;
+use super::inspect::Inspection;
+use super::module::ModuleError;
+
+static DESCRIPTORS: AtomicUsize = AtomicUsize::new(0);
+
+/// How many file descriptors the compiled code of this process holds: one for the initial image of each linear memory.
+pub fn descriptors() -> usize {
+    DESCRIPTORS.load(Relaxed)
+}
+
+pub(super) struct Code {
+    pub inspection: Inspection,
+    pub apply: EntryPoint,
+    pub query: EntryPoint,
+    pub level_min: u32,
+    /// Its name in the cache on disk.
+    pub cache_name: String,
+    pub _descriptors: Descriptors,
+}
+
+/// Counts towards [`descriptors`] until it is dropped.
+pub(super) struct Descriptors(usize);
+
+impl Descriptors {
+    pub fn new(count: usize) -> Descriptors {
+        DESCRIPTORS.fetch_add(count, Relaxed);
+        Descriptors(count)
+    }
+}
+
+impl Drop for Descriptors {
+    fn drop(&mut self) {
+        DESCRIPTORS.fetch_sub(self.0, Relaxed);
+    }
+}
+
+/// A module's digest, and whether it counts its call depth.
+type Key = ([u8; 32], bool);
+
+/// The code that is in use.
+#[derive(Default)]
+pub(super) struct LiveCode(Mutex<HashMap<Key, Slot>>);
+
+#[derive(Default)]
+struct Slot {
+    code: Weak<Code>,
+    /// Held during compilation, so that it happens once.
+    compiling: Arc<Mutex<()>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl LiveCode {
+    pub fn get_or_compile(
+        &self,
+        key: Key,
+        compile: impl FnOnce() -> Result<Code, ModuleError>,
+    ) -> Result<Arc<Code>, ModuleError> {
+        let compiling = lock(&self.0).entry(key).or_default().compiling.clone();
+        let _turn = lock(&compiling);
+        if let Some(code) = lock(&self.0).get(&key).and_then(|slot| slot.code.upgrade()) {
+            return Ok(code);
+        }
+        let compiled = compile().map(Arc::new);
+        let mut all = lock(&self.0);
+        all.retain(|_, slot| slot.code.strong_count() > 0 || Arc::strong_count(&slot.compiling) > 1);
+        compiled.inspect(|code| all.entry(key).or_default().code = Arc::downgrade(code))
+    }
+
+    pub fn cache_names(&self) -> HashSet<String> {
+        lock(&self.0).values().filter_map(|slot| Some(slot.code.upgrade()?.cache_name.clone())).collect()
+    }
+}
