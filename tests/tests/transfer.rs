@@ -94,6 +94,35 @@ fn a_node_that_was_down_for_too_long_gets_the_snapshot() {
     assert_values(&mut cluster.client(down), count);
 }
 
+#[test]
+fn a_snapshot_with_parts_is_transferred_reloaded_saved_and_restored() {
+    let mut cluster = start(3, &[]);
+    let (up, down) = cluster.leader_and_follower();
+    cluster.kill(down);
+    done(&["module", "deploy", "kv", "--at", "/idle", "--admin", &admin(&cluster, up)]);
+    let idle = vec![7; 400 << 10];
+    assert!(cluster.client(up).put("/idle/kv/large", &idle).expect("an answer").is_success());
+    let count = leave_behind(&cluster, down, up, 0);
+    let check = |mut client: Client| {
+        assert_values(&mut client, count);
+        assert!(client.get("/idle/kv/large").expect("an answer").body == idle);
+    };
+    assert!(!files(&cluster.data(up), |name| name.ends_with(".parts")).is_empty());
+    cluster.restart(down);
+    cluster.wait_said(down, 0, "is installed");
+    cluster.kill_all();
+    cluster.restart_all();
+    cluster.wait_converged();
+    cluster.ids().for_each(|id| check(cluster.client(id)));
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = text(&directory.path().join("all.snapshot"));
+    done(&["snapshot", "save", &file, "--admin", &admin(&cluster, up)]);
+    drop(cluster);
+    let mut launcher = Launcher::new(1);
+    launcher.start(&["--restore", &file]);
+    check(launcher.client(1));
+}
+
 #[cfg(debug_assertions)]
 #[test]
 fn an_interrupted_transfer_resumes() {
