@@ -3,6 +3,7 @@
 //!
 //! The threshold leaves a reserve, which small essential writes such as votes and commit metadata may still use.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::fs;
 use std::io;
@@ -242,7 +243,7 @@ fn is_near(state: &SpaceState, limits: &DiskConfig) -> bool {
 fn measure(dir: &Path, limits: &DiskConfig, was_low: bool) -> io::Result<SpaceState> {
     let disk = rustix::fs::statvfs(dir)?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let used_bytes = used(dir)?;
+    let used_bytes = used(dir, &mut HashSet::new())?;
     Ok(SpaceState { free_bytes, used_bytes, shortage: shortage(free_bytes, used_bytes, limits, was_low) })
 }
 
@@ -260,15 +261,17 @@ fn shortage(free_bytes: u64, used_bytes: u64, limits: &DiskConfig, was_low: bool
     None
 }
 
-/// The disk space that a directory's files use. Files that disappear during the scan are ignored.
-fn used(dir: &Path) -> io::Result<u64> {
+/// The disk space that a directory's files use. Files that disappear during the scan are ignored. `counted` has the
+/// devices and inodes of files with several hard links, such as reused parts of snapshots.
+fn used(dir: &Path, counted: &mut HashSet<(u64, u64)>) -> io::Result<u64> {
     /// The unit of `st_blocks`, whatever the file system's own blocks are (stat(3type)).
     const BLOCK_BYTES: u64 = 512;
     let mut bytes = 0;
     for file in fs::read_dir(dir)? {
         let meta = file.and_then(|file| Ok((file.metadata()?, file.path())));
         bytes += match meta {
-            Ok((meta, path)) if meta.is_dir() => used(&path).unwrap_or(0),
+            Ok((meta, path)) if meta.is_dir() => used(&path, counted).unwrap_or(0),
+            Ok((meta, _)) if meta.nlink() > 1 && !counted.insert((meta.dev(), meta.ino())) => 0,
             Ok((meta, _)) => meta.blocks() * BLOCK_BYTES,
             Err(e) if e.kind() == io::ErrorKind::NotFound => 0,
             Err(e) => return Err(e),
@@ -290,6 +293,16 @@ mod tests {
         assert!(low(9999, 3200, false) && low(9999, 3000, true) && !low(9999, 2999, true));
         let unlimited = DiskConfig { free_min_bytes: 0, quota_bytes: 0 };
         assert_eq!(shortage(0, u64::MAX, &unlimited, true), None);
+    }
+
+    #[test]
+    fn a_file_with_several_names_counts_once() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("deep")).unwrap();
+        fs::write(dir.path().join("part"), vec![1; 1 << 20]).unwrap();
+        fs::hard_link(dir.path().join("part"), dir.path().join("deep/part")).unwrap();
+        let limits = DiskConfig { free_min_bytes: 0, quota_bytes: 1 << 30 };
+        assert_eq!(measure(dir.path(), &limits, false).unwrap().used_bytes >> 20, 1);
     }
 
     #[tokio::test]

@@ -106,7 +106,8 @@ pub(super) async fn snapshot(node: Node, operator: Operator, module: Option<&str
         async move {
             node.pace(length).await;
             operator.check().map_err(|why| io::Error::other(why.detail))?;
-            tokio::task::spawn_blocking(move || read(length as usize, at)).await?
+            let piece = tokio::task::spawn_blocking(move || read(length as usize, at)).await?;
+            piece.inspect_err(|error| tracing::error!("a backup failed, because the snapshot can't be read: {error}"))
         }
     });
     Ok((headers, Body::from_stream(pieces)).into_response())

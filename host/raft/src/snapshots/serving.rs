@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Raft;
 use crate::network::message::{Message, PeerReply};
@@ -66,7 +66,7 @@ pub struct Serving {
     may_serve: MayServe,
     /// Set once Raft runs, so that it can be notified of new snapshots.
     raft: OnceLock<Raft>,
-    held: Mutex<HashMap<String, Held>>,
+    held: Arc<Mutex<HashMap<String, Held>>>,
     /// The snapshots that were recently verified because a peer reported them as damaged.
     rechecked: Mutex<HashMap<String, Instant>>,
 }
@@ -94,7 +94,7 @@ impl Serving {
             build_lock: Arc::default(),
             may_serve,
             raft: OnceLock::new(),
-            held: Mutex::default(),
+            held: Arc::default(),
             rechecked: Mutex::default(),
         })
     }
@@ -174,10 +174,12 @@ impl Serving {
 
     /// Keeps the file open, so that a transfer can finish even after newer snapshots have replaced it.
     pub fn hold(&self, file: SnapshotFile) {
-        let mut held = self.held.lock().expect("no code panics under this lock");
-        let now = Instant::now();
-        held.retain(|_, h| h.until > now);
-        held.insert(file_name(&file), Held { file, until: now + HELD });
+        let (name, until) = (file_name(&file), Instant::now() + HELD);
+        let before =
+            self.held.lock().expect("no code panics under this lock").insert(name.clone(), Held { file, until });
+        if before.is_none() {
+            tokio::spawn(release_when_unused(Arc::downgrade(&self.held), name));
+        }
     }
 
     fn find(&self, name: &str) -> Option<SnapshotFile> {
@@ -208,8 +210,13 @@ impl Serving {
             return Ok(Message::Answer(PeerReply::Refused(why)));
         }
         self.bandwidth.take(u64::from(bytes)).await;
-        let read = read_at(file, offset, bytes as usize).await?;
-        Ok(Message::Piece(read))
+        match read_at(file, offset, bytes as usize).await {
+            // A part is missing or truncated. The peer reports these zeros as damage, and the snapshot is then replaced.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Ok(Message::Piece(vec![0; bytes as usize].into()))
+            }
+            read => read.map(Message::Piece),
+        }
     }
 
     /// Waits until the bandwidth limit allows `bytes` of a backup to be sent.
@@ -264,8 +271,42 @@ impl Serving {
     }
 }
 
+/// Closes a held snapshot when its time is up. If it has been replaced, that frees its disk space.
+async fn release_when_unused(held: Weak<Mutex<HashMap<String, Held>>>, name: String) {
+    let extended_until = || {
+        let held = held.upgrade()?;
+        let mut held = held.lock().expect("no code panics under this lock");
+        let until = held.get(&name).map(|own| own.until).filter(|until| *until > Instant::now());
+        if until.is_none() {
+            held.remove(&name);
+        }
+        until
+    };
+    while let Some(until) = extended_until() {
+        sleep_until(until).await;
+    }
+}
+
 /// Reads exactly `bytes` at `offset`, on a blocking thread.
 pub async fn read_at(file: SnapshotFile, offset: u64, bytes: usize) -> io::Result<Bytes> {
     let read = tokio::task::spawn_blocking(move || file.file.read_exactly(bytes, offset));
     read.await.map_err(io::Error::other)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_snapshot_is_closed_when_it_has_been_unused_for_the_holding_time() {
+        let (open, started) = (Arc::new(tempfile::tempfile().unwrap()), Instant::now());
+        let file = SnapshotFile { meta: SnapshotMeta::default(), path: "a".into(), file: open.clone(), bytes: 0 };
+        let held = Arc::new(Mutex::new(HashMap::from([("a".to_owned(), Held { file, until: started + HELD })])));
+        let use_again = async {
+            sleep_until(started + HELD / 2).await;
+            held.lock().unwrap().get_mut("a").unwrap().until = Instant::now() + HELD;
+        };
+        tokio::join!(release_when_unused(Arc::downgrade(&held), "a".into()), use_again);
+        assert_eq!((started.elapsed(), Arc::strong_count(&open)), (HELD * 3 / 2, 1));
+    }
 }

@@ -263,6 +263,9 @@ impl Header {
             let digests: Vec<ModuleDigest>;
             ((header.retained, digests, header.parts), rest) = postcard::take_from_bytes(rest)?;
             header.mounts.iter_mut().zip(digests).for_each(|(mount, digest)| mount.digest = digest);
+        } else {
+            // From level 4 on, the level decides how the blocks are read. An older format must be read as 0.3.0 reads it.
+            header.level = header.level.min(3);
         }
         Ok((header, rest))
     }

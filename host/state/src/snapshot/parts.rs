@@ -101,16 +101,16 @@ impl Stored {
         part: Option<usize>,
         read: impl FnOnce(Reader<BufReader<Range<'_>>>) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
-        let open = |range| Reader::open(BufReader::with_capacity(BUFFER_BYTES, range));
+        fn open(range: Range<'_>) -> Result<Reader<BufReader<Range<'_>>>, ReadError> {
+            Reader::open(BufReader::with_capacity(BUFFER_BYTES, range))
+        }
         let Some(part) = part else { return read(open(Range { from: &*self.file, at: 0, end: self.ends[0] })?) };
-        let own = self.path_of(part).map(File::open).transpose();
         let read_part = || {
-            let own = match &own {
+            let own = match self.path_of(part).map(File::open).transpose() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return damaged("its file is missing"),
-                Err(error) => return Err(io::Error::new(error.kind(), error.to_string()).into()),
-                Ok(own) => own,
+                own => own?,
             };
-            let reader = open(match own {
+            let reader = open(match &own {
                 Some(own) => Range { from: own, at: 0, end: u64::MAX },
                 None => Range { from: &*self.file, at: self.ends[part], end: self.ends[part + 1] },
             })?;
@@ -211,15 +211,11 @@ impl ReadAt for Stored {
         let Some(path) = file.checked_sub(1).and_then(|part| self.path_of(part)) else {
             return self.file.read_at(&mut into[..length], offset);
         };
-        // The parts aren't kept open, because there may be thousands. A missing or short one reads as zeros, so that the
-        // receiver reports the damage.
-        match File::open(path).and_then(|own| own.read_at(&mut into[..length], offset - self.ends[file - 1])) {
+        // The parts aren't kept open, because there may be thousands.
+        match File::open(&path).and_then(|own| own.read_at(&mut into[..length], offset - self.ends[file - 1])) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(read @ 1..) => Ok(read),
-            _ => {
-                into[..length].fill(0);
-                Ok(length)
-            }
+            _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is missing or truncated", path.display()))),
         }
     }
 }

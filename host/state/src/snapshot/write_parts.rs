@@ -64,7 +64,8 @@ impl<'a> Plan<'a> {
             return plan;
         }
         let mut reusable = BTreeMap::new();
-        if let Some([newer, older]) = kept {
+        // A snapshot that came from a peer is a single file.
+        if let Some([newer, older]) = kept.filter(|[_, older]| older.path_of(0).is_some()) {
             let key = |part: &Part| if let Content::Code(digest) = part.content { digest } else { part.digest };
             reusable.extend(older.header.parts.iter().enumerate().map(|(at, part)| (key(part), at)));
             for part in &newer.header.parts {

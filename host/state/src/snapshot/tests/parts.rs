@@ -13,7 +13,7 @@ use raftlet_entry::{LEVEL, SnapshotFile};
 
 use super::round_trip::assert_same;
 use super::*;
-use crate::snapshot::{Content, SnapshotError, Snapshots, header, read_module, rewrite, verify};
+use crate::snapshot::{Content, Header, SnapshotError, Snapshots, header, read_module, rewrite, verify};
 use crate::testing::NoCompiler;
 
 const LARGE: usize = 300 << 10;
@@ -154,5 +154,29 @@ fn a_missing_or_foreign_part_makes_the_node_use_the_older_snapshot() {
         let snapshots = Snapshots::open(dir.path()).unwrap();
         let [kept] = &snapshots.kept()[..] else { panic!("only the older one is intact") };
         assert_same(&older, &snapshots.load(kept).unwrap());
+    }
+}
+
+#[test]
+fn a_backup_ends_with_an_error_at_a_missing_or_truncated_part() {
+    let damages: [fn(&Path); 2] = [|part| fs::remove_file(part).unwrap(), |part| fs::write(part, b"short").unwrap()];
+    for damage in damages {
+        let dir = tempfile::tempdir().unwrap();
+        let file = Snapshots::open(dir.path()).unwrap().build(&state()).unwrap();
+        damage(&parts_of(&file)[1]);
+        let error = file.file.read_exactly(file.bytes as usize, 0).map(drop).unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
+    }
+}
+
+/// Nodes of 0.3.0 read such a module backup too, and all nodes must decide alike.
+#[test]
+fn an_older_format_has_each_copy_of_the_code_whatever_level_it_claims() {
+    let mut header = Header::of(&state()).unwrap();
+    let (_, claims_level_4) = header.encode().unwrap();
+    header.level = 3;
+    for version in [2, 3] {
+        let (decoded, _) = Header::decode(version, &claims_level_4).unwrap();
+        assert_eq!(decoded.modules().count(), header.modules().count(), "version {version}");
     }
 }
