@@ -27,9 +27,6 @@ use super::reply::{self, Reply};
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Minimum interval between two executions. Changes within it are coalesced.
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
-/// After an execution, a subscription also pauses for twice as long as that took, but at most this long. An execution takes long
-/// if many subscribers were woken together, and the pause then leaves time for writes.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Minimum delay before a time-dependent query is executed again. The time that a query sees can lag this node's clock.
 const TIMED_DELAY_MIN: Duration = Duration::from_millis(50);
 
@@ -176,14 +173,12 @@ impl Subscription {
 
     /// Executes the query now.
     pub(super) async fn read(&mut self) -> Result<Current, Problem> {
-        let began = Instant::now();
+        self.not_before = Instant::now() + INTERVAL_MIN;
         let had_parts = self.parts.as_ref().is_some_and(|parts| !parts.is_empty());
         self.is_querying.store(true, Relaxed);
         // Boxed, so that an idle subscription doesn't hold the memory for a query's future.
         let followed = Box::pin(self.query()).await;
         self.is_querying.store(false, Relaxed);
-        let took = began.elapsed();
-        self.not_before = began + INTERVAL_MIN.max(took + PAUSE_MAX.min(2 * took));
         let Followed { answer, changed, .. } = followed?;
         (self.consistency, self.is_repeat) = (Consistency::Stale, true);
         let changes_at_ms = answer.reply.header(CHANGES_AT).and_then(|ms| ms.parse().ok());
