@@ -1,4 +1,4 @@
-// Generates the loads of `cargo xtask bench --ratios` that `raftlet bench` can't: values of varying size, writes to several etcd
+// Generates the loads of `cargo xtask bench` that `raftlet bench` can't: values of varying size, writes to several etcd
 // modules, and watches. It uses etcd's gRPC API, so the same command measures etcd and Raftlet.
 //
 //	go run ./load -writers 100 -connections 100 -modules 10 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
@@ -40,6 +40,8 @@ var (
 	bytesMax    = flag.Int("value-bytes-max", 100, "maximum size of a value")
 	watches     = flag.Int("watches", 0, "measure the fan-out to this many watches of one key, instead of writes")
 	streams     = flag.Int("streams", 1, "number of streams that the watches are spread over")
+	idle        = flag.Bool("idle", false, "give each watch its own key, print \"created\", and keep the watches open")
+	progress    = flag.Bool("progress", false, "ask for progress notifications")
 )
 
 func must[T any](value T, err error) T {
@@ -89,23 +91,51 @@ func write(ctx context.Context, pool []*grpc.ClientConn) float64 {
 	return float64(min(started.Load(), *writesMax)) / time.Since(start).Seconds()
 }
 
+// watch opens a stream and creates its share of the watches, one after the other.
+func watch(ctx context.Context, connection *grpc.ClientConn, key func() []byte) pb.Watch_WatchClient {
+	stream := must(pb.NewWatchClient(connection).Watch(ctx))
+	for range *watches / *streams {
+		create := &pb.WatchCreateRequest{Key: key(), ProgressNotify: *progress}
+		if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
+			log.Fatal(err)
+		}
+		response := must(stream.Recv())
+		for !response.Created && !response.Canceled { // a progress notification
+			response = must(stream.Recv())
+		}
+		if response.Canceled {
+			log.Fatalf("the watch was not created: %v", response)
+		}
+	}
+	return stream
+}
+
+// hold creates watches of keys that nobody writes, and never returns.
+func hold(ctx context.Context, pool []*grpc.ClientConn) {
+	var created sync.WaitGroup
+	created.Add(*streams)
+	for n := range *streams {
+		go func() {
+			stream := watch(ctx, pool[n%len(pool)], newKey)
+			created.Done()
+			for {
+				must(stream.Recv())
+			}
+		}()
+	}
+	created.Wait()
+	fmt.Println("created")
+	select {}
+}
+
 // fanOut writes one key, waits until all watches have received all writes, and returns the number of events per second.
 func fanOut(ctx context.Context, pool []*grpc.ClientConn) float64 {
 	key, perStream := newKey(), *watches / *streams
-	create := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}}}
 	var created, delivered sync.WaitGroup
 	created.Add(*streams)
 	for n := range *streams {
 		delivered.Go(func() {
-			stream := must(pb.NewWatchClient(pool[n%len(pool)]).Watch(ctx))
-			for range perStream {
-				if err := stream.Send(create); err != nil {
-					log.Fatal(err)
-				}
-				if response := must(stream.Recv()); !response.Created || response.Canceled {
-					log.Fatalf("the watch was not created: %v", response)
-				}
-			}
+			stream := watch(ctx, pool[n%len(pool)], func() []byte { return key })
 			created.Done()
 			for missing := perStream * watchedWrites; missing > 0; {
 				missing -= len(must(stream.Recv()).Events)
@@ -139,6 +169,9 @@ func main() {
 	pool := make([]*grpc.ClientConn, *connections)
 	for n := range pool {
 		pool[n] = connect(ctx, n)
+	}
+	if *idle {
+		hold(ctx, pool)
 	}
 	measure := write
 	if *watches > 0 {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use xshell::{Shell, cmd};
 
 use super::scenarios::Side;
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_WITHIN: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STOP_WITHIN: Duration = Duration::from_secs(15);
 const THREE: u16 = 3;
@@ -44,9 +45,7 @@ pub fn build_go(sh: &Shell, name: &str, package: &str) -> Result<PathBuf> {
 pub struct Process(Child);
 
 impl Process {
-    pub fn start(mut command: Command, log: &Path) -> Result<Process> {
-        let log = File::create(log)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    pub fn start(command: &mut Command) -> Result<Process> {
         Ok(Process(command.spawn().with_context(|| format!("{command:?}"))?))
     }
 
@@ -55,13 +54,27 @@ impl Process {
         drop(Command::new("kill").args([format!("-{name}"), self.0.id().to_string()]).status());
     }
 
-    /// Resident memory of the process or, for `raftlet cluster start`, of the nodes that it has started.
-    fn memory_bytes(&self) -> u64 {
+    /// The ID of the process or, for `raftlet cluster start`, those of the nodes that it has started.
+    fn nodes(&self) -> Vec<u32> {
         let pid = self.0.id();
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
         let children: Vec<u32> = children.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
-        if children.is_empty() { memory_bytes(pid) } else { children.into_iter().map(memory_bytes).sum() }
+        if children.is_empty() { vec![pid] } else { children }
     }
+}
+
+/// Sends the command's output to this file.
+pub fn log_to<'a>(command: &'a mut Command, file: &Path) -> Result<&'a mut Command> {
+    let log = File::create(file)?;
+    Ok(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log))
+}
+
+/// User and system time.
+fn cpu_time(pid: u32) -> Duration {
+    const TICK: Duration = Duration::from_millis(10);
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let after_name = stat.rsplit(") ").next().unwrap_or_default();
+    TICK * after_name.split(' ').skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum::<u32>()
 }
 
 fn memory_bytes(pid: u32) -> u64 {
@@ -105,7 +118,9 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
 }
 
 pub struct Cluster {
+    commands: Vec<Command>,
     processes: Vec<Process>,
+    ready_page: &'static str,
     directory: PathBuf,
     pub urls: Vec<String>,
 }
@@ -114,22 +129,19 @@ impl Cluster {
     /// Starts the cluster and waits until all nodes are ready. Returns None if its binary was not built.
     pub fn start(programs: &Programs, side: Side, home: &Path) -> Result<Option<Cluster>> {
         let directory = tempfile::Builder::new().prefix("cluster-").tempdir_in(home)?.keep();
-        let (processes, port, nodes, page) = match side {
+        let (mut commands, port, nodes, ready_page) = match side {
             Side::Raftlet { nodes, settings } => {
                 // `cluster start` derives the peer and admin ports from the client ports.
                 let port = free_ports(nodes)?;
                 let mut command = Command::new(&programs.raftlet);
                 command.args(["cluster", "start", "--nodes", &nodes.to_string(), "--port", &port.to_string(), "--dir"]);
                 command.arg(&directory).args(settings);
-                (vec![Process::start(command, &home.join(format!("raftlet-{port}.log")))?], port, nodes, "/_/ready")
+                (vec![command], port, nodes, "/_/ready")
             }
             Side::Etcd => {
                 let Some(etcd) = &programs.etcd else { return Ok(None) };
                 let port = free_ports(2 * THREE)?;
-                let nodes = (0..THREE).map(|node| etcd_node(etcd, &directory, port, node));
-                let log = |node: usize| home.join(format!("etcd-{node}.log"));
-                let nodes = nodes.enumerate().map(|(node, command)| Process::start(command, &log(node)));
-                (nodes.collect::<Result<_>>()?, port, THREE, "/health")
+                ((0..THREE).map(|node| etcd_node(etcd, &directory, port, node)).collect(), port, THREE, "/health")
             }
             Side::Baseline => {
                 let Some(baseline) = &programs.baseline else { return Ok(None) };
@@ -137,21 +149,41 @@ impl Cluster {
                 let node = |node: u16| {
                     let mut command = Command::new(baseline);
                     command.arg(format!("127.0.0.1:{}", port + node)).arg(directory.join(node.to_string()));
-                    Process::start(command, &home.join(format!("baseline-{node}.log")))
+                    command
                 };
-                ((0..THREE).map(node).collect::<Result<_>>()?, port, THREE, "/")
+                ((0..THREE).map(node).collect(), port, THREE, "/")
             }
         };
+        for (node, command) in (0..).zip(&mut commands) {
+            log_to(command, &home.join(format!("{}.log", port + node)))?;
+        }
         let urls = (0..nodes).map(|node| format!("http://127.0.0.1:{}", port + node)).collect();
-        let cluster = Cluster { processes, directory, urls };
-        for url in &cluster.urls {
+        let mut cluster = Cluster { commands, processes: Vec::new(), ready_page, directory, urls };
+        cluster.resume()?;
+        Ok(Some(cluster))
+    }
+
+    pub fn stop(&mut self) {
+        self.processes.clear();
+    }
+
+    /// Starts the stopped nodes with the data that they have, and waits until all are ready.
+    pub fn resume(&mut self) -> Result<()> {
+        self.processes = self.commands.iter_mut().map(Process::start).collect::<Result<_>>()?;
+        for url in &self.urls {
+            let page = format!("{url}{}", self.ready_page);
             let is_ready = || {
-                let ready = Command::new("curl").args(["-fsS", "-m", "1", &format!("{url}{page}")]).output();
+                let ready = Command::new("curl").args(["-fsS", "-m", "1", &page]).output();
                 ready.is_ok_and(|ready| ready.status.success())
             };
             wait_until(&format!("{url} is ready"), is_ready)?;
         }
-        Ok(Some(cluster))
+        Ok(())
+    }
+
+    /// HOST:PORT of each node.
+    pub fn addresses(&self) -> impl Iterator<Item = &str> {
+        self.urls.iter().map(|url| url.trim_start_matches("http://"))
     }
 
     pub fn deploy(&self, sh: &Shell, programs: &Programs, module: &Path, path: &str) -> Result<()> {
@@ -160,16 +192,21 @@ impl Cluster {
     }
 
     /// Deploys etcd modules with the host names `etcd-0.localhost`, `etcd-1.localhost` and so on.
-    pub fn deploy_etcd_modules(&self, sh: &Shell, programs: &Programs, count: u32) -> Result<()> {
+    pub fn deploy_etcd_modules(&self, sh: &Shell, programs: &Programs, numbers: Range<u32>) -> Result<()> {
         let (raftlet, directory) = (&programs.raftlet, &self.directory);
-        for name in (0..count).map(|number| format!("etcd-{number}")) {
+        for name in numbers.map(|number| format!("etcd-{number}")) {
             cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --dir {directory}").read()?;
         }
         Ok(())
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        self.processes.iter().map(Process::memory_bytes).sum()
+        self.processes.iter().flat_map(Process::nodes).map(memory_bytes).sum()
+    }
+
+    /// CPU time that all nodes have used together.
+    pub fn cpu_time(&self) -> Duration {
+        self.processes.iter().flat_map(Process::nodes).map(cpu_time).sum()
     }
 
     /// Disk space that all nodes use together.
@@ -192,5 +229,7 @@ fn etcd_node(binary: &Path, directory: &Path, port: u16, node: u16) -> Command {
     command.args(["--listen-client-urls", &client(node), "--advertise-client-urls", &client(node)]);
     // The largest scenario would reach the default quota of 2 GiB.
     command.args(["--quota-backend-bytes", "8589934592"]);
+    // Affects only watches that ask for progress notifications: see `costs.rs`.
+    command.args(["--watch-progress-notify-interval", "5s"]);
     command
 }

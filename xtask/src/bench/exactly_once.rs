@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use super::cluster::{Cluster, Process, Programs};
+use super::cluster::{Cluster, Process, Programs, log_to};
 use super::report::{grouped, median, median_and_range};
 use super::scenarios::THREE;
 
@@ -27,7 +27,7 @@ pub fn run(sh: &Shell, programs: &Programs, is_quick: bool) -> Result<()> {
         let mut command = Command::new(&programs.raftlet);
         command.args(["bench", "--keys=100000", "--duration=1d"]).args(flags);
         command.args(cluster.urls.iter().map(|url| format!("--url={url}")));
-        Process::start(command, &home.path().join(name)).inspect(|client| client.signal("STOP"))
+        Process::start(log_to(&mut command, &home.path().join(name))?).inspect(|client| client.signal("STOP"))
     };
     let clients = [start("exactly-once.log", &["--exactly-once"])?, start("plain.log", &[])?];
     let mut rates = [Vec::new(), Vec::new()];

@@ -2,10 +2,11 @@
 //! several interleaved rounds. Writes the last part of `docs/reference/benchmarks.md` and its charts.
 //!
 //! `scenarios.rs` defines the loads, `cluster.rs` starts the clusters, and `report.rs` and `charts.rs` present the results.
-//! `ratios.rs` measures the first table of the page. `exactly_once.rs` and `parallel.rs` compare Raftlet with itself.
+//! `ratios.rs` and `costs.rs` measure the first tables of the page. `exactly_once.rs` and `parallel.rs` compare Raftlet with itself.
 
 mod charts;
 mod cluster;
+mod costs;
 mod exactly_once;
 mod parallel;
 mod ratios;
@@ -35,6 +36,16 @@ pub struct Options {
     /// Measure and print only the table "Compared with etcd" of the benchmarks page
     #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
     ratios: bool,
+    /// Measure and print only the table "Resource costs" of the benchmarks page
+    #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
+    costs: bool,
+    /// With --costs, measure this Raftlet binary too, for example the last release
+    #[arg(long, value_name = "FILE", requires = "costs")]
+    against: Option<PathBuf>,
+    /// With --ratios or --costs, multiply the numbers of clients, watches and modules by this
+    #[arg(long, default_value_t = 1, requires = "table", conflicts_with_all = ["quick", "exactly_once", "parallel_modules"],
+        value_parser = clap::value_parser!(u8).range(1..))]
+    scale: u8,
     /// Compare only exactly-once writes with plain writes, for 15 minutes
     #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
     exactly_once: bool,
@@ -91,8 +102,12 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
         return parallel::run(sh, &programs, rounds, options.quick);
     }
     programs.etcd = cluster::build_etcd(sh)?;
+    let scale = if options.quick { 0.1 } else { options.scale.into() };
     if options.ratios {
-        return ratios::run(sh, &programs, rounds, options.quick);
+        return ratios::run(sh, &programs, rounds, scale);
+    }
+    if options.costs {
+        return costs::run(sh, &programs, options.against.as_deref(), rounds, scale);
     }
     programs.baseline = Some(baseline(sh)?);
     if programs.etcd.is_none() {

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,30 +16,25 @@ use crate::guests::OUT_DIR;
 
 const CLIENTS_PER_MODULE: usize = 32;
 
-struct Load {
+pub struct Load {
     name: &'static str,
     module: &'static str,
     path: &'static str,
     body: &'static str,
 }
 
-const LOADS: [Load; 2] = [
-    Load { name: "Rust, a million multiplications", module: "hostile", path: "/compute/1000000", body: "" },
-    Load { name: "JavaScript, a Hono handler", module: "todo-js", path: "/lists/a", body: r#"{"text":"a"}"# },
-];
+const RUST: Load =
+    Load { name: "Rust, a million multiplications", module: "hostile", path: "/compute/1000000", body: "" };
+pub const HONO: Load =
+    Load { name: "JavaScript, a Hono handler", module: "todo-js", path: "/lists/a", body: r#"{"text":"a"}"# };
 
 pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Result<()> {
     let duration = Duration::from_secs(if is_quick { 1 } else { 4 });
     println!("| Request | Two modules against one | One, requests per second | Two |\n|---|---|---|---|");
-    for load in LOADS {
+    for load in [RUST, HONO] {
         let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
         let cluster = Cluster::start(programs, ONE, home.path())?.context("Raftlet was not started")?;
-        let module = Path::new(OUT_DIR).join(load.module).with_extension("wasm");
-        ensure!(
-            module.exists(),
-            "{} is missing: run `cargo xtask guests` and `cargo xtask javascript`",
-            module.display()
-        );
+        let module = load.file()?;
         ["/a", "/b"].into_iter().try_for_each(|path| cluster.deploy(sh, programs, &module, path))?;
         let (mut one, mut two) = (Vec::new(), Vec::new());
         for round in 0..rounds {
@@ -56,8 +51,14 @@ pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Re
 }
 
 impl Load {
+    pub fn file(&self) -> Result<PathBuf> {
+        let file = Path::new(OUT_DIR).join(self.module).with_extension("wasm");
+        ensure!(file.exists(), "{} is missing: run `cargo xtask guests` and `cargo xtask javascript`", file.display());
+        Ok(file)
+    }
+
     /// Requests per second, of all these modules together.
-    fn rate(&self, url: &str, modules: &[&str], duration: Duration) -> Result<f64> {
+    pub fn rate(&self, url: &str, modules: &[&str], duration: Duration) -> Result<f64> {
         let (address, started) = (url.trim_start_matches("http://"), Instant::now());
         let requests = thread::scope(|scope| {
             let start = |module| scope.spawn(move || self.send_until(address, module, started + duration));

@@ -12,16 +12,6 @@ use super::cluster::{self, Cluster, Programs};
 use super::report::{Setup, grouped, median, median_and_range};
 use super::scenarios::{LIKE_ETCD, Side, THREE};
 
-/// The size of the loads.
-struct Scale {
-    duration_ms: u32,
-    modules: u32,
-    watches: u32,
-}
-
-const FULL: Scale = Scale { duration_ms: 4_000, modules: 100, watches: 1_000 };
-const QUICK: Scale = Scale { duration_ms: 400, modules: 10, watches: 100 };
-
 /// How the load reaches Raftlet. It always reaches etcd over gRPC.
 #[derive(Clone, Copy, PartialEq)]
 enum Protocol {
@@ -55,34 +45,42 @@ struct Row {
 /// A row's results in each round: those of Raftlet, then those of etcd.
 type Samples = [Vec<f64>; 2];
 
-fn rows(scale: &Scale) -> Vec<Row> {
+fn modules(scale: f64) -> u32 {
+    (10.0 * scale).ceil() as u32 * 10
+}
+
+/// `scale` multiplies the numbers of clients, modules and watches.
+fn rows(scale: f64) -> Vec<Row> {
     use Measure::{Latency, LoadRate, Rate};
     use Protocol::{Grpc, GrpcModules, PlainHttp, RustClient};
 
     let row =
         |load: &str, protocol, measure, flags: &str| Row { load: load.into(), protocol, measure, flags: flags.into() };
-    let writers = |protocol| row("50 writers", protocol, Rate, "--clients 50");
+    let scaled = |size: f64| (size * scale).ceil() as u32;
+    let (clients, modules, watches) = (scaled(50.0), modules(scale), scaled(50.0) * 20);
+    let writers = |protocol| row(&format!("{clients} writers"), protocol, Rate, &format!("--clients {clients}"));
     let one_writer = |protocol| row("One writer, median latency", protocol, Latency, "--clients 1");
-    let readers = |protocol| row("50 linearizable readers", protocol, Rate, "--clients 50 --read-percent 100");
-    let spread = |modules: u32| {
-        let load = format!("100 writers across {modules} etcd modules, against one etcd cluster");
-        row(&load, GrpcModules(modules), LoadRate, "-writers 100 -connections 100")
+    let reads = format!("--clients {clients} --read-percent 100");
+    let readers = |protocol| row(&format!("{clients} linearizable readers"), protocol, Rate, &reads);
+    let spread = |used: u32| {
+        let writers = grouped(modules.into());
+        let load = format!("{writers} writers across {} etcd modules, against one etcd cluster", grouped(used.into()));
+        row(&load, GrpcModules(used), LoadRate, &format!("-writers {modules} -connections {modules}"))
     };
     let fan_out = |streams: u32| {
-        let watches = scale.watches;
         let load = format!("Fan-out to {} watches on {} streams", grouped(watches.into()), grouped(streams.into()));
         row(&load, Grpc, LoadRate, &format!("-watches {watches} -streams {streams} -connections 20"))
     };
-    let large = "-writers 50 -value-bytes-min 4000 -value-bytes-max 8000 -writes-max 8000";
+    let large = format!("-writers {clients} -value-bytes-min 4000 -value-bytes-max 8000 -writes-max {}", clients * 160);
     vec![
         writers(Grpc),
-        row("50 writers, values of 4 to 8 kB", Grpc, LoadRate, large),
+        row(&format!("{clients} writers, values of 4 to 8 kB"), Grpc, LoadRate, &large),
         one_writer(Grpc),
         readers(Grpc),
-        spread(scale.modules / 10),
-        spread(scale.modules),
+        spread(modules / 10),
+        spread(modules),
         fan_out(20),
-        fan_out(scale.watches),
+        fan_out(watches),
         writers(PlainHttp),
         one_writer(PlainHttp),
         readers(PlainHttp),
@@ -91,17 +89,17 @@ fn rows(scale: &Scale) -> Vec<Row> {
 }
 
 /// Measures all rows, and prints the table.
-pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Result<()> {
-    let scale = if is_quick { QUICK } else { FULL };
+pub fn run(sh: &Shell, programs: &Programs, rounds: usize, scale: f64) -> Result<()> {
+    let duration_ms = (4_000.0 * scale.min(1.0)) as u32;
     let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
     let start = |side| Cluster::start(programs, side, home.path())?.context("--ratios needs Go, to build etcd");
     let etcd = start(Side::Etcd)?;
     let load = cluster::build_go(sh, "load", "./load")?;
     let (key_value, one_module, many_modules) = (start(THREE)?, start(LIKE_ETCD)?, start(THREE)?);
-    many_modules.deploy_etcd_modules(sh, programs, scale.modules)?;
+    many_modules.deploy_etcd_modules(sh, programs, 0..modules(scale))?;
 
-    let generators = Generators { sh, raftlet: &programs.raftlet, load: &load, duration_ms: scale.duration_ms };
-    let mut table: Vec<(Row, Samples)> = rows(&scale).into_iter().map(|row| (row, Samples::default())).collect();
+    let generators = Generators { sh, raftlet: &programs.raftlet, load: &load, duration_ms };
+    let mut table: Vec<(Row, Samples)> = rows(scale).into_iter().map(|row| (row, Samples::default())).collect();
     for round in 1..=rounds {
         for (row, [of_raftlet, of_etcd]) in &mut table {
             eprintln!("round {round} of {rounds}: {}, {}", row.load, row.protocol.name());
@@ -115,7 +113,7 @@ pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Re
                 systems.reverse();
             }
             for (cluster, protocol, samples) in systems {
-                samples.push(generators.measure(row, protocol, &cluster.urls)?);
+                samples.push(generators.measure(row, protocol, cluster)?);
             }
         }
     }
@@ -134,12 +132,12 @@ struct Generators<'a> {
 
 impl Generators<'_> {
     /// Runs a row's load once. Both generators exit with status 1 if a request fails, which ends the benchmark.
-    fn measure(&self, row: &Row, protocol: Protocol, urls: &[String]) -> Result<f64> {
+    fn measure(&self, row: &Row, protocol: Protocol, cluster: &Cluster) -> Result<f64> {
         let Generators { sh, raftlet, load, duration_ms } = self;
         let (flags, duration) = (row.flags.split(' '), format!("--duration={duration_ms}ms"));
         let command = if row.measure == Measure::LoadRate {
             let modules = if let Protocol::GrpcModules(count) = protocol { count } else { 0 }.to_string();
-            let addresses = urls.iter().map(|url| url.trim_start_matches("http://"));
+            let addresses = cluster.addresses();
             cmd!(sh, "{load} {duration} {flags...} -modules {modules} {addresses...}")
         } else {
             let client = match protocol {
@@ -147,7 +145,7 @@ impl Generators<'_> {
                 Protocol::PlainHttp => "--client=direct",
                 Protocol::RustClient => "--client=batched",
             };
-            let urls = urls.iter().map(|url| format!("--url={url}"));
+            let urls = cluster.urls.iter().map(|url| format!("--url={url}"));
             cmd!(sh, "{raftlet} bench --json {duration} {flags...} {client} {urls...}")
         };
         let output: serde_json::Value = serde_json::from_str(&command.read()?)?;
@@ -184,7 +182,7 @@ mod tests {
     #[test]
     fn a_ratio_compares_medians_and_is_above_one_if_raftlet_is_faster() {
         let samples = [vec![9_000.0, 2_000.0, 1_000.0], vec![1_000.0, 500.0, 1_100.0]];
-        let line = |measure| rows(&FULL).iter().find(|row| row.measure == measure).expect("a row").render(&samples);
+        let line = |measure| rows(1.0).iter().find(|row| row.measure == measure).expect("a row").render(&samples);
         let rate = "| 50 writers | etcd's gRPC API | 2.0× | 2,000/s (1,000 to 9,000) | 1,000/s (500 to 1,100) |";
         assert_eq!(line(Measure::Rate), rate);
         assert!(line(Measure::Latency).contains("| 0.5× | 2,000 µs "), "{}", line(Measure::Latency));
@@ -195,7 +193,7 @@ mod tests {
         let page = include_str!("../../../docs/reference/benchmarks.md");
         let table = page.lines().skip_while(|line| !line.starts_with("| Load | Protocol to Raftlet |")).skip(2);
         let published = table.take_while(|line| !line.is_empty()).map(|line| line.split(" | ").take(2).collect());
-        let measured = rows(&FULL).into_iter().map(|row| format!("| {}{}", row.load, row.protocol.name()));
+        let measured = rows(1.0).into_iter().map(|row| format!("| {}{}", row.load, row.protocol.name()));
         assert_eq!(published.collect::<Vec<String>>(), measured.collect::<Vec<_>>());
     }
 }
