@@ -46,7 +46,7 @@ const POOLS: [Pools; 3] = [
 /// Memory that stays resident in a slot between instances. Resetting it with a copy is cheaper than releasing it to the
 /// kernel and faulting it in again. It covers a Rust module's default 1 MiB stack and its data.
 const KEEP_RESIDENT_BYTES: usize = 2 << 20;
-/// How many unused slots stay resident. Each belongs to one module's code, and other code has to map it anew.
+/// How many unused slots stay resident. Each belongs to one module's code, and other code has to map it again.
 const WARM_SLOTS: u32 = 32;
 
 /// Maximum number of core instances in one component.
