@@ -15,9 +15,9 @@ use crate::{payload, wait};
 
 /// The default delay between a writer's writes. It limits the work of verification, which reads every write from every
 /// node.
-const PACE: Duration = Duration::from_millis(10);
+const PACE: Duration = Duration::from_millis(20);
 /// The delay for tests with many rounds, whose writes accumulate in one ledger.
-const SLOW_PACE: Duration = Duration::from_millis(25);
+const SLOW_PACE: Duration = Duration::from_millis(50);
 const READERS_PER_NODE: usize = 8;
 /// The response timeout, after which a writer tries another node.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);

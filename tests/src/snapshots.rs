@@ -19,7 +19,9 @@ pub const PROGRESS_WITHIN: Duration = wait::LONG;
 pub fn value(number: usize) -> Vec<u8> {
     let mut rng = fastrand::Rng::with_seed(number as u64);
     let mut value = format!("value {number} ").into_bytes();
-    value.resize_with(VALUE_BYTES, || rng.u8(..));
+    let name_bytes = value.len();
+    value.resize(VALUE_BYTES, 0);
+    rng.fill(&mut value[name_bytes..]);
     value
 }
 

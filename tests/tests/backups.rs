@@ -21,8 +21,9 @@ const IDENTITY: &str = "AGE-SECRET-KEY-1AVC2P4SK0NEK6EEW89EZX6TEK6XEYH5HCKJJJDHH
 const SLOW: Flow = Flow::Slow { latency: Duration::ZERO, bytes_per_second: 512 << 10 };
 
 fn value(number: u64) -> Vec<u8> {
-    let mut random = fastrand::Rng::with_seed(number);
-    std::iter::repeat_with(|| random.u8(..)).take(VALUE_BYTES).collect()
+    let mut value = vec![0; VALUE_BYTES];
+    fastrand::Rng::with_seed(number).fill(&mut value);
+    value
 }
 
 fn start() -> Cluster {

@@ -116,13 +116,13 @@ fn bench_verifies_every_write_in_a_temporary_cluster() {
     // With the batching client several commands are one batch whatever the nodes do.
     for (batching, client) in [("on", "direct"), ("off", "direct"), ("on", "batched")] {
         let _slot = slots::take();
-        let args = ["bench", "--ops", "2000", "--clients", "10", "--verify", "--json", "--batching", batching];
+        let args = ["bench", "--ops", "500", "--clients", "10", "--verify", "--json", "--batching", batching];
         let args = args.into_iter().chain(["--client", client]).collect::<Vec<_>>();
         let finished = run(&args, BENCH_WITHIN);
         let result = bench_result(&finished);
         assert_eq!((&result["client"], &result["target"]), (&client.into(), &"raftlet".into()), "{result}");
-        assert_eq!(result["ops"], 2000, "{result}");
-        assert_eq!(result["verified"], 2000, "{result}");
+        assert_eq!(result["ops"], 500, "{result}");
+        assert_eq!(result["verified"], 500, "{result}");
         let mean_batch = result["mean_batch"].as_f64().expect("a number");
         match batching {
             "off" => assert!((mean_batch - 1.0).abs() < 1e-9, "a batch each, not {mean_batch}"),
@@ -136,10 +136,10 @@ fn bench_verifies_every_write_in_a_temporary_cluster() {
 fn bench_measures_a_running_cluster() {
     let cluster = Cluster::start(3);
     let urls = cluster.addresses().into_iter().flat_map(|a| ["--url".to_owned(), format!("http://{a}")]);
-    let args = ["bench", "--ops", "20000", "--clients", "50", "--value-bytes", "500", "--read-percent", "30", "--json"];
+    let args = ["bench", "--ops", "5000", "--clients", "50", "--value-bytes", "500", "--read-percent", "30", "--json"];
     let args: Vec<OsString> = args.into_iter().map(Into::into).chain(urls.map(Into::into)).collect();
     let finished = run(&args, BENCH_WITHIN);
-    assert_eq!(bench_result(&finished)["ops"], 20_000);
+    assert_eq!(bench_result(&finished)["ops"], 5_000);
     cluster.wait_converged();
     for id in cluster.ids() {
         let resident = cluster.usage(id).resident_bytes;

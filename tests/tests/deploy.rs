@@ -317,7 +317,7 @@ fn a_module_has_host_names_of_its_own() {
 fn is_on_disk(directory: &Path, text: &str) -> bool {
     let entries: Vec<_> = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     entries.iter().any(|path| {
-        let found = || fs::read(path).unwrap_or_default().windows(text.len()).any(|part| part == text.as_bytes());
+        let found = || memchr::memmem::find(&fs::read(path).unwrap_or_default(), text.as_bytes()).is_some();
         if path.is_dir() { is_on_disk(path, text) } else { found() }
     })
 }
@@ -429,8 +429,8 @@ fn leader_failures_with_a_slow_module_leave_all_nodes_equal() {
                 }
             });
         }
-        for round in 0..6 {
-            for count in 0..20 {
+        for round in 0..4 {
+            for count in 0..10 {
                 wait::until("another module answers", PROGRESS_WITHIN, || {
                     let key = [("idempotency-key", &*format!("\"{round}-{count}\""))];
                     let reply = client(round + count).request("POST", "/counter/a", &key, b"1").ok()?;

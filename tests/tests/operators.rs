@@ -146,7 +146,7 @@ fn has(directory: &Path, bytes: &[u8]) -> bool {
         match path.is_dir() {
             true => has(&path, bytes),
             // It may be a file that the node has just replaced.
-            false => fs::read(&path).is_ok_and(|file| file.windows(bytes.len()).any(|part| part == bytes)),
+            false => fs::read(&path).is_ok_and(|file| memchr::memmem::find(&file, bytes).is_some()),
         }
     })
 }

@@ -75,7 +75,7 @@ fn token(cluster: &Cluster, name: &str, more: [&str; 2]) -> String {
 /// Whether a file of the directory has this.
 fn has(directory: &Path, text: &str) -> bool {
     std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path()).any(|path| {
-        let found = |bytes: Vec<u8>| bytes.windows(text.len()).any(|part| part == text.as_bytes());
+        let found = |bytes: Vec<u8>| memchr::memmem::find(&bytes, text.as_bytes()).is_some();
         if path.is_dir() { has(&path, text) } else { std::fs::read(&path).is_ok_and(found) }
     })
 }

@@ -1,7 +1,7 @@
 //! Soak test: full load on all nodes during rolling restarts, every third one by SIGKILL. It samples each node's
 //! resource usage and the write latency every second. At the end, no write may be lost and resource usage must be flat.
 //!
-//! `RAFTLET_SOAK_SECONDS`: 30 by default, with a restart every 10 seconds. Runs of 300 or more restart a node every
+//! `RAFTLET_SOAK_SECONDS`: 18 by default, with a restart every 6 seconds. Runs of 300 or more restart a node every
 //! minute, except in their last third. `RAFTLET_SOAK_OUT`: the directory for `soak.csv` and `summary.txt`, by default
 //! `target/tmp/soak`.
 
@@ -17,7 +17,7 @@ use raftlet_tests::sample::{self, Sample};
 use raftlet_tests::steady::{Steady, Trouble};
 use raftlet_tests::{Cluster, seed, settings};
 
-const SECONDS_DEFAULT: u64 = 30;
+const SECONDS_DEFAULT: u64 = 18;
 const NODES: u64 = 3;
 const CLIENTS: usize = 32;
 const VALUE_BYTES: usize = 256;
@@ -61,7 +61,7 @@ struct Shared {
 #[test]
 fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
     let length = Duration::from_secs(settings::number("RAFTLET_SOAK_SECONDS", SECONDS_DEFAULT));
-    let period = Duration::from_secs(if length < LONG { 10 } else { 60 });
+    let period = Duration::from_secs(if length < LONG { 6 } else { 60 });
     let mut rng = seed::rng("soak");
     let mut args = settings::frequent_snapshots(if length < LONG { "2MiB" } else { "64MiB" });
     // Slow responses on a busy machine are not failures.

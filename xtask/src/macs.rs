@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use crate::{proof, toolchain};
+use crate::toolchain;
 
 const TARGET: &str = "aarch64-apple-darwin";
 
@@ -11,9 +11,8 @@ pub fn check(sh: &Shell) -> Result<()> {
     toolchain::add_target(sh, TARGET).with_context(|| format!("there is no standard library for {TARGET}"))?;
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     cmd!(sh, "{cargo} check --locked --workspace --exclude xtask --exclude raftlet-tests --target {TARGET}")
-        // Its own directory, so that it doesn't hold cargo's lock while the tests are built.
-        .env("CARGO_TARGET_DIR", proof::target(sh).join("macs"))
-        .envs(toolchain::WITHOUT_C)
+        // For this target only, so that the macros and build scripts of the tests' build are reused.
+        .envs(toolchain::WITHOUT_C.map(|(name, program)| (format!("{name}_{TARGET}"), program)))
         .env("RUSTFLAGS", "-Dwarnings")
         .run()
         .context("the workspace doesn't compile for macOS")
