@@ -13,6 +13,7 @@ use super::authentication::Authenticator;
 use super::body::BodyBudget;
 use super::feed_parts::FeedParts;
 use super::problem::Problem;
+use super::shared_subscription::WaitingSubscriptions;
 use super::unread::Unread;
 
 pub(super) struct App {
@@ -22,6 +23,7 @@ pub(super) struct App {
     pub(super) metrics: HttpMetrics,
     pub(super) bodies: Arc<BodyBudget>,
     pub(super) unread: Arc<Unread>,
+    pub(super) waiting: WaitingSubscriptions,
     /// Permits for long-lived HTTP/2 streams: `connections_max` in total, across all connections.
     open: Arc<Semaphore>,
     /// Changes when the server shuts down.
@@ -38,7 +40,8 @@ impl App {
     ) -> Self {
         let unread = Unread::new(limits.replies_bytes_max, metrics.clone());
         let open = Arc::new(Semaphore::new(limits.connections_max.min(Semaphore::MAX_PERMITS)));
-        App { api, authenticator, limits, metrics, bodies: Arc::default(), unread, open, ending }
+        let (bodies, waiting) = Default::default();
+        App { api, authenticator, limits, metrics, bodies, unread, waiting, open, ending }
     }
 
     /// Whether the module at this path splits subscriptions into parts.

@@ -22,6 +22,7 @@ use super::authorization::Grant;
 use super::feed_parts::FeedParts;
 use super::problem::Problem;
 use super::reply::{self, Reply};
+use super::shared_subscription::{Position, Subscriber};
 use super::subscription::{self, Step, Subscription};
 
 /// A message from the client, which becomes the body of a request.
@@ -59,10 +60,19 @@ pub(super) struct BidiStream {
 }
 
 struct ActiveSubscription {
-    next: BoxFuture<'static, (Option<Result<Step, Problem>>, Subscription)>,
-    /// The feed's cursor, after everything that the client has been sent.
-    cursor: String,
-    is_querying: Arc<AtomicBool>,
+    next: BoxFuture<'static, Option<(Result<Step, Problem>, Subscriber)>>,
+    progress: Progress,
+}
+
+/// Where the feed stands, after everything that the client has been sent.
+enum Progress {
+    /// The subscription advances the stream's own parts, so no message may run while it queries.
+    Alone {
+        cursor: String,
+        is_querying: Arc<AtomicBool>,
+    },
+    Sharing(Arc<Position>),
+    Ended,
 }
 
 impl BidiStream {
@@ -105,10 +115,21 @@ impl BidiStream {
         self.subscription.is_some()
     }
 
-    pub(super) fn follow(&mut self, mut subscription: Subscription) {
-        let (cursor, is_querying) = (subscription.cursor().to_owned(), subscription.is_querying.clone());
-        let next = async move { (subscription.next().await, subscription) }.boxed();
-        self.subscription = Some(ActiveSubscription { next, cursor, is_querying });
+    pub(super) fn follow(&mut self, subscription: Subscription) {
+        self.continue_with(Subscriber::new(subscription));
+    }
+
+    fn continue_with(&mut self, subscriber: Subscriber) {
+        let progress = match &subscriber {
+            Subscriber::Alone(own) => {
+                // A client that has fallen behind a shared subscription gets new parts.
+                self.parts = own.parts().or(self.parts.take());
+                Progress::Alone { cursor: own.cursor().to_owned(), is_querying: own.is_querying.clone() }
+            }
+            Subscriber::Sharing { position, .. } => Progress::Sharing(position.clone()),
+            Subscriber::Ended => Progress::Ended,
+        };
+        self.subscription = Some(ActiveSubscription { next: subscriber.next().boxed(), progress });
     }
 
     /// The next response or update, or `None` at the end. The caller must stop after an error. Cancel-safe.
@@ -118,7 +139,13 @@ impl BidiStream {
             if self.is_over || messages.is_none() && running.is_none() && subscription.is_none() {
                 return None;
             }
-            let is_querying = subscription.as_ref().map(|subscription| subscription.is_querying.clone());
+            let is_querying = match subscription {
+                Some(ActiveSubscription { progress: Progress::Alone { is_querying, .. }, .. }) => {
+                    Some(is_querying.clone())
+                }
+                Some(ActiveSubscription { progress: Progress::Ended, .. }) => return None,
+                _ => None,
+            };
             let is_clients_turn = std::mem::take(&mut self.is_clients_turn);
             if is_clients_turn
                 && let Some(message) = messages.as_mut().and_then(|messages| messages.next().now_or_never())
@@ -143,18 +170,19 @@ impl BidiStream {
                     self.running = None;
                     if let Ok(reply) = &reply {
                         self.apply_cursor(reply);
+                        self.skip_older_update();
                     }
                     return Some(reply);
                 }
                 // Updates and messages take turns, so that neither starves the other.
-                Some((next, subscription)) = OptionFuture::from(subscription.as_mut().map(|subscription| &mut subscription.next)),
+                Some(next) = OptionFuture::from(subscription.as_mut().map(|subscription| &mut subscription.next)),
                     if running.is_none() =>
                 {
                     match next {
                         None => self.is_over = true,
-                        Some(Err(why)) => return Some(Err(why)),
-                        Some(Ok(step)) => {
-                            self.follow(subscription);
+                        Some((Err(why), _)) => return Some(Err(why)),
+                        Some((Ok(step), subscriber)) => {
+                            self.continue_with(subscriber);
                             (self.updated, self.is_clients_turn) = (Some(Instant::now()), true);
                             if let Step::Update(update) = step {
                                 return Some(Ok(update.reply));
@@ -197,6 +225,11 @@ impl BidiStream {
         self.last_query = reads.then(|| request.clone());
         request.headers.extend(self.key.take());
         request.headers.extend(self.cursor());
+        if let Some(ActiveSubscription { progress: Progress::Sharing(position), .. }) = &self.subscription
+            && let Some((parts, cursors)) = self.parts.as_ref().zip(position.parts.as_ref())
+        {
+            parts.restore(cursors);
+        }
         let (app, grant, parts) = (self.app.clone(), self.grant.clone(), self.parts.clone());
         let answer = async move {
             let path = request.path.clone();
@@ -218,10 +251,25 @@ impl BidiStream {
 
     /// The header with the subscription's cursor, if the module has requested it.
     fn cursor(&self) -> Option<Header> {
-        let subscription = self.subscription.as_ref()?;
+        let cursor = match &self.subscription.as_ref()?.progress {
+            Progress::Alone { cursor, .. } => cursor,
+            Progress::Sharing(position) => &position.request.query,
+            Progress::Ended => return None,
+        };
         let requested = self.app.api.request_headers(Some(&self.template.path))?;
-        let value = || subscription.cursor.clone().into_bytes();
+        let value = || cursor.clone().into_bytes();
         requested.iter().any(|name| name == FOLLOW).then(|| Header { name: FOLLOW.into(), value: value() })
+    }
+
+    /// An update must not be older than a response that was sent before it, but a shared subscription doesn't pause for
+    /// this client's requests.
+    fn skip_older_update(&mut self) {
+        if let Some(ActiveSubscription { progress: Progress::Sharing(position), .. }) = &self.subscription
+            && !self.app.waiting.has(position)
+        {
+            let alone = Subscription::at(&self.app, position, self.grant.clone());
+            self.continue_with(Subscriber::Alone(Box::new(alone)));
+        }
     }
 
     /// Switches the subscription to the response's cursor. An empty cursor ends the subscription.

@@ -68,6 +68,29 @@ impl FeedParts {
         self.lock().all.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.lock().all.len()
+    }
+
+    /// The name and the cursor of each part.
+    pub(super) fn cursors(&self) -> Vec<(String, String)> {
+        self.lock().all.iter().map(|(name, (cursor, _))| (name.clone(), cursor.clone())).collect()
+    }
+
+    /// Moves the parts out.
+    pub(super) fn take(&self) -> FeedParts {
+        let mut parts = self.lock();
+        let rest = Parts { recent: std::mem::take(&mut parts.recent), ..Parts::default() };
+        FeedParts(Mutex::new(std::mem::replace(&mut parts, rest)))
+    }
+
+    /// Replaces all parts. The new ones are due.
+    pub(super) fn restore(&self, cursors: &[(String, String)]) {
+        drop(self.take());
+        let mut parts = self.lock();
+        cursors.iter().for_each(|(name, cursor)| parts.set(FeedPart { name, cursor, ..FeedPart::default() }, None));
+    }
+
     pub(super) fn clear(&self) {
         *self.lock() = Parts::default();
     }

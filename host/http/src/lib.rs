@@ -35,6 +35,7 @@ mod request;
 mod route;
 mod route_pattern;
 mod server;
+mod shared_subscription;
 mod socket;
 mod status;
 mod stream;

@@ -19,6 +19,7 @@ use super::app::App;
 use super::authorization::Grant;
 use super::problem::Problem;
 use super::reply::{self, Reply};
+use super::shared_subscription::Subscriber;
 use super::subscription::{self, Current, Step, Subscription};
 use super::unread::BodyStream;
 
@@ -81,16 +82,13 @@ fn first_event(Current { reply, id }: Current) -> Bytes {
 }
 
 fn later(subscription: Subscription) -> impl Stream<Item = Bytes> + Send {
-    stream::unfold(subscription, |mut subscription| async move {
-        let next = loop {
-            match subscription.next().await? {
-                Ok(Step::Update(update)) => break event(&update.reply, &update.id),
-                Ok(Step::Nothing) => {}
-                Ok(Step::KeepAlive) => break Bytes::from_static(COMMENT),
-                Err(why) => break last_event(why),
-            }
-        };
-        Some((next, subscription))
+    stream::unfold(Subscriber::new(subscription), Subscriber::next).filter_map(|step| {
+        std::future::ready(match step {
+            Ok(Step::Update(update)) => Some(event(&update.reply, &update.id)),
+            Ok(Step::Nothing) => None,
+            Ok(Step::KeepAlive) => Some(Bytes::from_static(COMMENT)),
+            Err(why) => Some(last_event(why)),
+        })
     })
 }
 

@@ -11,7 +11,7 @@ use raftlet_machine::problems::{PROBLEMS, ProblemType};
 use raftlet_program::{Failure, Outcome, Refusal, RequestId};
 
 /// An error response from the host.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Problem {
     pub(super) status: StatusCode,
     kind: ProblemType,

@@ -17,6 +17,7 @@ use super::app::App;
 use super::authorization::Grant;
 use super::problem::Problem;
 use super::reply::{self, Answered};
+use super::shared_subscription::Subscriber;
 use super::subscription::{self, Step, Subscription};
 use super::{head, unread};
 
@@ -68,13 +69,15 @@ pub(super) async fn start(
     }
     let goes_on = reply.status().as_u16() < 400;
     let (head, first) = reply.into_parts();
-    let rest = stream::unfold(goes_on.then_some((subscription, listening)), |following| async move {
-        let (mut subscription, listening) = following?;
+    let rest = stream::unfold(goes_on.then(|| (Subscriber::new(subscription), listening)), |following| async move {
+        let (mut subscriber, listening) = following?;
         loop {
-            match subscription.next().await? {
+            let step;
+            (step, subscriber) = subscriber.next().await?;
+            match step {
                 Ok(Step::Update(update)) => {
                     let goes_on = update.reply.status().as_u16() < 400;
-                    return Some((update.reply.into_body(), goes_on.then_some((subscription, listening))));
+                    return Some((update.reply.into_body(), goes_on.then_some((subscriber, listening))));
                 }
                 Ok(_) => {}
                 // End the body with the problem document.

@@ -1,7 +1,7 @@
 //! A subscription: one client's query, executed again whenever its result may have changed, for as long as the client
 //! is authorized. Server-sent events, long polling, plain HTTP streams, WebSocket and gRPC only frame what
 //! [`Subscription::next`] returns. The node tracks what a result depends on, behind
-//! [`Api::follow`](super::api::Api::follow).
+//! [`Api::follow`](super::api::Api::follow). Equal subscriptions share their work (`shared_subscription.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -16,12 +16,13 @@ use raftlet_program::{Changed, CommandReply, Followed};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::api::Consistency;
+use super::api::{Client, Consistency};
 use super::app::App;
 use super::authorization::Grant;
 use super::feed_parts::FeedParts;
 use super::problem::Problem;
 use super::reply::{self, Reply};
+use super::shared_subscription::Position;
 
 /// After this long without a change, the client is authorized again and can be sent a keep-alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -29,14 +30,18 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Minimum delay before a time-dependent query is executed again. The time that a query sees can lag this node's clock.
 const TIMED_DELAY_MIN: Duration = Duration::from_millis(50);
+/// A subscription with more parts isn't shared, because its position would be copied for each event.
+const SHARED_PARTS_MAX: usize = 16;
 
 /// A response that the client doesn't have yet.
+#[derive(Clone)]
 pub(super) struct Update {
     pub(super) reply: Reply,
     pub(super) id: String,
 }
 
 /// The next event of a subscription.
+#[derive(Clone)]
 pub(super) enum Step {
     Update(Update),
     /// The client already has the response, or it contains only a cursor.
@@ -58,7 +63,9 @@ pub(super) struct Subscription {
     request: Request,
     /// The query string is a cursor that the module returned on this stream, so the module can trust it.
     is_trusted: bool,
-    grant: Grant,
+    client: Client,
+    /// `None` if the subscription is shared. Its clients are then authorized one by one.
+    grant: Option<Grant>,
     /// The ID of the last response that the client has.
     id: Option<String>,
     /// The consistency of the next execution. Only a linearizable read advances the clock that modules see.
@@ -90,7 +97,8 @@ impl Subscription {
             app,
             request,
             is_trusted: false,
-            grant,
+            client: grant.client.clone(),
+            grant: Some(grant),
             id,
             consistency,
             changed: None,
@@ -101,6 +109,40 @@ impl Subscription {
             is_last: false,
             ending,
         }
+    }
+
+    /// Continues from a position, beginning with a query.
+    pub(super) fn at(app: &Arc<App>, position: &Position, grant: Grant) -> Self {
+        let Position { request, is_trusted, id, parts, .. } = position;
+        let parts = parts.as_ref().map(|cursors| {
+            let parts = Arc::<FeedParts>::default();
+            parts.restore(cursors);
+            parts
+        });
+        let new = Subscription::new(app, (request.clone(), Consistency::Stale), grant, id.clone());
+        Subscription { is_trusted: *is_trusted, parts, is_repeat: true, ..new }
+    }
+
+    pub(super) fn position(&self) -> Position {
+        Position {
+            request: self.request.clone(),
+            host: self.client.host.clone(),
+            is_trusted: self.is_trusted,
+            id: self.id.clone(),
+            parts: self.parts.as_deref().map(FeedParts::cursors),
+        }
+    }
+
+    /// A first response is never shared, because it may contain something random, such as a token.
+    pub(super) fn may_be_shared(&self) -> bool {
+        self.is_repeat && !self.is_last && self.parts.as_ref().is_none_or(|parts| parts.len() <= SHARED_PARTS_MAX)
+    }
+
+    /// Separates the subscription from its client's authorization and from the rest of its stream.
+    pub(super) fn into_shared(mut self) -> (Arc<App>, Grant, Self) {
+        let grant = self.grant.take().expect("it isn't shared yet");
+        let parts = self.parts.map(|parts| Arc::new(parts.take()));
+        (self.app.clone(), grant, Subscription { parts, ..self })
     }
 
     /// Marks the query string as a cursor that the module has returned to this client.
@@ -119,6 +161,10 @@ impl Subscription {
         Subscription { not_before: updated + INTERVAL_MIN, changed: Some(std::future::ready(false).boxed()), ..self }
     }
 
+    pub(super) fn parts(&self) -> Option<Arc<FeedParts>> {
+        self.parts.clone()
+    }
+
     pub(super) fn is_last(&self) -> bool {
         self.is_last
     }
@@ -133,8 +179,14 @@ impl Subscription {
         if self.is_last {
             return None;
         }
+        let has_changed = self.change().await;
+        Some(self.step(has_changed).await)
+    }
+
+    /// The event that follows from the result of [`Subscription::change`].
+    pub(super) async fn step(&mut self, has_changed: Result<bool, Problem>) -> Result<Step, Problem> {
         let step = async {
-            if !self.change().await? {
+            if !has_changed? {
                 return Ok(Step::KeepAlive);
             }
             let Current { reply, id } = self.read().await?;
@@ -142,7 +194,11 @@ impl Subscription {
         };
         let step = step.await;
         self.is_last |= step.is_err();
-        Some(step)
+        step
+    }
+
+    fn authorize(&self) -> Result<(), Problem> {
+        self.grant.iter().try_for_each(|grant| self.app.check(grant, Some(&self.request.path)))
     }
 
     /// Waits until the result may have changed. Returns false after [`KEEP_ALIVE`], if the client is still authorized.
@@ -160,7 +216,7 @@ impl Subscription {
                 }
                 Some(()) = OptionFuture::from(self.parts.as_ref().map(|parts| parts.any_due())) => self.changed = None,
                 () = sleep(KEEP_ALIVE) => {
-                    self.app.check(&self.grant, Some(&self.request.path))?;
+                    self.authorize()?;
                     return Ok(false);
                 }
             }
@@ -232,9 +288,9 @@ impl Subscription {
             request
                 .headers
                 .splice(..0, again.into_iter().chain(given.as_ref().map(|(parts, given)| parts.header(given))));
-            let followed = self.app.api.follow(&self.grant.client, request, consistency, self.is_repeat).await;
+            let followed = self.app.api.follow(&self.client, request, consistency, self.is_repeat).await;
             let mut followed = followed.map_err(|refusal| Problem::query_refused(&refusal))?;
-            self.app.check(&self.grant, Some(&self.request.path))?;
+            self.authorize()?;
             self.app.check_parts(self.parts.as_deref(), &self.request.path)?;
             let Some((parts, mut selection)) = given else { return Ok(followed) };
             if selection.extend(&followed.answer.reply)? {

@@ -1,6 +1,8 @@
 // Watches checks watch streams against a model, on a seeded random history. It works against etcd too.
 //
-// Each stream creates and cancels hundreds of watches and requests progress, while keys are written. The invariants:
+// Each stream creates and cancels hundreds of watches and requests progress, while keys are written. Further
+// streams all send the same few messages, each at its own pace, so they keep joining and leaving shared subscriptions.
+// The invariants:
 //   - A watch gets exactly the events of its keys from its start revision on, in order, and none after it was canceled.
 //   - A progress notification comes after all events up to its revision, and before all later ones.
 //   - An ID is assigned once, and a duplicate is rejected.
@@ -22,7 +24,12 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-const keyCount = 60
+const (
+	keyCount = 60
+	// Per endpoint.
+	equalStreams = 6
+	equalSteps   = 15
+)
 
 type event struct {
 	revision int64
@@ -191,7 +198,7 @@ func write(kv pb.KVClient, rng *rand.Rand) (events []event) {
 }
 
 func main() {
-	endpoints := flag.String("endpoints", "", "addresses, separated by commas; each gets one stream")
+	endpoints := flag.String("endpoints", "", "addresses, separated by commas; each gets one busy stream")
 	seed := flag.Int64("seed", 1, "")
 	steps := flag.Int("steps", 300, "messages per stream")
 	flag.Parse()
@@ -199,23 +206,35 @@ func main() {
 	var kv pb.KVClient
 	for _, endpoint := range strings.Split(*endpoints, ",") {
 		connection := must(grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials())))
-		own := &stream{must(pb.NewWatchClient(connection).Watch(context.Background())), map[int64]*watch{}, make(chan *pb.WatchResponse, 1<<16)}
-		go func() {
-			for {
-				own.responses <- must(own.client.Recv())
-			}
-		}()
-		streams, kv = append(streams, own), pb.NewKVClient(connection)
+		for range 1 + equalStreams {
+			own := &stream{must(pb.NewWatchClient(connection).Watch(context.Background())), map[int64]*watch{}, make(chan *pb.WatchResponse, 1<<16)}
+			go func() {
+				for {
+					own.responses <- must(own.client.Recv())
+				}
+			}()
+			streams = append(streams, own)
+		}
+		kv = pb.NewKVClient(connection)
 	}
 	first := must(kv.DeleteRange(context.Background(), &pb.DeleteRangeRequest{Key: []byte(key(0)), RangeEnd: []byte(key(999))})).Header.Revision + 1
 	rng := rand.New(rand.NewSource(*seed))
 	var history []event
 	var acting sync.WaitGroup
-	for _, own := range streams {
+	equalSeed := rng.Int63()
+	for number, own := range streams {
 		rng := rand.New(rand.NewSource(rng.Int63()))
 		acting.Go(func() {
-			for range *steps {
-				own.act(rng, first)
+			if number%(1+equalStreams) == 0 {
+				for range *steps {
+					own.act(rng, first)
+				}
+				return
+			}
+			messages := rand.New(rand.NewSource(equalSeed))
+			for range equalSteps {
+				own.act(messages, first)
+				own.until(time.Duration(rng.Intn(200))*time.Millisecond, func(*pb.WatchResponse) bool { return false })
 			}
 		})
 	}

@@ -14,6 +14,7 @@ mod live;
 mod manual;
 mod protocols;
 mod replies;
+mod sharing;
 mod shutdown;
 mod stream;
 mod unread;
@@ -31,7 +32,7 @@ use bytes::Bytes;
 use raftlet_machine::{Batch, Header, Replies, Reply, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
 use super::{Admission, Api, Authenticator, Client, Consistency, Member, MemberRole, ModuleStatus, Server, Status};
@@ -56,6 +57,8 @@ pub(super) enum Behaviour {
     Replay(CommandReply),
     /// Echoes when the test lets it through the gate.
     Gate,
+    /// A feed of the numbers from 1 to this one. The query string is the last number that the client has.
+    Feed(watch::Receiver<u64>),
     Never,
 }
 
@@ -87,7 +90,7 @@ impl Node {
         self.inside.fetch_add(1, SeqCst);
         let _inside = Inside(&self.inside);
         let behaviour = self.behaviour.lock().unwrap().clone();
-        let body = request.body.clone();
+        let (body, after) = (request.body.clone(), request.query.parse::<u64>());
         self.seen.lock().unwrap().push((request, consistency));
         let echo = Reply { status: 200, content_type: "text/plain".into(), headers: vec![], body };
         let reply = match behaviour {
@@ -99,6 +102,13 @@ impl Node {
             Behaviour::Gate => {
                 self.gate.acquire().await.unwrap().forget();
                 module(echo)
+            }
+            Behaviour::Feed(length) => {
+                let length = *length.borrow();
+                let items: Vec<String> = (after.unwrap() + 1..=length).map(|item| item.to_string()).collect();
+                let status = if items.is_empty() { 204 } else { 200 };
+                let headers = vec![header(raftlet_machine::FOLLOW, &length.to_string())];
+                module(Reply { status, headers, body: items.join(" ").into(), ..echo })
             }
             Behaviour::Never => pending().await,
         };
@@ -172,13 +182,18 @@ impl Api for Node {
         consistency: Consistency,
         _: bool,
     ) -> Result<raftlet_program::Followed, Refusal> {
-        let changed = self.changed.clone();
+        let changed: raftlet_program::Changed = match self.behaviour.lock().unwrap().clone() {
+            Behaviour::Feed(mut length) => {
+                length.mark_unchanged();
+                Box::pin(async move { length.changed().await.unwrap() })
+            }
+            _ => {
+                let changed = self.changed.clone();
+                Box::pin(async move { changed.notified().await })
+            }
+        };
         let answer = self.answer(request, Some(consistency)).await?;
-        Ok(raftlet_program::Followed {
-            answer,
-            changed: Box::pin(async move { changed.notified().await }),
-            parts: Vec::new(),
-        })
+        Ok(raftlet_program::Followed { answer, changed, parts: Vec::new() })
     }
 
     async fn lost(&self) -> String {

@@ -1,0 +1,175 @@
+//! Lets equal subscriptions share their work, so that a change that thousands of clients wait for costs one wake-up and
+//! one query.
+//!
+//! A subscription's next event depends only on its [`Position`] and on the module's data. So clients at the same position
+//! await one future, which returns the event and the future of the following position. Two rules keep that invisible:
+//!
+//! - A client joins others only while they wait for a change. Their next query then sees a state that is at least as new
+//!   as any that the client has seen.
+//! - Each client is authorized separately, for each event.
+//!
+//! Nothing is queued for a slow client. If the others have moved on, it continues alone from its own position.
+
+use std::collections::HashMap;
+use std::hash::{Hash, Hasher};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
+use raftlet_machine::Request;
+use tokio::task::JoinSet;
+
+use super::app::App;
+use super::authorization::Grant;
+use super::problem::Problem;
+use super::subscription::{Step, Subscription};
+
+/// Everything that a subscription's next event depends on, apart from the module's data.
+#[derive(PartialEq, Eq)]
+pub(super) struct Position {
+    /// Includes the caller, if the module has asked for it, and the feed's cursor.
+    pub(super) request: Request,
+    /// The host name that the client has used, which the module may learn.
+    pub(super) host: Option<Arc<str>>,
+    pub(super) is_trusted: bool,
+    /// The ID of the last response that the client has.
+    pub(super) id: Option<String>,
+    /// The name and the cursor of each part. `None` if the stream doesn't support parts.
+    pub(super) parts: Option<Vec<(String, String)>>,
+}
+
+impl Hash for Position {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        let Request { path, query, headers, body, .. } = &self.request;
+        (path, query, body, &self.id, &self.parts).hash(hasher);
+        headers.iter().for_each(|header| header.value.hash(hasher));
+    }
+}
+
+type NextEvent = BoxFuture<'static, Arc<Event>>;
+
+pub(super) struct Event {
+    step: Result<Step, Problem>,
+    /// `None` if the subscription has ended.
+    successor: Option<Successor>,
+}
+
+/// The reference to the next event is weak. Otherwise a client that reads nothing would keep all later events in memory.
+struct Successor {
+    position: Arc<Position>,
+    next: WeakShared<NextEvent>,
+    /// Keeps `next` alive until the first client has taken it.
+    unclaimed: Mutex<Option<Shared<NextEvent>>>,
+}
+
+/// The subscriptions that are waiting for a change, and so can be joined.
+#[derive(Default)]
+pub(super) struct WaitingSubscriptions(Mutex<NextEvents>);
+
+type NextEvents = HashMap<Arc<Position>, WeakShared<NextEvent>>;
+
+impl WaitingSubscriptions {
+    /// Whether the query for this position's next event has yet to start.
+    pub(super) fn has(&self, position: &Arc<Position>) -> bool {
+        is_listed(&self.lock(), position)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, NextEvents> {
+        self.0.lock().expect("no code panics under this lock")
+    }
+}
+
+/// Compares addresses, because an equal position may have been listed since.
+fn is_listed(waiting: &NextEvents, position: &Arc<Position>) -> bool {
+    waiting.get_key_value(position).is_some_and(|(listed, _)| Arc::ptr_eq(listed, position))
+}
+
+/// An entry of [`WaitingSubscriptions`], which is removed on drop.
+struct Listing(Arc<App>, Arc<Position>);
+
+impl Drop for Listing {
+    fn drop(&mut self) {
+        let mut waiting = self.0.waiting.lock();
+        if is_listed(&waiting, &self.1) {
+            waiting.remove(&self.1);
+        }
+    }
+}
+
+/// One client's subscription, which is shared with equal ones whenever that is possible.
+pub(super) enum Subscriber {
+    Alone(Box<Subscription>),
+    Sharing { app: Arc<App>, grant: Grant, position: Arc<Position>, next: Shared<NextEvent> },
+    Ended,
+}
+
+impl Subscriber {
+    pub(super) fn new(subscription: Subscription) -> Subscriber {
+        if !subscription.may_be_shared() {
+            return Subscriber::Alone(Box::new(subscription));
+        }
+        let (app, grant, subscription) = subscription.into_shared();
+        let (position, next) = join(&app, subscription);
+        Subscriber::Sharing { app, grant, position, next }
+    }
+
+    /// Waits for the next event. Returns `None` after the end of a feed, or after an error.
+    pub(super) async fn next(self) -> Option<(Result<Step, Problem>, Subscriber)> {
+        let (app, grant, position, next) = match self {
+            Subscriber::Alone(mut subscription) => {
+                return Some((subscription.next().await?, Subscriber::new(*subscription)));
+            }
+            Subscriber::Sharing { app, grant, position, next } => (app, grant, position, next),
+            Subscriber::Ended => return None,
+        };
+        let event = next.await;
+        if let Err(why) = app.check(&grant, Some(&position.request.path)) {
+            return Some((Err(why), Subscriber::Ended));
+        }
+        let Some(Successor { position, next, unclaimed }) = &event.successor else {
+            return Some((event.step.clone(), Subscriber::Ended));
+        };
+        let unclaimed = unclaimed.lock().expect("no code panics under this lock").take();
+        let subscriber = match unclaimed.or_else(|| next.upgrade()) {
+            Some(next) => Subscriber::Sharing { app, grant, position: position.clone(), next },
+            None => Subscriber::Alone(Box::new(Subscription::at(&app, position, grant))),
+        };
+        Some((event.step.clone(), subscriber))
+    }
+}
+
+/// Returns the subscription's position and its next event, which is that of an equal subscription if one is waiting.
+fn join(app: &Arc<App>, subscription: Subscription) -> (Arc<Position>, Shared<NextEvent>) {
+    let position = Arc::new(subscription.position());
+    let mut waiting = app.waiting.lock();
+    if let Some((position, next)) = waiting.get_key_value(&position)
+        && let Some(next) = next.upgrade()
+    {
+        return (position.clone(), next);
+    }
+    let event = next_event(Listing(app.clone(), position.clone()), subscription);
+    // A task of its own, or each wake-up of the subscription would wake all its clients.
+    let in_task = async {
+        let mut task = JoinSet::new();
+        task.spawn(event);
+        task.join_next().await.expect("there is a task").expect("a subscription doesn't panic")
+    };
+    let next = in_task.boxed().shared();
+    // `insert` alone would keep the old key.
+    waiting.remove(&position);
+    waiting.insert(position.clone(), next.downgrade().expect("it hasn't been polled"));
+    (position, next)
+}
+
+async fn next_event(listing: Listing, mut subscription: Subscription) -> Arc<Event> {
+    let has_changed = subscription.change().await;
+    let app = listing.0.clone();
+    drop(listing);
+    let step = subscription.step(has_changed).await;
+    let successor = (!subscription.is_last()).then(|| {
+        let (position, next) = join(&app, subscription);
+        let weak = next.downgrade().expect("this handle hasn't been polled");
+        Successor { position, next: weak, unclaimed: Mutex::new(Some(next)) }
+    });
+    Arc::new(Event { step, successor })
+}
