@@ -213,6 +213,22 @@ fn a_paused_leader_serves_no_stale_read() {
     }
 }
 
+/// Among three voters, a follower's request confirms the leader. Among five it must not.
+#[test]
+fn a_leader_and_one_of_four_followers_serve_no_stale_read() {
+    let cluster = Cluster::start_with(5, Options { proxied: true, ..Default::default() });
+    let (old, follower) = cluster.leader_and_follower();
+    let majority: Vec<u64> = cluster.ids().filter(|id| ![old, follower].contains(id)).collect();
+    write_until_acknowledged(&cluster, follower, "/kv/x", b"old");
+    cluster.network().partition(&[old, follower], &majority);
+    let during = cluster.client(follower).get("/kv/x").expect("an answer");
+    assert!(during.refusal().is_some(), "{during}");
+    write_until_acknowledged(&cluster, majority[0], "/kv/x", b"new");
+    cluster.network().heal();
+    write_until_acknowledged(&cluster, follower, "/kv/y", b"");
+    assert_eq!(cluster.client(follower).get("/kv/x").expect("an answer").body, b"new");
+}
+
 #[test]
 fn a_slow_follower_catches_up() {
     let mut rng = seed::rng("a_slow_follower");

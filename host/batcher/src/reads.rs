@@ -7,6 +7,7 @@
 
 mod batches;
 mod fair_queue;
+mod gathering;
 mod large;
 mod read_index;
 mod sources;
@@ -25,6 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::batches::WaitingBatch;
+use self::gathering::Gathering;
 use self::large::LargeQueries;
 use self::read_index::ReadIndexes;
 use self::sources::{Shares, Sources, source};
@@ -92,6 +94,11 @@ struct ReadMode<P> {
 impl<P> ReadMode<P> {
     fn are_updates(&self) -> bool {
         self.is_followed && self.read_indexes.is_none()
+    }
+
+    /// Subscribers don't come back at once, and hooks are too slow to gain from larger rounds.
+    fn gathers(&self) -> bool {
+        !self.is_followed && !self.are_hooks
     }
 
     fn round_max(&self) -> usize {
@@ -260,7 +267,7 @@ async fn rounds<P: ReadPort>(
     let slots = Arc::new(Semaphore::new(if mode.are_updates() { UPDATE_ROUNDS_MAX } else { ROUNDS_MAX }));
     let confirming = Arc::new(Semaphore::new(1));
     let size = Arc::new(AtomicUsize::new(if mode.are_hooks { 1 } else { FIRST_ROUND_QUERIES.min(mode.round_max()) }));
-    let mut turns = Sources::default();
+    let (mut turns, gathering) = (Sources::default(), Arc::<Gathering>::default());
     loop {
         let slot = slots.clone().acquire_owned().await.expect("never closed");
         let turn = confirming.clone().acquire_owned().await.expect("never closed");
@@ -269,14 +276,28 @@ async fn rounds<P: ReadPort>(
             return;
         }
         arrived.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
+        if mode.gathers()
+            && turns.is_empty()
+            && let Some((expected, until)) = gathering.goal(arrived.len())
+        {
+            let fill = async {
+                while arrived.len() < expected && waiting.recv_many(&mut arrived, ROUND_QUERIES_MAX).await > 0 {}
+            };
+            let _ = tokio::time::timeout_at(until, fill).await;
+        }
         for query in arrived {
             turns.push(if mode.are_hooks { source(query.client) } else { Ipv4Addr::UNSPECIFIED.into() }, query);
         }
         let round = turns.take(size.load(Relaxed));
         metrics.read_rounds.inc();
-        let (port, size, queue, mode) = (port.clone(), size.clone(), queue.clone(), mode.clone());
+        gathering.begin(round.len());
+        let (port, size, queue, mode, gathering) =
+            (port.clone(), size.clone(), queue.clone(), mode.clone(), gathering.clone());
         tokio::spawn(async move {
-            for query in run_round(&port, (round, turn), &mode, &size).await {
+            let (began, count) = (Instant::now(), round.len());
+            let left = run_round(&port, (round, turn), &mode, &size).await;
+            gathering.end(count, began.elapsed());
+            for query in left {
                 if let Some(queue) = queue.upgrade() {
                     drop(queue.send(query));
                 }

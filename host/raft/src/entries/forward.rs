@@ -156,13 +156,19 @@ impl Forwarder {
     }
 
     /// Requests a read index. Returns `None` if the leader changed, is unreachable, or can't confirm its leadership.
-    pub async fn read_index(&self, to: Leader, watch: &mut watch::Receiver<Option<Leader>>) -> Option<u64> {
+    /// For `term`, see [`Message::ReadIndex`].
+    pub async fn read_index(
+        &self,
+        to: Leader,
+        term: Option<u64>,
+        watch: &mut watch::Receiver<Option<Leader>>,
+    ) -> Option<u64> {
         let (out, rounds) = self.connect(to).await.ok()?;
         let round = self.round.fetch_add(1, Relaxed);
         let (answered, answer) = oneshot::channel();
         rounds.lock().expect("no code panics under this lock").insert(round, answered);
         let _listed = Round(&rounds, round);
-        out.send(Message::ReadIndex { round }).await.ok()?;
+        out.send(Message::ReadIndex { round, term }).await.ok()?;
         tokio::select! {
             index = answer => index.ok().flatten(),
             _ = watch.changed() => None,

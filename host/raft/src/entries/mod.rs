@@ -6,5 +6,6 @@ mod fence;
 pub mod forward;
 pub mod proposals;
 pub mod proposed;
+pub(crate) mod read_index;
 pub mod received;
 pub mod rounds;

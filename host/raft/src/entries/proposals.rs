@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::ProgressResponder;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -20,6 +19,7 @@ use crate::entries::clock::{self, Clocks};
 use crate::entries::disks::Disks;
 use crate::entries::forward::Forwarder;
 use crate::entries::proposed::{InFlightProposals, Proposed};
+use crate::entries::read_index::{self, Follower};
 use crate::entries::received::{Received, Sent};
 use crate::entries::rounds::Rounds;
 use crate::members::identity::random;
@@ -273,14 +273,17 @@ impl Proposals {
         let mut watch = self.inner.leader.clone();
         let leader = *watch.borrow_and_update();
         match leader {
-            Some(Leader { here: true, .. }) => self.confirmed_index().await,
-            Some(leader) => self.inner.forwarder.read_index(leader, &mut watch).await,
+            Some(Leader { here: true, .. }) => self.confirmed_index(None).await,
+            Some(leader) => {
+                let term = read_index::followed_term(&self.inner.raft, leader.node).await;
+                self.inner.forwarder.read_index(leader, term, &mut watch).await
+            }
             None => None,
         }
     }
 
     /// The leader's side of [`Proposals::read_index`].
-    pub(crate) async fn confirmed_index(&self) -> Option<u64> {
+    pub(crate) async fn confirmed_index(&self, follower: Option<Follower>) -> Option<u64> {
         if self.clock_is_behind() {
             // Concurrent reads wait for the same tick.
             let _turn = self.inner.tick_lock.lock().await;
@@ -288,8 +291,7 @@ impl Proposals {
                 drop(timeout(TICK_WITHIN, self.tick()).await);
             }
         }
-        let (read, _) = self.inner.raft.get_read_log_id(ReadPolicy::ReadIndex).await.ok()?;
-        Some(read.log_id().index)
+        read_index::confirm(&self.inner.raft, follower).await
     }
 }
 

@@ -173,7 +173,7 @@ fn messages_have_the_released_bytes() {
     });
     let others = [
         Message::Nack { sequence: 300, term: 5, full: true },
-        Message::ReadIndex { round: 300 },
+        Message::ReadIndex { round: 300, term: None },
         Message::ReadFrom { round: 300, index: Some(301) },
         Message::ReadFrom { round: 300, index: None },
         Message::Ping,

@@ -54,6 +54,9 @@ pub enum Message {
     },
     ReadIndex {
         round: u64,
+        /// The term in which the sender still followed the receiver after its reads had arrived (`entries/read_index.rs`).
+        /// Leaders before 0.4.0 ignore it.
+        term: Option<u64>,
     },
     /// The response to [`Message::ReadIndex`]. `index` is `None` if the node couldn't confirm that it is the leader.
     ReadFrom {
@@ -218,7 +221,9 @@ impl Message {
                 out.push(FORWARD, [length_of(&head), head, f.bytes.clone()]);
             }
             Message::Nack { sequence, term, full } => out.push(NACK, [post(&(sequence, term, full))]),
-            Message::ReadIndex { round } => out.push(READ_INDEX, [post(round)]),
+            Message::ReadIndex { round, term } => {
+                out.push(READ_INDEX, [term.map_or_else(|| post(round), |term| post(&(round, term)))]);
+            }
             Message::Ping => out.push(PING, []),
             Message::Pong => out.push(PONG, []),
             Message::Piece(bytes) => out.push(PIECE, [bytes.clone()]),
@@ -246,7 +251,10 @@ impl Message {
                 let (sequence, term, full) = unpost(&body)?;
                 Message::Nack { sequence, term, full }
             }
-            READ_INDEX => Message::ReadIndex { round: unpost(&body)? },
+            READ_INDEX => match unpost(&body) {
+                Ok((round, term)) => Message::ReadIndex { round, term: Some(term) },
+                Err(_) => Message::ReadIndex { round: unpost(&body)?, term: None },
+            },
             READ_FROM => {
                 let (round, index) = unpost(&body)?;
                 Message::ReadFrom { round, index }

@@ -25,6 +25,7 @@ use crate::audit::Audit;
 use crate::contact::Contact;
 use crate::entries::clock::now_ms;
 use crate::entries::proposals::Proposals;
+use crate::entries::read_index::Follower;
 use crate::members::change::{Members, NotChanged};
 use crate::members::joining;
 use crate::network::frame::{FrameReader, FrameWriter, Outgoing};
@@ -259,10 +260,10 @@ async fn read_all(
                     }
                 }
             }
-            Message::ReadIndex { round } => {
+            Message::ReadIndex { round, term } => {
                 let (proposals, out) = (served.proposals.clone(), out.clone());
                 tasks.spawn(async move {
-                    let index = proposals.confirmed_index().await;
+                    let index = proposals.confirmed_index(term.map(|term| Follower { node: caller.node, term })).await;
                     let _ = out.send(Message::ReadFrom { round, index }).await;
                 });
             }
