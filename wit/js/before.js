@@ -141,8 +141,8 @@ function unwrapped(request, made) {
  * @type {(before: Before | undefined, machine: Machine, request: HostRequest, one: One) => HostReply | Promise<HostReply>}
  */
 export function prepared(before, machine, request, one) {
-  const isQuery = ['GET', 'HEAD'].includes(request.method);
   if (!before) return one(machine, request);
+  const isQuery = ['GET', 'HEAD'].includes(request.method);
   const steps = Object.entries(before).filter(([, hook]) => !isQuery || forAllMethods.has(hook));
   if (evades(steps.map(([path]) => path), request, machine)) return one({ fetch: () => new Response('not found', { status: 404 }) }, request);
   const step = steps.find(([path]) => fits(path, request.path));

@@ -38,11 +38,9 @@ const contextOf = ({ name, version, main, level }, prelude) =>
     outfile: 'module.js',
     sourcemap: 'external',
     sourcesContent: false,
-    // Async functions are compiled to generators: see engine.js.
+    // Async functions are compiled to generators: see promise.js.
     supported: { 'async-await': false, 'async-generator': false, 'for-await': false },
     inject: [resolve(sdk, 'url.js')],
-    // The promise polyfill reads `setTimeout` when it is loaded.
-    banner: { js: 'globalThis.setTimeout = undefined;' },
     logLevel: 'warning',
     logOverride: { 'import-is-undefined': 'silent' },
     alias: { 'raftlet-app': resolve(main) },
@@ -68,7 +66,7 @@ async function usesSubtle(code) {
 function positionsOf({ sources, mappings }) {
   const files = sources.map((source) => {
     const name = relative('.', decodeURIComponent(source.replace(/%(?![\da-f]{2})/gi, '%25'))).replaceAll(sep, '/');
-    const isSdk = dirname(resolve(name)) === sdk || name.includes('<') || /node_modules\/(promise-polyfill|core-js)/.test(name);
+    const isSdk = dirname(resolve(name)) === sdk || name.includes('<') || /node_modules\/core-js/.test(name);
     const inPackage = name.lastIndexOf('node_modules/');
     return isSdk ? { name: '' } : inPackage < 0 ? { name, isAuthors: true } : { name: name.slice(inPackage) };
   });
@@ -118,7 +116,9 @@ export class Bundler {
     const positions = positionsOf(JSON.parse(map));
     // Hono doesn't reveal whether the module has replaced its handler for unknown paths. Its own doc comments show such a call.
     const hasNotFound = /^(?! *\* ).*\.notFound\((?!\))/m.test(text);
-    // This adds no line, so the positions stay valid.
+    // These changes add no line, so the positions stay valid. esbuild's helper for async functions makes five closures per call,
+    // so it is used only if a package has replaced `Promise`.
+    text = text.replace('var __async = ', 'var __async = (self, values, start) => (Promise._callAsync ?? __anyAsync)(self, values, start), __anyAsync = ');
     const source = `const RAFTLET_HAS_NOT_FOUND = ${hasNotFound}, RAFTLET_POSITIONS = ${JSON.stringify(positions)};${text}`;
     return { source, contract, positions, importsCrypto };
   }

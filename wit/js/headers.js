@@ -7,7 +7,7 @@ export const isToken = (/** @type {string} */ text) => TOKEN.test(text);
 
 /** @type {(name: unknown) => string} */
 function keyOf(name) {
-  if (name === 'content-type') return name;
+  if (name === 'content-type' || name === 'Content-Type') return 'content-type';
   const text = String(name);
   if (!TOKEN.test(text)) throw new TypeError(`${JSON.stringify(text)} is not a valid header name`);
   return text.toLowerCase();
@@ -35,7 +35,12 @@ export class Headers {
     this._list = init instanceof Headers ? init._list.slice() : [];
     if (init === undefined || init === null || init instanceof Headers) return;
     if (typeof init !== 'object') throw new TypeError('headers must be an object or a list of pairs');
-    for (const pair of typeof init[Symbol.iterator] === 'function' ? init : Object.entries(init)) {
+    if (typeof init[Symbol.iterator] !== 'function') {
+      const names = Object.keys(init);
+      for (let at = 0; at < names.length; at++) this.append(names[at], init[names[at]]);
+      return;
+    }
+    for (const pair of init) {
       if (typeof pair !== 'object' || pair?.length !== 2) throw new TypeError('a header must be a pair of a name and a value');
       this.append(pair[0], pair[1]);
     }

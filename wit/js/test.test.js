@@ -197,7 +197,7 @@ test('a part that fails is undone alone', async () => {
 
 test('a POST that only reads has its body', async () => {
   const echo = { fetch: async (request) => new Response(await request.text()) };
-  const host = { headersOf: (response) => [...response.headers], bodyOf: (response) => response.text() };
+  const host = { requestOf: (url, init) => new Request(url, init), headersOf: (response) => [...response.headers], bodyOf: (response) => response.text() };
   const request = { position: 0, method: 'POST', path: '/search', query: '', headers: [], body: new TextEncoder().encode('words') };
   const { body } = await answer(echo, host, { timeMs: 0n, seed: 0n, firstCommand: 0n }, request, false);
   assert.equal(body, 'words');

@@ -1,7 +1,7 @@
 // Converts stored values and migration cursors to JSON, and rejects those whose content `JSON.stringify` would silently lose.
 
-/** What such a value leaves in the JSON: for a number, for an object with hidden content, and for a module's promise. */
-const TRACES = ['null', '{}', '{"_state":'];
+/** What such a value leaves in the JSON: for a number, and for an object with hidden content. */
+const TRACES = ['null', '{}'];
 /** @type {[types: RegExp, advice: string][]} */
 const ADVICE = [
   [/^Map$/, 'convert it with Object.fromEntries'],

@@ -138,6 +138,7 @@ const JS_SDK: &Files = &[
     ("positions.js", include_str!("../../sdk/js/positions.js")),
     ("primitives.js", include_str!("../../sdk/js/primitives.js")),
     ("problem.js", include_str!("../../sdk/js/problem.js")),
+    ("promise.js", include_str!("../../sdk/js/promise.js")),
     ("rate-limit.js", include_str!("../../sdk/js/rate-limit.js")),
     ("register.js", include_str!("../../sdk/js/register.js")),
     ("routes.js", include_str!("../../sdk/js/routes.js")),
