@@ -249,8 +249,7 @@ fn a_full_module_can_be_emptied_and_the_others_notice_nothing() {
 
 /// Whether a file in this directory has these bytes.
 fn is_stored(directory: &Path, text: &str) -> bool {
-    let has =
-        |path: &Path| fs::read(path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text.as_bytes()).is_some());
+    let has = |path: &Path| fs::read(path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text.as_bytes()).is_some());
     let mut directories: Vec<PathBuf> = vec![directory.into()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).expect("it is there").flatten() {

@@ -39,9 +39,14 @@ impl Deployer {
             };
             let wait = next.time_ms.saturating_sub(self.consensus.proposals.time_ms());
             if wait > 0 {
-                let is_earlier = |place| place != Some(next);
-                let changed = view.wait_for(|state| is_earlier(state.next_due()));
-                drop(timeout(Duration::from_millis(wait).max(POLL_INTERVAL), changed).await);
+                // Finding the next request looks into every module, so don't do that for every applied entry.
+                let changed = async {
+                    sleep(POLL_INTERVAL).await;
+                    view.changed().await
+                };
+                if let Ok(Err(_)) = timeout(Duration::from_millis(wait).max(POLL_INTERVAL), changed).await {
+                    return;
+                }
                 continue;
             }
             let began = Instant::now();

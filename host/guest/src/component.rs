@@ -140,7 +140,7 @@ impl From<WasmDescription> for Description {
         let limit = |limit: WasmRoute| Some((limit.path, limit.summary.parse().ok()?));
         let limits = limits.into_iter().filter_map(limit).collect();
         let steps = steps.into_iter().map(|step| step.path).collect();
-        let routes = routes.into_iter().map(route).collect();
+        let routes = routes.into_iter().map(route).collect::<Vec<_>>().into();
         let request_headers = request_headers.iter().map(|name| name.to_ascii_lowercase()).collect();
         Description { name, version, schema, routes, steps, limits, words, request_headers, ..Description::default() }
     }

@@ -29,6 +29,7 @@ use super::bidi_stream::{BidiStream, Message};
 use super::body::{BodyBudget, BodyError, Charge, Pace};
 use super::problem::{DEADLINE_EXCEEDED, Problem, UNIMPLEMENTED, code};
 use super::reply::{self, Answered, Reply};
+use super::unread::BodyStream;
 use super::{head, request};
 
 const CONTENT: &str = "application/grpc";
@@ -191,7 +192,13 @@ pub(super) async fn answer(
                 call.permit = permit.map_err(|why| if reads { why } else { why.after_command() })?;
                 Some(first)
             }
-            first => Some(first),
+            Part::Messages(message, rest) => {
+                let status = status(OK, "");
+                call.counted.end(&status);
+                let frames = [Some(Frame::data(message)), rest.map(Frame::data), Some(Frame::trailers(status))];
+                return Ok(with_frames(parts, stream::iter(frames.into_iter().flatten()).boxed()));
+            }
+            Part::Nothing => None,
         }
     } else {
         None
@@ -215,9 +222,13 @@ pub(super) async fn answer(
             }
         }
     });
-    let mut reply = Response::new(frames.boxed());
+    Ok(with_frames(parts, frames.boxed()))
+}
+
+fn with_frames(parts: &Parts, frames: BodyStream) -> Answered {
+    let mut reply = Response::new(frames);
     reply.headers_mut().extend(own_headers(parts));
-    Ok(Answered::Stream(reply))
+    Answered::Stream(reply)
 }
 
 /// The response to a call that is rejected before it starts.

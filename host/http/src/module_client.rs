@@ -227,7 +227,7 @@ pub(super) fn page(app: &App, parts: &Parts, grant: &Grant, is_head: bool) -> Op
     let modules = app.api.status(scope).modules;
     let module = modules.into_iter().find(|other| other.path.trim_end_matches('/') == module)?;
     // A module that isn't at `/` can serve this path itself.
-    if module.routes.iter().any(|route| route.path.split('?').next() == Some(PATH)) {
+    if module.routes.iter().any(|route| route.pattern() == PATH) {
         return None;
     }
     let text = source(Language::JavaScript, &module.name, &module.version, &module.routes)?;

@@ -8,6 +8,7 @@ mod limits;
 mod outcome;
 mod program;
 mod read_set;
+mod routes;
 pub mod schedule;
 mod secret;
 mod step;
@@ -22,9 +23,10 @@ pub use outcome::{
 };
 pub use program::{
     Applied, Compiler, Context, Declared, Description, KeptBatch, LocalFault, Migrated, PREFIX, Program, QueryBounds,
-    Route, STACK_BYTES, Settings, ValidBatch,
+    STACK_BYTES, Settings, ValidBatch,
 };
 pub use read_set::{Observed, ReadSet, ReadSets, RecordedReads, Span};
+pub use routes::{Route, Routes};
 pub use secret::{Randomness, Secret, Secrets};
 pub use step::{Cause, MaintenanceCall, Progress, RecordChange, StepContext, Stepped, Table};
 pub use store::{CommandStore, KeyRange, Order, ReadStore, head};

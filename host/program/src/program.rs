@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftlet_machine::{ArchivedBatch, Batch, InvalidArchive};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 
 use crate::{
-    BatchReplies, CommandStore, Limits, MaintenanceCall, Progress, ReadStore, RecordChange, RequestId, Secrets,
+    BatchReplies, CommandStore, Limits, MaintenanceCall, Progress, ReadStore, RecordChange, RequestId, Routes, Secrets,
     StepContext, Stepped, Table,
 };
 
@@ -180,7 +178,7 @@ pub struct Description {
     pub version: String,
     /// The schema version of the stored data.
     pub schema: u32,
-    pub routes: Vec<Route>,
+    pub routes: Routes,
     /// The module handles no write whose method and path aren't in `routes`.
     pub routes_complete: bool,
     /// The paths that have a pre-replication hook.
@@ -194,17 +192,6 @@ pub struct Description {
     /// Whether it has the export `maintenance`.
     pub has_maintenance: bool,
     pub tables: Arc<[Table]>,
-}
-
-/// A route that the module declares.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Route {
-    pub method: String,
-    pub path: String,
-    pub summary: String,
-    /// Whether this is a read-only POST, which the host runs as a query.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub reads: bool,
 }
 
 /// The only clock, identity and randomness that a module sees. The fields are those of `context` in the contract.

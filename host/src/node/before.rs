@@ -17,7 +17,7 @@ use raftlet_machine::{
     ArchivedReply, ArchivedRequest, BEFORE, Batch, Header, IDEMPOTENCY_KEY, Method, OMIT_HEADERS, Request, evades, fits,
 };
 use raftlet_program::{
-    Answer, BatchAnswer, BatchReplies, CommandReply, Description, Failure, Feature, PREFIX, Refusal, RequestId, Route,
+    Answer, BatchAnswer, BatchReplies, CommandReply, Description, Failure, Feature, PREFIX, Refusal, RequestId,
 };
 use raftlet_raft::clock::now_ms;
 use raftlet_state::State;
@@ -58,9 +58,8 @@ fn screening_by(
     if steps.is_empty() && !routes_complete {
         return None;
     }
-    let is_for_it =
-        |route: &&Route| route.method == method.name() && fits(route.path.split('?').next().unwrap_or_default(), path);
-    if let Some(reads) = routes.iter().filter(is_for_it).map(|route| route.reads).max() {
+    let own = routes.matching(path).filter(|route| route.method == method.name());
+    if let Some(reads) = own.map(|route| route.reads).max() {
         return (reads && !steps.is_empty()).then_some(Screening::Read);
     }
     if *routes_complete {
@@ -249,6 +248,8 @@ impl Answered {
 
 #[cfg(test)]
 mod tests {
+    use raftlet_program::Route;
+
     use super::Screening::{Hook, NoRoute};
     use super::*;
 
@@ -256,7 +257,7 @@ mod tests {
     fn a_write_that_misses_a_hook_is_screened() {
         let route =
             |path: &str| Route { method: "POST".into(), path: path.into(), summary: String::new(), reads: false };
-        let routes = vec![route("/login"), route("/Login"), route("/orders/{id}?note="), route("/%6cogin")];
+        let routes = vec![route("/login"), route("/Login"), route("/orders/{id}?note="), route("/%6cogin")].into();
         let open = Description { steps: vec!["/login".into()], routes, ..Description::default() };
         let complete = Description { routes_complete: true, ..open.clone() };
         for (method, path, if_open, if_complete) in [

@@ -18,15 +18,15 @@ pub(super) fn hold_status(health: &Health) -> Option<HoldStatus> {
 
 pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
     let Mount { module, map, idempotency, migration, reach, .. } = mount;
-    let Description { name, version, schema, routes, .. } = module.program.description().clone();
+    let Description { name, version, schema, routes, .. } = module.program.description();
     let Activation { path, digest, limits, idempotency: idempotency_limits, .. } = &module.active.activation;
     let IdempotencyLimits { window_ms, keys_max, bytes_max } = *idempotency_limits;
     ModuleStatus {
         path: path.clone(),
-        name,
-        version,
-        schema,
-        routes,
+        name: name.clone(),
+        version: version.clone(),
+        schema: *schema,
+        routes: routes.to_vec(),
         digest: hex(digest),
         previous_digest: module.previous.as_ref().map(|previous| hex(&previous.activation.digest)),
         keys: map.len(),

@@ -184,26 +184,24 @@ impl State {
     pub fn reads(&self, path: &str) -> bool {
         let Some((at, path)) = self.route(path) else { return false };
         let routes = &self.mounts[at].module.program.description().routes;
-        routes.iter().any(|route| route.reads && raftlet_machine::fits(&route.path, path))
+        routes.matching(path).any(|route| route.reads)
     }
 
     /// The methods that the module declares for this path. Empty if it declares no matching route.
     pub fn methods(&self, path: &str) -> BTreeSet<String> {
         let Some((at, path)) = self.route(path) else { return BTreeSet::new() };
         let routes = &self.mounts[at].module.program.description().routes;
-        let fitting = |fits: &dyn Fn(&str) -> bool| -> BTreeSet<String> {
-            let bare = |route: &&Route| fits(route.path.split('?').next().unwrap_or_default());
-            routes.iter().filter(bare).map(|route| route.method.clone()).collect()
-        };
-        let exactly = fitting(&|route| raftlet_machine::fits(route, path));
+        let method = |route: &Route| route.method.clone();
+        let exactly: BTreeSet<String> = routes.matching(path).map(method).collect();
         if !exactly.is_empty() {
             return exactly;
         }
         // The key-value module's keys may have slashes.
-        fitting(&|route| {
-            let open = route.rsplit_once('/').filter(|(_, last)| last.starts_with('{'));
+        let fits_with_slashes = |route: &&Route| {
+            let open = route.pattern().rsplit_once('/').filter(|(_, last)| last.starts_with('{'));
             open.is_some_and(|(before, _)| raftlet_machine::fits(&format!("{before}/{{*}}"), path))
-        })
+        };
+        routes.iter().filter(fits_with_slashes).map(method).collect()
     }
 
     /// The total execution time of the current modules on this node.

@@ -211,6 +211,12 @@ impl Packed {
 
     /// Inserts an entry at index `at`. The node must have capacity, and the entry must belong there in key order.
     pub(super) fn insert(&mut self, at: usize, entry: Entry<'_>) {
+        let bytes = entry.size() as usize;
+        let is_run = at == self.len && at == usize::from(self.after_last) && at > 0;
+        if is_run && bytes <= PACKED_BYTES_MAX && self.bytes.capacity() - self.bytes.len() < bytes {
+            // Ascending inserts will fill the node, and then leave it alone.
+            self.bytes.reserve_exact(bytes * (CAPACITY - self.len));
+        }
         let slot = self.store(entry);
         self.place(at, entry.key, slot);
         self.after_last = at as u8 + 1;
