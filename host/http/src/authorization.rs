@@ -59,7 +59,7 @@ impl App {
     pub(super) fn check(&self, grant: &Grant, path: Option<&str>) -> Result<(), Problem> {
         let admission = path.and_then(|path| self.api.admission(path));
         if admission.map(|admission| admission.since) != grant.since {
-            let why = "the module that served this path is gone, or its state was replaced; send the request again";
+            let why = "the module that served this path is gone, or its state or its key was replaced; send the request again";
             return Err(Problem::stream_ended(why));
         }
         self.check_request(grant, path.unwrap_or_default(), admission)

@@ -140,6 +140,9 @@ impl FeedParts {
     /// Applies the response to the host's query. `changes` are those of `Followed::parts`.
     pub(super) fn advance(&self, given: Selection, reply: &CommandReply, changes: Vec<Changed>) -> Result<(), Problem> {
         let (mut parts, mut unlisted, mut changes) = (self.lock(), given.names, changes.into_iter());
+        if unlisted.contains(FeedPart::ALL) {
+            unlisted.extend(parts.all.keys().cloned());
+        }
         for part in FeedPart::parse(reply.header(FOLLOW_PARTS).unwrap_or_default()) {
             unlisted.remove(part.name);
             parts.set(part, part.changes_with.and_then(|_| changes.next()));

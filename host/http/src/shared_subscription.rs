@@ -50,16 +50,30 @@ type NextEvent = BoxFuture<'static, Arc<Event>>;
 
 pub(super) struct Event {
     step: Result<Step, Problem>,
-    /// `None` if the subscription has ended.
-    successor: Option<Successor>,
+    /// The position after this event, and the way to continue from it. `None` if the subscription has ended.
+    successor: Option<(Arc<Position>, Mutex<Successor>)>,
 }
 
-/// The reference to the next event is weak. Otherwise a client that reads nothing would keep all later events in memory.
-struct Successor {
-    position: Arc<Position>,
-    next: WeakShared<NextEvent>,
-    /// Keeps `next` alive until the first client has taken it.
-    unclaimed: Mutex<Option<Shared<NextEvent>>>,
+/// An event never owns the next one. Otherwise a client that reads nothing would keep all later events in memory.
+enum Successor {
+    /// No client has received the event yet. The first one continues the subscription.
+    Unclaimed(Box<Subscription>),
+    Claimed(Arc<Position>, WeakShared<NextEvent>),
+    /// Only while it is being claimed.
+    Claiming,
+}
+
+impl Successor {
+    /// Returns `None` if all clients that have continued from here have moved on or left.
+    fn claim(&mut self, app: &Arc<App>, position: &Arc<Position>) -> Option<(Arc<Position>, Shared<NextEvent>)> {
+        if let Successor::Claimed(position, next) = self {
+            return Some((position.clone(), next.upgrade()?));
+        }
+        let Successor::Unclaimed(subscription) = std::mem::replace(self, Successor::Claiming) else { return None };
+        let (position, next) = join(app, position.clone(), *subscription);
+        *self = Successor::Claimed(position.clone(), next.downgrade().expect("this handle hasn't been polled"));
+        Some((position, next))
+    }
 }
 
 /// The subscriptions that are waiting for a change, and so can be joined.
@@ -109,7 +123,7 @@ impl Subscriber {
             return Subscriber::Alone(Box::new(subscription));
         }
         let (app, grant, subscription) = subscription.into_shared();
-        let (position, next) = join(&app, subscription);
+        let (position, next) = join(&app, Arc::new(subscription.position()), subscription);
         Subscriber::Sharing { app, grant, position, next }
     }
 
@@ -126,21 +140,20 @@ impl Subscriber {
         if let Err(why) = app.check(&grant, Some(&position.request.path)) {
             return Some((Err(why), Subscriber::Ended));
         }
-        let Some(Successor { position, next, unclaimed }) = &event.successor else {
+        let Some((position, successor)) = &event.successor else {
             return Some((event.step.clone(), Subscriber::Ended));
         };
-        let unclaimed = unclaimed.lock().expect("no code panics under this lock").take();
-        let subscriber = match unclaimed.or_else(|| next.upgrade()) {
-            Some(next) => Subscriber::Sharing { app, grant, position: position.clone(), next },
+        let claimed = successor.lock().expect("no code panics under this lock").claim(&app, position);
+        let subscriber = match claimed {
+            Some((position, next)) => Subscriber::Sharing { app, grant, position, next },
             None => Subscriber::Alone(Box::new(Subscription::at(&app, position, grant))),
         };
         Some((event.step.clone(), subscriber))
     }
 }
 
-/// Returns the subscription's position and its next event, which is that of an equal subscription if one is waiting.
-fn join(app: &Arc<App>, subscription: Subscription) -> (Arc<Position>, Shared<NextEvent>) {
-    let position = Arc::new(subscription.position());
+/// Returns the position and the next event of an equal subscription if one is waiting, and otherwise those of this one.
+fn join(app: &Arc<App>, position: Arc<Position>, subscription: Subscription) -> (Arc<Position>, Shared<NextEvent>) {
     let mut waiting = app.waiting.lock();
     if let Some((position, next)) = waiting.get_key_value(&position)
         && let Some(next) = next.upgrade()
@@ -163,13 +176,9 @@ fn join(app: &Arc<App>, subscription: Subscription) -> (Arc<Position>, Shared<Ne
 
 async fn next_event(listing: Listing, mut subscription: Subscription) -> Arc<Event> {
     let has_changed = subscription.change().await;
-    let app = listing.0.clone();
     drop(listing);
     let step = subscription.step(has_changed).await;
-    let successor = (!subscription.is_last()).then(|| {
-        let (position, next) = join(&app, subscription);
-        let weak = next.downgrade().expect("this handle hasn't been polled");
-        Successor { position, next: weak, unclaimed: Mutex::new(Some(next)) }
-    });
+    let successor = (!subscription.is_last())
+        .then(|| (Arc::new(subscription.position()), Mutex::new(Successor::Unclaimed(Box::new(subscription)))));
     Arc::new(Event { step, successor })
 }

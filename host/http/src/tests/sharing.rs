@@ -93,6 +93,24 @@ async fn readers_at_any_pace_get_every_item_once_and_in_order() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_stalled_reader_keeps_only_its_own_event() {
+    let (_rig, app, length, _ending) = feed().await;
+    let mut stalled = [Reader::start(&app, 0).await];
+    settle(&mut stalled).await;
+    // Each of these starts to wait for the event that the stalled reader needs, or for a later one, and leaves.
+    let mut subscriptions = Vec::new();
+    for last in 0..20 {
+        settle(&mut [Reader::start(&app, last).await]).await;
+        length.send_modify(|length| *length += 1);
+        settle(&mut []).await;
+        subscriptions.push(Arc::strong_count(&app));
+    }
+    assert!(subscriptions.iter().all(|count| *count == subscriptions[0]), "{subscriptions:?}");
+    settle(&mut stalled).await;
+    assert_eq!(stalled[0].last, 20);
+}
+
 #[tokio::test]
 async fn an_update_is_not_older_than_the_response_before_it() {
     let rig = Rig::new(HttpLimits::default()).await;
