@@ -47,11 +47,13 @@ export class Promise {
 
   /** @type {(onFulfilled?: any, onRejected?: any) => Promise} */
   then(onFulfilled, onRejected) {
-    const next = this.constructor === Promise ? new Promise(INTERNAL) : new (speciesOf(this))(() => {});
+    const next = new Promise(INTERNAL);
+    let result = next;
+    if (this.constructor !== Promise) [result, onFulfilled, onRejected] = derive(speciesOf(this), onFulfilled, onRejected);
     if (typeof onFulfilled === 'function') next.#onFulfilled = onFulfilled;
     if (typeof onRejected === 'function') next.#onRejected = onRejected;
     subscribe(next, this);
-    return next;
+    return result;
   }
 
   /** @param {unknown} onRejected */
@@ -79,7 +81,7 @@ export class Promise {
   /** @type {(value?: any) => Promise} */
   static resolve(value) {
     const type = classOf(this);
-    if (value instanceof Promise && value.constructor === type) return value;
+    if (typeof value === 'object' && value !== null && #state in value && value.constructor === type) return value;
     if (type !== Promise) return new type((resolve) => resolve(value));
     const promise = new Promise(INTERNAL);
     resolve(promise, value);
@@ -259,6 +261,23 @@ var settleWith;
 
 /** @type {(promise: Promise, then: Function, thenable: unknown) => void} */
 const adoptLater = (promise, then, thenable) => queueMicrotask(() => settleWith(promise, then, thenable));
+
+/**
+ * The result of `then` for a subclass, and handlers that settle it through the functions that its constructor provides.
+ * @type {(type: typeof Promise, onFulfilled: any, onRejected: any) => [Promise, Handler, Handler]}
+ */
+function derive(type, onFulfilled, onRejected) {
+  const { promise, resolve, reject } = /** @type {any} */ (Promise.withResolvers.call(type));
+  const through = (/** @type {any} */ handler, /** @type {Settle} */ otherwise) => (/** @type {unknown} */ value) => {
+    try {
+      if (typeof handler === 'function') resolve(handler(value));
+      else otherwise(value);
+    } catch (error) {
+      reject(error);
+    }
+  };
+  return [promise, through(onFulfilled, resolve), through(onRejected, reject)];
+}
 
 /** @type {(promise: any) => typeof Promise} */
 const speciesOf = (promise) => promise.constructor[Symbol.species] ?? Promise;

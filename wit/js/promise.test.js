@@ -32,7 +32,13 @@ const OWN = {
 function run(seed, { Promise, queueMicrotask, awaitBoth }) {
   const below = (count) => ((seed = (Math.imul(seed, 1664525) + 1013904223) >>> 0) >>> 16) % count;
   const choose = (...choices) => choices[below(choices.length)]();
-  class Derived extends Promise {}
+  class Derived extends Promise {
+    constructor(executor) {
+      let cancel;
+      super((resolve, reject) => executor(resolve, (cancel = reject)));
+      this.cancel = cancel;
+    }
+  }
   const [seen, promises, resolvers] = [[], [Promise.resolve(0)], []];
   let stepsLeft = 40;
   const note = (value) => seen.push(value instanceof Error ? value.name : JSON.stringify(value));
@@ -41,7 +47,8 @@ function run(seed, { Promise, queueMicrotask, awaitBoth }) {
     throw `thrown ${below(100)}`;
   };
   const thenable = (settle = below(3)) => ({ then: (...both) => (settle < 2 && both[settle]('first'), both[0]('second'), thrown()) });
-  const value = () => choose(() => below(100), () => ({ then: 1 }), old, old, thenable, step);
+  const imitation = () => Object.assign(Object.create(Promise.prototype), thenable());
+  const value = () => choose(() => below(100), () => ({ then: 1 }), old, old, thenable, imitation, step);
   const result = () => choose(value, value, value, thrown);
   const handler = () => choose(() => undefined, () => (got) => (note(got), result()), () => (got) => (note(got), result()));
   const items = () => new Set(Array.from({ length: below(4) }, value));
@@ -55,6 +62,7 @@ function run(seed, { Promise, queueMicrotask, awaitBoth }) {
       () => old().then(handler(), handler()),
       () => old().then(handler(), handler()),
       () => old().catch(handler()),
+      () => (old().cancel?.('cancelled'), old()),
       () => old().finally(handler()),
       () => Promise[['all', 'allSettled', 'any', 'race'][below(4)]](items()),
       () => awaitBoth(note, value(), result),
@@ -71,6 +79,10 @@ function run(seed, { Promise, queueMicrotask, awaitBoth }) {
 
 test('random programs see the same results in the same order as with native promises', async (t) => {
   t.mock.method(console, 'warn', () => {});
+  // A cancelled promise ignores the one that it would have adopted, so some rejections stay unhandled.
+  const listeners = process.listeners('unhandledRejection');
+  process.removeAllListeners('unhandledRejection').on('unhandledRejection', () => {});
+  t.after(() => listeners.reduce((emitter, listener) => emitter.on('unhandledRejection', listener), process.removeAllListeners('unhandledRejection')));
   let events = 0;
   for (let seed = 1; seed <= 3000; seed++) {
     const expected = run(seed, NATIVE);
