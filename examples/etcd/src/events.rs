@@ -43,8 +43,11 @@ pub fn answer(view: &View, mut stream: Stream) -> Answer {
         let is_late = watch.request.progress_notify && view.ctx.time_ms >= watch.said_ms.saturating_add(progress_ms);
         if !events.is_empty() || is_late && is_current {
             watch.said_ms = if watch.request.progress_notify { said_now(view, progress_ms) } else { 0 };
-            let response = pb::WatchResponse { watch_id: watch.request.watch_id, events, ..Default::default() };
-            said.extend(fragments(response, watch.request.fragment));
+            // A watch that begins in the future gets no notification, because its client would resume from that revision.
+            if watch.request.start_revision == until + 1 {
+                let response = pb::WatchResponse { watch_id: watch.request.watch_id, events, ..Default::default() };
+                said.extend(fragments(response, watch.request.fragment));
+            }
         }
     }
     // One that begins in the future would be told of a revision before its own.

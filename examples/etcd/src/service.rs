@@ -38,7 +38,7 @@ pub fn command<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &mut S
     let mut kv = Kv::new(ctx, store, &caller);
     let reply = match own::<R>(&mut kv, &call) {
         Some(reply) => reply,
-        None => run(&mut kv, &call).map(|answer| call.reply(Ok(for_follower(&kv.view(), answer)))),
+        None => run(&mut kv, &call).map(|answer| call.reply(Ok(for_follower(&kv.view(), &call, answer)))),
     };
     let allowed = |kv: &Kv| if kv.has_changed() { R::check(kv).map_err(Failure::rule) } else { Ok(()) };
     let reply = match reply.and_then(|reply| allowed(&kv).map(|()| reply)) {
@@ -153,7 +153,7 @@ pub fn query<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &StoreVi
     if request.header(BEFORE).is_some() {
         return call.prepared(view.prepared(&call));
     }
-    let reply = call.reply(answer(&view, &call).map(|answer| for_follower(&view, answer)));
+    let reply = call.reply(answer(&view, &call).map(|answer| for_follower(&view, &call, answer)));
     match caller.used() {
         Some(claim) => reply.with_header(THEN, format!("{}?{claim}", token::USED)),
         None => reply,
@@ -178,12 +178,14 @@ fn needs_leader(call: &Call) -> bool {
     }
 }
 
-/// If authentication is enabled, binds the subscription to the calling user.
-fn for_follower(view: &View, answer: Answer) -> Answer {
+/// If authentication is enabled, binds the subscription to the calling user. A stream whose token has expired stays bound to
+/// its user, so that its watches continue, as in etcd.
+fn for_follower(view: &View, call: &Call, answer: Answer) -> Answer {
     if !view.meta.auth {
         return answer;
     }
-    answer.of_follower(|query| token::of_follower(query, view.caller.name()))
+    let earlier = matches!(view.caller, Caller::Unsure).then(|| token::earlier_follower(call)).flatten();
+    answer.of_follower(|query| token::of_follower(query, earlier.as_deref().unwrap_or(view.caller.name())))
 }
 
 fn answer(view: &View, call: &Call) -> Result<Answer, Failure> {

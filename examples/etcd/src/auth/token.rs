@@ -9,6 +9,7 @@ use raftlet_machine::{AGAIN, ArchivedRequest};
 use sha2::Sha256;
 
 use super::{ROOT, load_user};
+use crate::answer::Call;
 
 /// A token's lifetime after its last use, as in etcd.
 const TOKEN_MS: u64 = 5 * 60_000;
@@ -124,7 +125,18 @@ pub fn of_follower(query: &str, name: &str) -> String {
 /// Returns the subscriber for whom the host is polling, or `None` for a client's own request.
 pub fn follower(request: &ArchivedRequest) -> Option<String> {
     request.header(AGAIN)?;
-    let (_, name) = request.query.rsplit_once(FOLLOWER)?;
+    follower_in(&request.query)
+}
+
+/// Returns the subscriber of the gRPC stream that a message belongs to. The cursor of a WebSocket doesn't count, because it
+/// begins as the client's own query string.
+pub fn earlier_follower(call: &Call) -> Option<String> {
+    call.request.header("content-type").filter(|name| *name == b"application/protobuf")?;
+    follower_in(call.followed()?)
+}
+
+fn follower_in(cursor: &str) -> Option<String> {
+    let (_, name) = cursor.rsplit_once(FOLLOWER)?;
     String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()
 }
 

@@ -63,8 +63,9 @@ fn a_quiet_watch_is_told_so_if_it_wants() {
     let mut host = Host::default();
     let mut stream = Stream::new(WATCH);
     let wants = pb::WatchCreateRequest { progress_notify: true, ..Default::default() };
-    stream.say::<WatchResponse>(&mut host, &create("a", wants));
+    stream.say::<WatchResponse>(&mut host, &create("a", wants.clone()));
     stream.say::<WatchResponse>(&mut host, &create("a", Default::default()));
+    stream.say::<WatchResponse>(&mut host, &create("a", pb::WatchCreateRequest { start_revision: 100, ..wants }));
     let revision = put(&mut host, "b", "1", 0);
     assert!(stream.hear::<WatchResponse>(&mut host).is_empty());
     host.advance(Duration::from_secs(601));

@@ -110,6 +110,12 @@ fn a_watch_outlives_its_token_but_not_its_user() {
     assert_eq!(ask(&mut host, true), None, "it goes on");
     let refused = Some("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token".to_owned());
     assert_eq!(ask(&mut host, false), refused, "a client can't go on with it");
+    for (content_type, is_kept) in [("application/protobuf", true), ("application/octet-stream", false)] {
+        let asked = request(path, &message).with_header("token", &*token).with_header(FOLLOW, &*query);
+        let reply = host.send(asked.with_header("content-type", content_type));
+        assert_eq!(Some(pb::WatchResponse::decode(&*reply.body).unwrap().cancel_reason), refused);
+        assert_eq!(header(&reply, FOLLOW) == Some(&query), is_kept, "only on gRPC does the first watch continue");
+    }
     host.caller = Some("root".into());
     let delete = pb::AuthUserDeleteRequest { name: "ann".into() };
     ask_plain(&mut host, "/etcdserverpb.Auth/UserDelete", &delete);
