@@ -192,7 +192,7 @@ impl Cluster {
     }
 
     async fn status(&self, node: usize) -> Option<Status> {
-        let response = http::get(self.node(node), "/_/status", self.within).await.ok()?;
+        let response = http::get(self.node(node), "/_/status?modules=false", self.within).await.ok()?;
         if response.status == 401 {
             // This node won't report its status. Send requests to it anyway, so that callers get its reason.
             let role = "closed".to_owned();

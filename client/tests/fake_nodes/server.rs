@@ -150,7 +150,7 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
     }
     let mut words = head.split(' ');
     let (method, target) = (words.next().unwrap(), words.next().unwrap());
-    if target == "/_/status" {
+    if target.starts_with("/_/status") {
         let role = if state.leader == Some(node) { "leader" } else { "follower" };
         let leader = state.leader.map_or("null".to_owned(), |leader| (leader + 1).to_string());
         let module = |(path, ms): &(&str, u64)| format!(r#"{{"path":"{path}","idempotency":{{"window_ms":{ms}}}}}"#);

@@ -148,6 +148,11 @@ pub trait Api: Send + Sync + 'static {
     /// The body of `/_/status`. As in `overview` and `metrics`, a `scope` hides the modules outside it. Runs on the
     /// server's tasks, so it must not block.
     fn status(&self, scope: Option<&Scope>) -> Status;
+
+    /// The status without the modules, whose descriptions can take megabytes.
+    fn brief_status(&self) -> Status {
+        Status { modules: Vec::new(), module_lag: Default::default(), ..self.status(None) }
+    }
     /// The error tells operators why this node can't serve requests now.
     fn ready(&self) -> Result<(), String>;
     /// OpenMetrics text, `# EOF` included.

@@ -332,8 +332,9 @@ async fn host_page(app: &App, parts: &mut Parts, method: Method, scope: Option<&
             (openapi::JSON, openapi::document(&status.version, &status.modules, openapi::OF_CLIENTS).into())
         }
         "/_/status" => {
-            let json =
-                serde_json::to_vec(&api.status(scope)).expect("strings and numbers can always be written as JSON");
+            let is_brief = parts.uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "modules=false"));
+            let status = if is_brief { api.brief_status() } else { api.status(scope) };
+            let json = serde_json::to_vec(&status).expect("strings and numbers can always be written as JSON");
             ("application/json", json.into())
         }
         _ => (reply::OPENMETRICS, api.metrics(scope).into()),

@@ -9,7 +9,16 @@ use raftlet_http::Status;
 
 /// Requests `/_/status`.
 pub async fn status(url: &Url, timeout: Duration) -> anyhow::Result<Status> {
-    let response = http::get(url, "/_/status", timeout).await.map_err(anyhow::Error::msg)?;
+    request(url, "/_/status", timeout).await
+}
+
+/// Like [`status`], without the modules.
+pub async fn brief_status(url: &Url, timeout: Duration) -> anyhow::Result<Status> {
+    request(url, "/_/status?modules=false", timeout).await
+}
+
+async fn request(url: &Url, target: &str, timeout: Duration) -> anyhow::Result<Status> {
+    let response = http::get(url, target, timeout).await.map_err(anyhow::Error::msg)?;
     if response.status != 200 {
         let hint = match response.status {
             401 | 403 => "check --token",

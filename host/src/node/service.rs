@@ -332,7 +332,11 @@ impl Api for Service {
     }
 
     fn status(&self, scope: Option<&Scope>) -> Status {
-        self.build_status(scope)
+        self.build_status(scope, false)
+    }
+
+    fn brief_status(&self) -> Status {
+        self.build_status(None, true)
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -41,8 +41,8 @@ fn is_far_behind(state: &State, expected: &AppliedByQuorum) -> bool {
 }
 
 impl Service {
-    /// With a `scope`, lists only the modules that serve it.
-    pub(super) fn build_status(&self, scope: Option<&Scope>) -> Status {
+    /// With a `scope`, lists only the modules that serve it. A brief status lists none.
+    pub(super) fn build_status(&self, scope: Option<&Scope>, is_brief: bool) -> Status {
         let raft = self.group.consensus.status();
         let state = self.group.view.borrow().clone();
         let health = self.group.gate.health();
@@ -50,6 +50,7 @@ impl Service {
         // Raft's metrics were read first, so the state can be ahead of them.
         let commit_index = raft.committed_index.max(state.applied_index());
         let lag = |mount: &Mount| (mount.path().to_owned(), lag(&state, mount, commit_index));
+        let listed = || shown(&state, scope).take_while(|_| !is_brief);
         Status {
             node_id: self.process.config.id,
             role: raft.role.into(),
@@ -60,8 +61,8 @@ impl Service {
             applied_index: state.applied.map(|l| l.index),
             snapshot_index: raft.snapshot_index,
             commands: state.first_command - 1,
-            modules: shown(&state, scope).map(module_status).collect(),
-            module_lag: shown(&state, scope).map(lag).collect(),
+            modules: listed().map(module_status).collect(),
+            module_lag: listed().map(lag).collect(),
             // The digest is unknown while a module is lagging.
             state_digest: state.settled_digest.map_or_else(String::new, |digest| hex(&digest)),
             members: (raft.members.into_iter())

@@ -40,6 +40,8 @@ async fn status_is_json_with_the_agreed_names() {
     assert_eq!((&module["path"], &module["name"], &module["keys"]), (&"/".into(), &"kv".into(), &0.into()));
     assert!(["window_ms", "keys_max"].iter().all(|name| module["idempotency"][name].is_number()), "{module}");
     assert_eq!(status["state_digest"], "cd");
+    let brief: serde_json::Value = serde_json::from_slice(&get(&rig, "/_/status?modules=false").await.body).unwrap();
+    assert_eq!((&brief["modules"], &brief["term"]), (&serde_json::json!([]), &status["term"]));
     assert_eq!(status["members"][0]["role"], "voter");
 }
 

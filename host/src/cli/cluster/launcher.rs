@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::dir::{ClusterDir, Manifest};
 use super::ports::Ports;
 use super::process::{DesiredState, Event, NodeSpec, supervise_node};
-use crate::cli::node_status::{is_ready, status};
+use crate::cli::node_status::{brief_status, is_ready, status};
 use crate::cli::sources::Shared;
 use raftlet_client::Url;
 use raftlet_config::Founding;
@@ -70,6 +70,11 @@ impl Nodes {
     /// Each node's status, or `None` if it doesn't respond in time.
     pub async fn statuses(&self) -> Vec<Option<Status>> {
         join_all(self.urls.iter().map(|url| async { status(url, STATUS_TIMEOUT).await.ok() })).await
+    }
+
+    /// Like [`Nodes::statuses`], without the modules.
+    pub async fn brief_statuses(&self) -> Vec<Option<Status>> {
+        join_all(self.urls.iter().map(|url| async { brief_status(url, STATUS_TIMEOUT).await.ok() })).await
     }
 
     /// Whether each node is ready to serve requests.

@@ -209,7 +209,7 @@ async fn supervise(
         let is_degraded = watch.is_degraded();
         let poll = async {
             tokio::time::sleep(if is_degraded { DEGRADED_POLL } else { HEALTHY_POLL }).await;
-            let statuses = all.statuses().await;
+            let statuses = all.brief_statuses().await;
             // While the cluster is healthy, skip the readiness requests.
             let ready = if is_degraded { all.ready().await } else { vec![true; statuses.len()] };
             (statuses, ready)
