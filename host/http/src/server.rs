@@ -3,12 +3,13 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -258,7 +259,7 @@ where
         loop {
             tokio::select! {
                 biased;
-                _ = connection.as_mut() => return usage.run_upgrade().await,
+                _ = after_ready_streams(connection.as_mut(), &streams) => return usage.run_upgrade().await,
                 _ = stopped.changed() => {
                     // A request may be in flight. If the connection closed now, the client wouldn't learn its outcome.
                     if timeout(LAST_REQUEST, connection.as_mut()).await.is_ok() {
@@ -312,6 +313,21 @@ where
             }
         }
     }
+}
+
+/// Runs a connection, but lets the other ready tasks go first while it has several HTTP/2 streams. The runtime would run it
+/// right after the first stream that has something to send, and each message would get a system call of its own.
+async fn after_ready_streams<F: Future>(mut connection: Pin<&mut F>, streams: &AtomicU64) -> F::Output {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        has_yielded = !has_yielded && streams.load(Relaxed) > 1;
+        if has_yielded {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        connection.as_mut().poll(cx)
+    })
+    .await
 }
 
 /// Drops incoming SYN packets with a socket filter, so that the backlog can be drained. Closing a listener resets the
