@@ -8,14 +8,14 @@ use anyhow::{Context, Result};
 use clap::Args;
 use xshell::{Shell, cmd};
 
-use crate::{proof, setup};
+use crate::{bench, proof, setup};
 
 const PROFILE: &str = "host/package/profile.xz";
 
 /// The oldest supported glibc, if `cargo zigbuild` links the binary: that of Debian 10 and RHEL 8.
 const GLIBC: &str = "2.28";
 
-/// The profiling workloads, as arguments of `raftlet bench`, which starts three nodes for each.
+/// The profiling workloads for the key-value module, as arguments of `raftlet bench`, which starts three nodes for each.
 const LOADS: [&str; 4] = [
     "--ops 200000",
     "--ops 60000 --client direct --read-percent 50",
@@ -25,7 +25,7 @@ const LOADS: [&str; 4] = [
 
 #[derive(Args)]
 pub struct Options {
-    /// Record a new PGO profile before a release; then commit `host/package/profile.xz`
+    /// Record a new PGO profile before a release, which needs Go; then commit `host/package/profile.xz`
     #[arg(long)]
     bless: bool,
 }
@@ -88,12 +88,13 @@ fn count(sh: &Shell) -> Result<()> {
     let host = host(sh)?;
     compile(sh, "build", &host, &directory.join("build"), &[&format!("-Cprofile-generate={}", counts.display())])?;
     let counting = directory.join("build").join(host).join("dist/raftlet");
-    println!("=== profiling workloads (about a minute)");
+    println!("=== profiling workloads (about two minutes)");
     sh.remove_path(&counts)?;
     for load in LOADS {
         let args = load.split(' ');
         cmd!(sh, "{counting} bench {args...}").run()?;
     }
+    bench::exercise_etcd_module(sh, &counting)?;
     cmd!(sh, "{merge} merge --sparse --output {profile} {counts}").run()?;
     cmd!(sh, "xz --force -9 {profile}").run()?;
     sh.copy_file(directory.join("profile.xz"), PROFILE)?;

@@ -20,6 +20,7 @@ use anyhow::{Context, Result, bail};
 use xshell::Shell;
 
 use self::cluster::{Cluster, Programs};
+pub use self::ratios::exercise_etcd_module;
 use self::scenarios::{Run, Scenario, Side};
 
 const PAGE: &str = "docs/reference/benchmarks.md";

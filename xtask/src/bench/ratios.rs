@@ -123,6 +123,17 @@ pub fn run(sh: &Shell, programs: &Programs, rounds: usize, scale: f64) -> Result
     Ok(())
 }
 
+/// Runs each load for the etcd module once, to record a profile.
+pub fn exercise_etcd_module(sh: &Shell, raftlet: &Path) -> Result<()> {
+    let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+    let programs = Programs { raftlet: raftlet.into(), etcd: None, baseline: None };
+    let cluster = Cluster::start(&programs, LIKE_ETCD, home.path())?.context("Raftlet was not started")?;
+    let load = cluster::build_go(sh, "load", "./load")?;
+    let generators = Generators { sh, raftlet, load: &load, duration_ms: 8_000 };
+    let mut rows = rows(1.0).into_iter().filter(|row| row.protocol == Protocol::Grpc);
+    rows.try_for_each(|row| generators.measure(&row, row.protocol, &cluster).map(drop))
+}
+
 struct Generators<'a> {
     sh: &'a Shell,
     raftlet: &'a Path,
