@@ -4,6 +4,7 @@
 
 mod api;
 mod operation;
+mod precedence;
 mod streams;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use self::operation::Operation;
+use self::precedence::Precedence;
 use super::authentication::{Authenticator, Identity, Peer};
 use super::client_certificate::CertificateMatch;
 use super::page::{self, PAGE};
@@ -47,7 +49,7 @@ const CONNECTIONS_MAX: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A deployment's settings travel in a header, and an issuer's JWKS with certificate chains has tens of kilobytes.
 const HEADER_BYTES_MAX: usize = 128 << 10;
-/// Maximum number of attempts for a tenant's change that conflicts with concurrent changes to the module.
+/// Maximum number of attempts for a change that conflicts with concurrent changes to the module.
 const ATTEMPTS_MAX: usize = 8;
 
 type Node = Arc<dyn Admin>;
@@ -67,9 +69,9 @@ impl Server {
             write_timeout: IDLE_TIMEOUT,
             ..HttpLimits::default()
         };
-        let shared = authenticator.clone();
+        let (shared, precedence) = (authenticator.clone(), Precedence::default());
         let answer = move |request, peer| {
-            let answer = answer(admin.clone(), shared.clone(), allowed_hosts.clone(), request, peer);
+            let answer = answer(admin.clone(), shared.clone(), precedence.clone(), allowed_hosts.clone(), request, peer);
             async { answer.await.into_response() }
         };
         Listener {
@@ -91,6 +93,7 @@ struct Operator {
     identity: Identity,
     /// The tenant's scope, or `None` for an operator of the whole cluster.
     scope: Option<Scope>,
+    precedence: Precedence,
 }
 
 impl Operator {
@@ -113,11 +116,16 @@ impl Operator {
     }
 
     async fn change(&self, node: &Node, at: &str, change: ModuleChange) -> Result<Response, Problem> {
+        let _claim = self.scope.is_none().then(|| self.precedence.claim(at));
         for _ in 0..ATTEMPTS_MAX {
+            if self.scope.is_some() {
+                self.precedence.wait(at).await;
+            }
+            self.check()?;
             match node.change(at, change.clone(), self.scope.as_ref()).await {
                 Ok(done) => return Ok(json(done)),
                 Err(ChangeError::Failed(why)) => return Err(Problem::not_deployed(why)),
-                Err(ChangeError::Outdated) => self.check()?,
+                Err(ChangeError::Outdated) => {}
             }
         }
         Err(Problem::not_deployed(format!("the module at {at} is being changed concurrently; retry")))
@@ -127,6 +135,7 @@ impl Operator {
 async fn answer(
     node: Node,
     authenticator: Arc<Authenticator>,
+    precedence: Precedence,
     allowed_hosts: HostNames,
     request: Request<Incoming>,
     peer: Peer,
@@ -140,7 +149,7 @@ async fn answer(
     let tenant = identity.caller().filter(|caller| caller.path.is_part() && node.limits_operators());
     tenant.map_or(Ok(()), |tenant| operation.authorize(tenant))?;
     let scope = tenant.map(|tenant| tenant.path.clone());
-    execute(node, Operator { authenticator, identity, scope }, operation, body).await
+    execute(node, Operator { authenticator, identity, scope, precedence }, operation, body).await
 }
 
 async fn execute(node: Node, operator: Operator, operation: Operation, body: Incoming) -> Result<Response, Problem> {

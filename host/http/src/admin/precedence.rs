@@ -1,0 +1,55 @@
+//! Gives a cluster operator's change of a module precedence over a tenant's. A change is retried if the module has
+//! changed since it began, so a tenant that deploys in a loop could otherwise keep an operator from lowering its limits.
+
+use tokio::sync::watch;
+
+/// The paths that cluster operators are changing through this node.
+#[derive(Clone, Default)]
+pub(super) struct Precedence(watch::Sender<Vec<String>>);
+
+/// Holds tenants' changes of one path back until it is dropped.
+pub(super) struct Claim<'a> {
+    precedence: &'a Precedence,
+    path: &'a str,
+}
+
+impl Precedence {
+    pub(super) fn claim<'a>(&'a self, path: &'a str) -> Claim<'a> {
+        self.0.send_modify(|paths| paths.push(path.to_owned()));
+        Claim { precedence: self, path }
+    }
+
+    /// Waits until this path has no claim.
+    pub(super) async fn wait(&self, path: &str) {
+        drop(self.0.subscribe().wait_for(|paths| !paths.iter().any(|claimed| claimed == path)).await);
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.precedence.0.send_modify(|paths| {
+            if let Some(position) = paths.iter().position(|claimed| claimed == self.path) {
+                paths.swap_remove(position);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::Precedence;
+
+    #[test]
+    fn a_tenant_waits_for_all_claims_of_its_path_and_for_no_others() {
+        let precedence = Precedence::default();
+        let is_free = |path| precedence.wait(path).now_or_never().is_some();
+        let (first, second) = (precedence.claim("/a"), precedence.claim("/a"));
+        assert!(!is_free("/a") && is_free("/b"));
+        drop(first);
+        assert!(!is_free("/a"));
+        drop(second);
+        assert!(is_free("/a"));
+    }
+}
