@@ -252,18 +252,15 @@ const FIGURES: [(&str, Figure); 4] = [
     ("disk bytes", |n| n.disk_bytes),
 ];
 
-/// The medians of the second and of the last quarter, of the seconds in which no node was being restarted.
+/// The medians of the second and of the last quarter of those seconds in which no node was being restarted.
 fn quarters(rows: &[Row], pick: impl Fn(&Row) -> Option<u64>) -> (u64, u64) {
-    let quarter = rows.len().div_ceil(4);
-    let median = |rows: &[Row]| {
-        let mut figures: Vec<u64> = rows.iter().filter(|r| !r.restarting).filter_map(&pick).collect();
-        figures.sort_unstable();
-        figures.get(figures.len() / 2).copied().unwrap_or(0)
+    let figures: Vec<u64> = rows.iter().filter(|row| !row.restarting).filter_map(pick).collect();
+    let median = |quarter: usize| {
+        let mut part = figures[figures.len() * quarter / 4..(figures.len() * (quarter + 1)).div_ceil(4)].to_vec();
+        part.sort_unstable();
+        part.get(part.len() / 2).copied().unwrap_or(0)
     };
-    (
-        median(&rows[quarter.min(rows.len())..(2 * quarter).min(rows.len())]),
-        median(&rows[(3 * quarter).min(rows.len())..]),
-    )
+    (median(1), median(3))
 }
 
 fn judge(rows: &[Row], length: Duration, summary: &str) {

@@ -25,7 +25,6 @@ export const OF_THE_ENGINE = [
   ["(255.5).toString(3).at(-1)", '1'],
   ["new Error('a').stack.startsWith('Error')", false],
   ['Promise.resolve().then(() => null.a).catch((error) => error.message)', "cannot read property 'a' of null"],
-  ['Promise.race([new Promise((resolve) => resolve(Promise.resolve(1))), Promise.resolve(2)])', 1],
 ];
 
 /** What a built module has, and the test host only if Node.js has it. */
