@@ -121,7 +121,11 @@ impl Snapshots {
             if name.ends_with(BUILDING) {
                 fs::remove_file(dir.join(&name)).map_err(io)?;
             } else if is_orphan(&dir, &name) {
-                fs::remove_dir_all(dir.join(&name)).map_err(io)?;
+                match fs::remove_dir_all(dir.join(&name)) {
+                    // An earlier `Snapshots` of this process may still be deleting them.
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io(error)),
+                    _ => {}
+                }
             } else if is_name(&name) {
                 names.push(name);
             }
