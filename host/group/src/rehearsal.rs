@@ -140,7 +140,8 @@ impl Deployer {
         on_thread(move || {
             let begin = |excess| {
                 let mut replica = replica(&state, compiler.clone(), Secret::draw());
-                for mount in replica.state.mounts.iter_mut().filter(|mount| mount.path() == order.path) {
+                if let Ok(at) = replica.state.find(&order.path) {
+                    let mount = &mut replica.state.mounts[at];
                     let Installed { active, program, .. } = &*mount.module;
                     let active =
                         Active { activation: with_excess(&active.activation, excess), module: active.module.clone() };

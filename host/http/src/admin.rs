@@ -71,7 +71,8 @@ impl Server {
         };
         let (shared, precedence) = (authenticator.clone(), Precedence::default());
         let answer = move |request, peer| {
-            let answer = answer(admin.clone(), shared.clone(), precedence.clone(), allowed_hosts.clone(), request, peer);
+            let answer =
+                answer(admin.clone(), shared.clone(), precedence.clone(), allowed_hosts.clone(), request, peer);
             async { answer.await.into_response() }
         };
         Listener {

@@ -215,7 +215,8 @@ fn restored(compiler: &Arc<Unsealed>, replica: Replica) -> anyhow::Result<Replic
     let dir = tempfile::tempdir()?;
     let snapshots = Snapshots::open(dir.path())?;
     let loaded = snapshots.load(&snapshots.build(&replica.state())?)?;
-    let mut state = raftlet_state::restore(&**compiler, loaded, &[]).map_err(|fault| anyhow!("{}", fault.0))?;
+    let mut state = raftlet_state::restore(&**compiler, loaded, &raftlet_state::Mounts::default())
+        .map_err(|fault| anyhow!("{}", fault.0))?;
     state.state.cluster.secret = replica.state.cluster.secret;
     Ok(Replica::of(state, compiler.clone(), Arc::default()))
 }

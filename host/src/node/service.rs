@@ -285,7 +285,7 @@ impl Api for Service {
     }
 
     fn is_alone(&self) -> bool {
-        matches!(&self.group.view.borrow().mounts[..], [only] if only.path() == ROOT && !only.reach.is_by_host_only())
+        self.group.view.borrow().mounts.only().is_some_and(|only| only.path() == ROOT && !only.reach.is_by_host_only())
     }
 
     fn post_reads(&self, path: &str) -> bool {

@@ -47,6 +47,7 @@ pub use module::activation::{Activation, Active, Change, Deployed, ROOT, check_p
 pub use module::data::{COMMAND_NUMBER_MAX, DataChange, DataOrder, Rejection, ScheduledChange};
 pub use module::deploy::REHEARSAL_OUTDATED;
 pub use module::maintenance::{Maintenance, Rehearsal};
+pub use module::mounts::Mounts;
 pub use module::reach::{Reach, ReachChange};
 pub use module::restore::RestoreOrder;
 pub use module::schedule::ScheduleChange;

@@ -11,22 +11,22 @@ use raftlet_machine::Batch;
 use raftlet_program::{MIXED_QUEUES, Route};
 use tokio::sync::watch;
 
-use crate::module::{find, serving};
-use crate::{ClusterState, Deployed, EntryContext, Mount, ROOT};
+use crate::{ClusterState, Deployed, EntryContext, Mount, Mounts, ROOT};
 
 /// How many results of changes are kept for their proposers.
 const DEPLOYED_MAX: usize = 256;
+/// See [`State::may_have`].
+const FEW_MODULES: usize = 16;
 
 /// The latest state of this node. It also signals when there is a newer one.
 pub type View = watch::Receiver<Arc<State>>;
 
 /// The cluster's state, and the latest state of each module. A module may lag behind the cluster ([`Mount::lag`]).
-/// Cloning takes constant time per module.
+/// Cloning is cheap.
 #[derive(Clone, Default)]
 pub struct State {
     pub cluster: ClusterState,
-    /// Sorted by path.
-    pub mounts: Vec<Arc<Mount>>,
+    pub mounts: Mounts,
     /// The results of the most recent changes, the newest last. Not replicated.
     pub deployed: Arc<Vec<Arc<Deployed>>>,
     /// For the node's status: the digest chain, if no module lags.
@@ -81,16 +81,24 @@ impl State {
         let lacks_it = |mount: &Arc<Mount>| mount.lag.is_some_and(|lag| lag.applied.log_id.index < index);
         let is_affected = |path: &&str| self.route(path).is_some_and(|(at, _)| lacks_it(&self.mounts[at]));
         self.applied.is_some_and(|applied| applied.index >= index)
-            && (!self.mounts.iter().any(lacks_it) || !paths.is_empty() && !paths.iter().any(is_affected))
+            && match paths {
+                [] => !self.mounts.iter().any(lacks_it),
+                _ => !self.may_have(lacks_it) || !paths.iter().any(is_affected),
+            }
     }
 
-    /// Whether a module that serves a request of this batch meets a condition. Cheap if no module does.
+    /// False only if no module meets a condition. A few modules are checked sooner than the requests of a batch.
+    fn may_have(&self, condition: impl Fn(&Arc<Mount>) -> bool) -> bool {
+        self.mounts.len() > FEW_MODULES || self.mounts.iter().any(condition)
+    }
+
+    /// Whether a module that serves a request of this batch meets a condition.
     pub fn any_module_of(&self, batch: &[u8], condition: impl Fn(&Mount) -> bool) -> bool {
         self.affected(batch, condition).next().is_some()
     }
 
     fn affected<'a>(&'a self, batch: &'a [u8], condition: impl Fn(&Mount) -> bool) -> impl Iterator<Item = &'a Mount> {
-        let batch = self.mounts.iter().any(|mount| condition(mount)).then(|| Batch::access(batch).ok()).flatten();
+        let batch = self.may_have(|mount| condition(mount)).then(|| Batch::access(batch).ok()).flatten();
         let requests = batch.into_iter().flat_map(|batch| batch.commands.iter());
         let mounts = requests.filter_map(|request| Some(&*self.mounts[self.route(&request.path)?.0]));
         mounts.filter(move |mount| condition(mount))
@@ -119,13 +127,13 @@ impl State {
     }
 
     /// The index of the module with exactly this path, or else its insertion point.
-    pub(crate) fn find(&self, path: &str) -> Result<usize, usize> {
-        find(&self.mounts, path)
+    pub fn find(&self, path: &str) -> Result<usize, usize> {
+        self.mounts.find(path)
     }
 
     /// Returns the index of the module that serves a path, and the path relative to that module.
     pub fn route<'p>(&self, path: &'p str) -> Option<(usize, &'p str)> {
-        serving(&self.mounts, path)
+        self.mounts.serving(path)
     }
 
     /// If there are several modules, the key of the request queues of the one that serves `path`.
@@ -167,10 +175,10 @@ impl State {
     /// it. Without a path, returns those of all modules.
     pub fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>> {
         let asked = |mount: &Arc<Mount>| mount.module.program.description().request_headers.clone();
-        match (path, &self.mounts[..]) {
-            (_, [only]) if only.path() == ROOT => Some(asked(only)),
+        match (path, self.mounts.only()) {
+            (_, Some(only)) if only.path() == ROOT => Some(asked(only)),
             (Some(path), _) => self.route(path).map(|(at, _)| asked(&self.mounts[at])),
-            (None, all) => Some(all.iter().flat_map(|mount| asked(mount).to_vec()).collect()),
+            (None, _) => Some(self.mounts.iter().flat_map(|mount| asked(mount).to_vec()).collect()),
         }
     }
 

@@ -63,7 +63,9 @@ impl Pair {
     fn batch(&mut self, commands: Vec<Request>) -> Vec<String> {
         let replies = self.entry(Kind::Batch, Batch { commands }.to_bytes());
         // What a replica keeps of its keys must be all that it knows of them.
-        for mount in self.replicas[1].state.mounts.iter_mut().map(Arc::make_mut) {
+        let mounts = &mut self.replicas[1].state.mounts;
+        for at in 0..mounts.len() {
+            let mount = Arc::make_mut(&mut mounts[at]);
             let records: Map = mount.idempotency.records().iter().collect();
             mount.idempotency = IdempotencyTable::restore(records).expect("what was kept can be read");
         }

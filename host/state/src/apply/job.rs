@@ -15,6 +15,8 @@ use crate::{Backlog, EntryContext, Feature, ModuleDigest, Mount, Tools};
 pub(super) struct Job {
     /// Identifies the module's queue. Ids are never reused.
     pub queue: u64,
+    /// The queue's position when the job began.
+    pub position: usize,
     pub mount: Mount,
     /// The tasks that haven't run yet.
     pub tasks: VecDeque<QueuedTask>,

@@ -14,10 +14,9 @@ use crate::module::deploy::{Deployment, warn_of_other_engine};
 use crate::module::shared_bytes::shared;
 use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
-use crate::module::{Mount, find};
 use crate::{
-    Activation, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Removal, RestoreOrder, ScheduleChange,
-    Step, TokenChange, TrackOrder,
+    Activation, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Mount, Mounts, Removal, RestoreOrder,
+    ScheduleChange, Step, TokenChange, TrackOrder,
 };
 
 /// What remains to be done for an entry.
@@ -37,7 +36,7 @@ pub(super) struct Routed {
 
 struct Router<'a> {
     cluster: &'a mut ClusterState,
-    mounts: &'a [Arc<Mount>],
+    mounts: &'a Mounts,
     compiler: &'a dyn Compiler,
     routed: Routed,
 }
@@ -48,7 +47,7 @@ struct Router<'a> {
 /// This node can't apply the entry, and must stop.
 pub(super) fn route(
     cluster: &mut ClusterState,
-    mounts: &[Arc<Mount>],
+    mounts: &Mounts,
     compiler: &dyn Compiler,
     entry: &Entry,
     pass: Pass,
@@ -132,7 +131,7 @@ impl Router<'_> {
         let module = shared(&activation.digest, &module);
         let deployment = Deployment { activation, reach, module, rehearsal: rehearsal.to_vec() };
         let path = &deployment.activation.path;
-        let at = find(self.mounts, path).unwrap_or_else(|at| {
+        let at = self.mounts.find(path).unwrap_or_else(|at| {
             if !self.cluster.is_founded() {
                 self.cluster.cluster_id = deployment.activation.cluster;
             }
@@ -145,7 +144,7 @@ impl Router<'_> {
 
     fn migrate(&mut self, bytes: &[u8]) {
         if let Some(Step { path, steps }) = Step::read(bytes)
-            && let Ok(at) = find(self.mounts, &path)
+            && let Ok(at) = self.mounts.find(&path)
         {
             self.routed.tasks.push((at, Task::Migrate { steps }));
         }
@@ -234,7 +233,7 @@ impl Router<'_> {
 
     /// Gives a task to the module at this path. If there is none, rejects the entry and returns false.
     fn assign(&mut self, path: &str, task: Task) -> bool {
-        match find(self.mounts, path) {
+        match self.mounts.find(path) {
             Ok(at) => self.routed.tasks.push((at, task)),
             Err(_) => self.reject(format!("no module is deployed at {path}")),
         }

@@ -4,7 +4,7 @@
 //! Each module has its own queue, and at most one job. A job never waits for another module's, with one exception: a
 //! new module waits for modules that were removed without a [`NumberBound`](crate::NumberBound).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -68,6 +68,10 @@ pub(super) struct Scheduler {
     state: State,
     /// One for each of `state.mounts`, in the same order, followed by those of removed modules that still have tasks.
     queues: Vec<Queue>,
+    /// The positions of the queues that have tasks and no job, by their turn.
+    waiting: BTreeMap<u64, usize>,
+    /// The positions of the queues that have changed since the state was last published.
+    unpublished: BTreeSet<usize>,
     /// The source of queue ids and turns.
     tickets: u64,
     buffer: ReorderBuffer,
@@ -96,7 +100,6 @@ struct Queue {
     last_tick: u64,
     /// [`Scheduler::base_number`] when the module was created.
     base_number: u64,
-    is_published: bool,
 }
 
 /// A copy of the state that is complete once its last entry has settled. No job runs across that entry.
@@ -136,6 +139,10 @@ impl Queue {
         Some(Lag { applied, since, tasks: running + self.tasks.len(), has_tick: self.last_tick > applied.log_id.index })
     }
 
+    fn is_waiting(&self) -> bool {
+        self.running.is_none() && !self.tasks.is_empty()
+    }
+
     fn is_idle(&self) -> bool {
         self.running.is_none() && self.tasks.is_empty()
     }
@@ -149,6 +156,8 @@ impl Scheduler {
             budgets,
             state: State::default(),
             queues: Vec::new(),
+            waiting: BTreeMap::new(),
+            unpublished: BTreeSet::new(),
             tickets: 0,
             buffer: ReorderBuffer::new(None, [0; 32]),
             barriers: VecDeque::new(),
@@ -173,6 +182,7 @@ impl Scheduler {
             let queue = self.new_queue(Arc::new(mount));
             self.state.mounts.insert(at, queue.mount.clone());
             self.queues.insert(at, queue);
+            self.index_queues();
         }
         // Most ticks concern no module, and shouldn't wake a thread.
         let is_needless = |queue: &Queue| queue.is_idle() && !queue.mount.is_due(now.time_ms);
@@ -188,18 +198,14 @@ impl Scheduler {
 
     fn new_queue(&mut self, mount: Arc<Mount>) -> Queue {
         let (id, tasks, base_number) = (self.next_ticket(), VecDeque::new(), self.base_number());
-        Queue {
-            id,
-            mount,
-            tasks,
-            bytes: 0,
-            running: None,
-            turn: 0,
-            was_slow: false,
-            last_tick: 0,
-            base_number,
-            is_published: false,
-        }
+        Queue { id, mount, tasks, bytes: 0, running: None, turn: 0, was_slow: false, last_tick: 0, base_number }
+    }
+
+    /// Must follow every change of the queues' positions.
+    fn index_queues(&mut self) {
+        let waiting = self.queues.iter().enumerate().filter(|(_, queue)| queue.is_waiting());
+        self.waiting = waiting.map(|(at, queue)| (queue.turn, at)).collect();
+        self.unpublished = (0..self.state.mounts.len()).collect();
     }
 
     fn enqueue(&mut self, mut queued: QueuedTask) {
@@ -216,15 +222,16 @@ impl Scheduler {
             _ => None,
         };
         let queue = &mut self.queues[at];
-        if queue.tasks.is_empty() {
+        if queue.is_idle() {
             queue.turn = turn;
+            self.waiting.insert(turn, at);
         }
         if matches!(queued.task, Task::Tick) {
             queue.last_tick = index;
         }
         queue.bytes += queued.task.bytes();
         queue.tasks.push_back(queued);
-        queue.is_published = false;
+        self.unpublished.insert(at);
         if let Some(reports_number) = removal {
             // The module still runs its earlier tasks, but nobody sees it any more.
             self.state.mounts.remove(at);
@@ -232,6 +239,7 @@ impl Scheduler {
             let removal = PendingRemoval { queue: queue.id, index, base_number: self.base_number() };
             self.removals.extend(reports_number.then_some(removal));
             self.queues.push(queue);
+            self.index_queues();
             self.output.wakes_all = true;
         }
     }
@@ -240,9 +248,9 @@ impl Scheduler {
     fn next_ready(&self, may_be_slow: bool) -> Option<usize> {
         let is_ready = |queue: &Queue| {
             let has_its_number = self.removals.iter().all(|removal| removal.index > queue.mount.since);
-            queue.running.is_none() && !queue.tasks.is_empty() && has_its_number && (may_be_slow || !queue.was_slow)
+            has_its_number && (may_be_slow || !queue.was_slow)
         };
-        (0..self.queues.len()).filter(|at| is_ready(&self.queues[*at])).min_by_key(|at| self.queues[*at].turn)
+        self.waiting.values().copied().find(|at| is_ready(&self.queues[*at]))
     }
 
     pub fn has_job(&self, may_be_slow: bool) -> bool {
@@ -253,6 +261,7 @@ impl Scheduler {
     pub fn start_job(&mut self, may_be_slow: bool, lists_writes: bool) -> Option<Job> {
         let at = self.next_ready(may_be_slow)?;
         let queue = &mut self.queues[at];
+        self.waiting.remove(&queue.turn);
         let first = queue.tasks[0].now.log_id.index;
         let mut barriers = self.barriers.iter().map(|barrier| barrier.state.applied_index());
         let last = barriers.find(|index| *index >= first).unwrap_or(u64::MAX);
@@ -261,18 +270,21 @@ impl Scheduler {
         let tasks: VecDeque<QueuedTask> = queue.tasks.drain(..count).collect();
         let bytes = tasks.iter().map(|queued| queued.task.bytes()).sum();
         let (mount, effects) = (Mount::clone(&queue.mount), Effects::new(lists_writes));
-        Some(Job { queue: queue.id, mount, tasks, bytes, completed: Vec::with_capacity(count), effects })
+        Some(Job { queue: queue.id, position: at, mount, tasks, bytes, completed: Vec::with_capacity(count), effects })
     }
 
     /// Event: a job has run some of its tasks.
-    pub fn job_done(&mut self, Job { queue: id, mount, tasks, bytes, completed, effects }: Job, was_slow: bool) {
+    pub fn job_done(&mut self, job: Job, was_slow: bool) {
+        let Job { queue: id, position, mount, tasks, bytes, completed, effects } = job;
         let (mount, turn, has_several_modules) = (Arc::new(mount), self.next_ticket(), self.has_several_modules());
-        let Some(at) = self.queues.iter().position(|queue| queue.id == id) else {
+        let unmoved = self.queues.get(position).filter(|queue| queue.id == id).map(|_| position);
+        let Some(at) = unmoved.or_else(|| self.queues.iter().position(|queue| queue.id == id)) else {
             // A snapshot has replaced the state since the job began.
             return self.output.discarded.push(mount);
         };
         let queue = &mut self.queues[at];
-        (queue.running, queue.turn, queue.was_slow, queue.is_published) = (None, turn, was_slow, false);
+        (queue.running, queue.turn, queue.was_slow) = (None, turn, was_slow);
+        self.unpublished.insert(at);
         let old = std::mem::replace(&mut queue.mount, mount.clone());
         self.output.discarded.extend((old.restored != mount.restored).then_some(old));
         queue.bytes -= bytes;
@@ -280,10 +292,11 @@ impl Scheduler {
             queue.bytes += queued.task.bytes();
             queue.tasks.push_front(queued);
         }
+        self.waiting.extend(queue.is_waiting().then_some((turn, at)));
         let Some(last) = completed.last().map(|completed| completed.index) else { return };
         for barrier in self.barriers.iter_mut().filter(|barrier| barrier.state.applied_index() >= last) {
             if let Some(at) = barrier.queues.iter().position(|queue| *queue == id) {
-                barrier.state.mounts[at] = mount.clone();
+                barrier.state.mounts.set(at, mount.clone());
             }
         }
         // A module that is alone can't get ahead of the cluster's chain.
@@ -293,6 +306,7 @@ impl Scheduler {
         }
         if at >= self.state.mounts.len() && queue.tasks.is_empty() {
             self.queues.remove(at);
+            self.index_queues();
             self.number_after(id, mount.first_command);
             self.output.discarded.push(mount);
         }
@@ -346,7 +360,8 @@ impl Scheduler {
     /// replaces the state first.
     pub fn request_barrier(&mut self, on_reached: OnBarrier) {
         let current = &self.queues[..self.state.mounts.len()];
-        let (queues, mounts) = current.iter().map(|queue| (queue.id, queue.mount.clone())).unzip();
+        let queues = current.iter().map(|queue| queue.id).collect();
+        let mounts = current.iter().map(|queue| queue.mount.clone()).collect();
         let state = State { mounts, ..self.state.clone() };
         self.barriers.push_back(Barrier { state, queues, base_number: self.base_number(), on_reached });
     }
@@ -361,8 +376,9 @@ impl Scheduler {
         self.barriers.clear();
         self.removals.clear();
         self.removal_excess = 0;
-        let queues = self.state.mounts.clone().into_iter().map(|mount| self.new_queue(mount)).collect();
+        let queues = self.state.mounts.clone().iter().map(|mount| self.new_queue(mount.clone())).collect();
         self.output.discarded.extend(std::mem::replace(&mut self.queues, queues).into_iter().map(|queue| queue.mount));
+        self.index_queues();
         (self.output.is_replaced, self.output.is_changed, self.output.wakes_all) = (true, true, true);
     }
 
@@ -410,13 +426,13 @@ impl Scheduler {
     }
 
     fn readable_state(&mut self) -> Arc<State> {
-        for (mount, queue) in self.state.mounts.iter_mut().zip(&mut self.queues) {
-            if !std::mem::replace(&mut queue.is_published, true) {
-                *mount = match queue.lag() {
-                    None => queue.mount.clone(),
-                    lag => Arc::new(Mount { lag, ..Mount::clone(&queue.mount) }),
-                };
-            }
+        for &at in std::mem::take(&mut self.unpublished).range(..self.state.mounts.len()) {
+            let queue = &self.queues[at];
+            let mount = match queue.lag() {
+                None => queue.mount.clone(),
+                lag => Arc::new(Mount { lag, ..Mount::clone(&queue.mount) }),
+            };
+            self.state.mounts.set(at, mount);
         }
         self.state.settled_digest = (self.buffer.settled == self.state.applied).then_some(self.buffer.digest);
         Arc::new(self.state.clone())

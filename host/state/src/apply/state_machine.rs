@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 use super::feed::{ENTRIES_MAX, Work};
 use super::pool::{Pool, Ports};
 use crate::snapshot::{Snapshots, restore};
-use crate::{Applied, Backlog, ConsistentState, Gate, Mount, Subscribers, Tools, View};
+use crate::{Applied, Backlog, ConsistentState, Gate, Mounts, Subscribers, Tools, View};
 
 /// The stack size of threads that run or compile modules: the guest's limit, plus the host's own use.
 pub(crate) const THREAD_STACK_BYTES: usize = STACK_BYTES + (4 << 20);
@@ -206,7 +206,7 @@ fn load(
     compiler: &dyn Compiler,
     snapshots: &Snapshots,
     file: &SnapshotFile,
-    active: &[Arc<Mount>],
+    active: &Mounts,
 ) -> io::Result<ConsistentState> {
     failpoint!("snapshot.install", io);
     let started = std::time::Instant::now();

@@ -12,7 +12,7 @@ use raftlet_machine::Batch;
 
 use crate::{Activation, DataOrder, ROOT, Removal, RestoreOrder, State, TokenChange};
 
-/// The last change at each path. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
+/// The last change at each path, the newest last. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
 #[derive(Debug, Clone, Default)]
 pub struct Changes(Arc<Vec<LastChange>>);
 
@@ -70,18 +70,19 @@ impl Changes {
     pub(crate) fn note(&mut self, kind: Kind, bytes: &[u8], index: u64, now_ms: u64) {
         let Some(path) = changed_path(kind, bytes) else { return };
         let all = Arc::make_mut(&mut self.0);
-        let before = all.iter().position(|change| change.path == path).map(|at| all.swap_remove(at));
+        let before = all.iter().position(|change| change.path == path).map(|at| all.remove(at));
         let time_ms = if kind == Kind::ChangeTokens { before.map_or(0, |before| before.time_ms) } else { now_ms };
         all.push(LastChange { path, index, time_ms });
     }
 
     /// The replicated clock when the module, or the keys, for a request with this path last changed.
     pub(crate) fn last_ms(&self, path: &str) -> u64 {
-        self.above(path).map(|change| change.time_ms).max().unwrap_or(0)
+        self.0.iter().filter(|change| is_within(&change.path, path)).map(|change| change.time_ms).max().unwrap_or(0)
     }
 
-    fn above(&self, path: &str) -> impl Iterator<Item = &LastChange> {
-        self.0.iter().filter(move |change| is_within(&change.path, path))
+    /// The paths that have changed after this index.
+    fn after(&self, index: u64) -> impl Iterator<Item = &str> {
+        self.0.iter().rev().take_while(move |change| change.index > index).map(|change| &*change.path)
     }
 }
 
@@ -93,13 +94,12 @@ impl State {
 
     /// Whether a request with this path that was prepared at `basis` is outdated.
     pub fn changed_since(&self, basis: u64, path: &str) -> bool {
-        self.changes.above(path).any(|change| change.index > basis)
+        self.changes.after(basis).any(|changed| is_within(changed, path))
     }
 
     /// Like [`State::changed_since`], for a whole proposal.
     pub fn is_outdated(&self, basis: u64, kind: Kind, bytes: &[u8]) -> bool {
-        let changed = self.changes.0.iter().filter(|change| change.index > basis);
-        is_affected(&changed.map(|change| &*change.path).collect::<Vec<_>>(), kind, bytes)
+        is_affected(&self.changes.after(basis).collect::<Vec<_>>(), kind, bytes)
     }
 }
 
@@ -113,9 +113,9 @@ mod tests {
     #[test]
     fn a_change_outdates_earlier_requests_at_and_below_its_path() {
         let mut state = with_modules(&["/", "/a", "/ab"]);
+        state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Revoke("t".into()).to_bytes(), 5, 50);
         state.cluster.changes.note(Kind::RemoveModule, b"/a", 7, 70);
         state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Used(Vec::new()).to_bytes(), 9, 90);
-        state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Revoke("t".into()).to_bytes(), 5, 50);
         for (path, last, last_ms) in [("/a", 7, 70), ("/a/x", 7, 70), ("/ab", 5, 0), ("/", 5, 0)] {
             let request = |path: &str| Request {
                 method: Method::Put,

@@ -5,6 +5,7 @@ pub(crate) mod activation;
 pub(crate) mod data;
 pub(crate) mod deploy;
 pub(crate) mod maintenance;
+pub(crate) mod mounts;
 mod prefix;
 pub(crate) mod reach;
 pub(crate) mod restore;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use raftlet_program::Program;
 use serde::{Deserialize, Serialize};
 
-use self::activation::{PATH_BYTES_MAX, ROOT};
+use self::activation::ROOT;
 use crate::idempotency::IdempotencyTable;
 use crate::map::Map;
 use crate::{Activation, Active, EntryContext, ModuleDigest, Reach};
@@ -175,22 +176,4 @@ impl Mount {
             rest => rest.starts_with('/').then_some(rest),
         }
     }
-}
-
-/// The position of the module with exactly this path, or else its insertion point. `mounts` is sorted by path.
-pub(crate) fn find(mounts: &[Arc<Mount>], path: &str) -> Result<usize, usize> {
-    mounts.binary_search_by(|mount| mount.path().cmp(path))
-}
-
-/// Returns the position of the module that serves a path, and the path relative to that module.
-pub(crate) fn serving<'p>(mounts: &[Arc<Mount>], path: &'p str) -> Option<(usize, &'p str)> {
-    if let [only] = mounts {
-        return Some((0, only.below(path)?));
-    }
-    // Find the longest prefix that is a module's path. None is longer than `PATH_BYTES_MAX`.
-    let longest = path.floor_char_boundary(PATH_BYTES_MAX + 1);
-    let cut = |prefix: &&'p str| prefix.rfind('/').filter(|end| *end > 0).map(|end| &prefix[..end]);
-    let mut prefixes = std::iter::successors(Some(&path[..longest]), cut);
-    let at = prefixes.find_map(|prefix| find(mounts, prefix).ok()).or_else(|| find(mounts, ROOT).ok())?;
-    Some((at, mounts[at].below(path)?))
 }

@@ -111,8 +111,7 @@ impl State {
 
     /// Finds the module with this host name, ignoring case. `host` must not include a port.
     pub fn at_host(&self, host: &str) -> Option<&Mount> {
-        let is_this = |own: &String| own.eq_ignore_ascii_case(host);
-        self.mounts.iter().map(|mount| &**mount).find(|mount| mount.reach.names().any(is_this))
+        self.mounts.at_host(host)
     }
 }
 
@@ -141,7 +140,7 @@ mod tests {
     fn state(level: u32) -> State {
         let reach = Reach::of(&["a.example"], true);
         let known = Mount { reach: Arc::new(reach), ..mount("/a", Map::new()) };
-        State { mounts: vec![mount("/", Map::new()).into(), known.into()], ..at_level(level, &[]) }
+        State { mounts: [mount("/", Map::new()), known].into(), ..at_level(level, &[]) }
     }
 
     fn hosts(names: &[&str]) -> ReachChange {

@@ -46,8 +46,13 @@ impl State {
     /// The earliest scheduled request. A module that has yet to run an earlier tick is excluded, so that it gets one at a
     /// time.
     pub fn next_due(&self) -> Option<Place> {
-        let present = self.mounts.iter().filter(|mount| mount.lag.is_none_or(|lag| !lag.has_tick));
-        present.filter_map(|mount| schedule::next(&mount.map)).min().filter(|_| !self.is_paused)
+        let mut earliest = None;
+        for (mount, due) in self.mounts.scheduled() {
+            if earliest.is_none_or(|earliest| due < earliest) && mount.lag.is_none_or(|lag| !lag.has_tick) {
+                earliest = Some(due);
+            }
+        }
+        earliest.filter(|_| !self.is_paused)
     }
 }
 

@@ -2,7 +2,6 @@
 //! belong to one module stays whole. Otherwise each node serializes every module's commands again.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use raftlet_machine::{
     AGAIN, ArchivedBatch, ArchivedHeader, ArchivedRequest, BEFORE, Batch, CALLER, GROUPS, Header, InvalidArchive,
@@ -10,8 +9,8 @@ use raftlet_machine::{
 };
 use raftlet_program::{Feature, LocalFault, PREFIX, ValidBatch};
 
-use super::{Mount, prefix, serving};
-use crate::{ROOT, State};
+use super::{Mount, prefix};
+use crate::{Mounts, ROOT, State};
 
 /// The commands of a batch that belong to one module.
 pub(crate) enum Selection {
@@ -53,13 +52,11 @@ pub(crate) fn valid<'a>(batch: Result<ValidBatch<'a>, InvalidArchive>) -> Result
 }
 
 /// Depends only on the paths of the modules.
-pub(crate) fn owners(mounts: &[Arc<Mount>], batch: &ArchivedBatch) -> Owners {
-    if let [only] = mounts
-        && only.path() == ROOT
-    {
+pub(crate) fn owners(mounts: &Mounts, batch: &ArchivedBatch) -> Owners {
+    if mounts.only().is_some_and(|only| only.path() == ROOT) {
         return Owners::One(0, Selection::Everything);
     }
-    let place = |command: &ArchivedRequest| serving(mounts, &command.path).map(|(at, _)| at);
+    let place = |command: &ArchivedRequest| mounts.serving(&command.path).map(|(at, _)| at);
     if let Some(at) = batch.commands.first().and_then(place)
         && batch.commands.iter().all(|command| place(command) == Some(at))
     {

@@ -370,7 +370,7 @@ pub fn upgrade(
     module: Bytes,
 ) -> Result<Result<Summary, String>, SnapshotError> {
     let local = |fault: LocalFault| SnapshotError::Io { path: path.into(), error: io::Error::other(fault.to_string()) };
-    let state = restore(&*compiler, load(path)?, &[]).map_err(local)?;
+    let state = restore(&*compiler, load(path)?, &crate::Mounts::default()).map_err(local)?;
     let state = match Replica::of(state, compiler, Default::default()).upgrade(module).map_err(local)? {
         Ok(state) => state,
         Err(why) => return Ok(Err(why)),

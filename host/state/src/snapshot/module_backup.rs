@@ -33,7 +33,7 @@ pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option
         level: state.level,
         ..ClusterState::default()
     };
-    let mounts = vec![Arc::new(Mount { module, map: untracked(&mount.map), ..mount.clone() })];
+    let mounts = [Mount { module, map: untracked(&mount.map), ..mount.clone() }].into();
     let alone = ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [0; 32] };
     let header = Header::of(&alone)?;
     Some(write::write_state(out, header, &alone).map(|(_, summary)| summary.file_bytes))
@@ -126,7 +126,7 @@ mod tests {
             map.insert(Entry::new(key, value));
         }
         let one = Mount { first_command, ..mount("/a", map) };
-        let state = State { mounts: vec![one.into(), mount("/b", Map::new()).into()], ..at_level(3, &[]) };
+        let state = State { mounts: [one, mount("/b", Map::new())].into(), ..at_level(3, &[]) };
         let mut bytes = Vec::new();
         write_module(&state, "/a", &mut bytes).unwrap().unwrap();
         read_module(&bytes, 3)
@@ -137,7 +137,7 @@ mod tests {
         let read = |level, cluster_level, settings_bytes| {
             let mut one = mount("/a", Map::new());
             Arc::get_mut(&mut one.module).unwrap().active.activation.settings = vec![0; settings_bytes];
-            let state = State { mounts: vec![one.into()], ..at_level(level, &[]) };
+            let state = State { mounts: [one].into(), ..at_level(level, &[]) };
             let mut bytes = Vec::new();
             write_module(&state, "/a", &mut bytes).unwrap().unwrap();
             read_module(&bytes, cluster_level).is_ok()
@@ -152,7 +152,7 @@ mod tests {
     fn keys_and_values_above_the_default_limits_are_read_back() {
         for (key, value) in [(KEY_BYTES_MAX + 1, 0), (1, VALUE_BYTES_MAX + 1)] {
             let map = Map::from_iter([Entry::new(&vec![b'k'; key], &vec![7; value])]);
-            let (state, mut bytes) = (State { mounts: vec![mount("/a", map).into()], ..at_level(3, &[]) }, Vec::new());
+            let (state, mut bytes) = (State { mounts: [mount("/a", map)].into(), ..at_level(3, &[]) }, Vec::new());
             write_module(&state, "/a", &mut bytes).unwrap().unwrap();
             assert_eq!(read_module(&bytes, 4).unwrap().stores[0].0.bytes(), (key + value) as u64);
             assert!(read_module(&bytes, 3).is_err(), "release 0.3.0 rejects it");

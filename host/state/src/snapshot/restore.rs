@@ -10,12 +10,13 @@ use crate::idempotency::IdempotencyTable;
 use crate::module::deploy::{compile, warn_of_other_engine};
 use crate::module::shared_bytes::shared;
 use crate::{
-    Activation, Active, Changes, ClusterSecret, ClusterState, ConsistentState, Installed, Mount, State, Upload, Uploads,
+    Activation, Active, Changes, ClusterSecret, ClusterState, ConsistentState, Installed, Mount, Mounts, State, Upload,
+    Uploads,
 };
 
 /// Builds the state that a snapshot holds. Compiles its modules unless they are in `active`, which may take seconds. An
 /// error is this machine's, because another node has run these modules.
-pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &[Arc<Mount>]) -> Result<ConsistentState, LocalFault> {
+pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &Mounts) -> Result<ConsistentState, LocalFault> {
     let Loaded { header, stores, code, pieces } = loaded;
     let mut mounts = Vec::new();
     for (head, (map, records)) in header.mounts.into_iter().zip(stores) {
@@ -75,5 +76,8 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &[Arc<Mount>]) -
         is_paused: header.is_paused,
         leader_settled: 0,
     };
-    Ok(ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: header.chain })
+    Ok(ConsistentState {
+        state: State { cluster, mounts: mounts.into_iter().collect(), ..State::default() },
+        digest: header.chain,
+    })
 }

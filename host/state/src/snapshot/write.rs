@@ -143,7 +143,7 @@ impl<W: Write> Writer<W> {
 impl Data {
     pub(super) fn of(state: &ConsistentState) -> Data {
         let mut data = Data::default();
-        for mount in &state.mounts {
+        for mount in state.mounts.iter() {
             let Installed { active, previous, .. } = &*mount.module;
             let modules = std::iter::once(active).chain(previous);
             data.code.extend(modules.map(|module| (module.activation.digest, module.module.clone())));

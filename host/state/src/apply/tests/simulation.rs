@@ -167,7 +167,7 @@ impl Node {
         for (index, state) in self.barriers.extract_if(.., |(index, _)| Some(*index) <= self.settled) {
             let (state, expected) = (state.try_recv().expect("the barrier is reached"), self.log.state(index));
             assert_eq!(digest::content(&state), digest::content(&expected), "the state at {index}");
-            assert!(state.mounts.iter().zip(&expected.mounts).all(|(a, b)| is_same(a, b) && a.lag.is_none()));
+            assert!(state.mounts.iter().zip(expected.mounts.iter()).all(|(a, b)| is_same(a, b) && a.lag.is_none()));
         }
     }
 
@@ -222,7 +222,7 @@ impl Node {
             unbounded_removals.iter().filter(is_unfinished).filter(|(_, path)| self.stuck.contains(path));
         let blocked_after = blocking.next().map_or(u64::MAX, |(index, _)| *index);
         let may_lag = |mount: &Mount| self.stuck.contains(mount.path()) || mount.since > blocked_after;
-        for mount in &self.view.mounts {
+        for mount in self.view.mounts.iter() {
             assert!(mount.lag.is_none() || may_lag(mount), "{} waits for one of {:?}", mount.path(), self.stuck);
         }
         for index in &self.awaited {
@@ -247,7 +247,7 @@ static BACKUPS: LazyLock<[Bytes; 2]> = LazyLock::new(|| {
     log.deploy("/", "module 0");
     let state = log.state(log.batch(&[("/", "restored")])).state;
     [2, 5_000].map(|first_command| {
-        let mounts = vec![Arc::new(Mount { first_command, ..Mount::clone(&state.mounts[0]) })];
+        let mounts = [Mount { first_command, ..Mount::clone(&state.mounts[0]) }].into();
         let mut backup = Vec::new();
         write_module(&State { mounts, ..state.clone() }, "/", &mut backup).unwrap().unwrap();
         backup.into()

@@ -16,8 +16,8 @@ const ID: u32 = 0x1d;
 /// A state in which every field is set. No four-byte sequence repeats, because another version of LZ4 might compress it
 /// differently.
 fn state() -> ConsistentState {
-    let ConsistentState { state, digest } = full(5, 1_000, map([(vec![1], noise(20, 2))]), b"module");
-    let mounts: Vec<Mount> = state.mounts.into_iter().map(Arc::unwrap_or_clone).collect();
+    let ConsistentState { mut state, digest } = full(5, 1_000, map([(vec![1], noise(20, 2))]), b"module");
+    let mounts: Vec<Mount> = std::mem::take(&mut state.mounts).iter().map(|mount| Mount::clone(mount)).collect();
     let [mut first, idle, mut second] = mounts.try_into().ok().unwrap();
     let out_of_fuel = [&[1, 2][..], &noise(32, 1)].concat();
     first.idempotency = IdempotencyTable::restore(map([(b"key".to_vec(), out_of_fuel)])).unwrap();
@@ -49,7 +49,9 @@ fn a_snapshot_has_the_released_bytes() {
         let header = Header { id: ID, ..Header::of(state).unwrap() };
         write_state(Vec::new(), header, state).unwrap().0
     };
-    let file = case("file", &state(), write, |bytes| restore(&NoCompiler, read(bytes).unwrap(), &[]).unwrap());
+    let file = case("file", &state(), write, |bytes| {
+        restore(&NoCompiler, read(bytes).unwrap(), &crate::Mounts::default()).unwrap()
+    });
     assert_golden("snapshot", [format!("name: {}", file_name(log_id(5, 1_000), ID)), file]);
 }
 

@@ -54,7 +54,7 @@ pub(super) fn full(term: u64, index: u64, map: Map, module: &[u8]) -> Consistent
         uploads: Uploads(vec![upload(module.repeat(2)), upload(b"another".to_vec())]),
         ..empty(term, index).state.cluster
     };
-    let mounts = [first, mount("/idle", Map::new()), second].map(Arc::new).into();
+    let mounts = [first, mount("/idle", Map::new()), second].into();
     ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [7; 32] }
 }
 

@@ -23,7 +23,8 @@ fn state() -> ConsistentState {
     let (mut state, code) = (full(1, 1, map([(vec![1], noise(LARGE, 0))]), b"module"), vec![7; 2 << 20]);
     let large = |path, seed| mount(path, map([(vec![1], noise(LARGE, seed))]));
     let with_code = |path| Mount { module: Arc::new(installed(path, &code)), ..large(path, 1) };
-    state.state.mounts.extend([with_code("/t"), with_code("/u"), large("/v", 2)].map(Arc::new));
+    let more = [with_code("/t"), with_code("/u"), large("/v", 2)].map(Arc::new);
+    state.state.mounts = state.mounts.iter().cloned().chain(more).collect();
     state.state.cluster.level = LEVEL;
     state
 }
@@ -65,7 +66,8 @@ fn unchanged_modules_are_reused_and_the_two_snapshots_stay_independent() {
         match (rng.u8(..10), &snapshots.kept()[..]) {
             (0, [newest, ..]) => {
                 snapshots = Snapshots::open(dir.path()).unwrap();
-                state = crate::restore(&NoCompiler, snapshots.load(newest).unwrap(), &[]).unwrap();
+                state =
+                    crate::restore(&NoCompiler, snapshots.load(newest).unwrap(), &crate::Mounts::default()).unwrap();
             }
             (1, [_, older]) => {
                 flip(rng.choice(&parts_of(older)).unwrap(), &mut rng);

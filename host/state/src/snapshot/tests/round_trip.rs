@@ -19,7 +19,7 @@ pub(super) fn assert_same(state: &ConsistentState, loaded: &Loaded) {
     let header = Header { id: loaded.header.id, parts: loaded.header.parts.clone(), ..Header::of(state).unwrap() };
     assert_eq!(loaded.header, header);
     assert_eq!(loaded.stores.len(), state.mounts.len());
-    for ((map, records), mount) in loaded.stores.iter().zip(&state.mounts) {
+    for ((map, records), mount) in loaded.stores.iter().zip(state.mounts.iter()) {
         assert_eq!(entries(map), entries(&mount.map));
         assert_eq!(entries(records), entries(mount.idempotency.records()));
     }
