@@ -116,13 +116,19 @@ impl Operator {
         self.check().map(|()| body)
     }
 
+    /// A tenant's change waits for those of cluster operators.
+    async fn wait_for_turn(&self, at: &str) -> Result<(), Problem> {
+        if self.scope.is_some() {
+            self.precedence.wait(at).await;
+        }
+        self.check()
+    }
+
     async fn change(&self, node: &Node, at: &str, change: ModuleChange) -> Result<Response, Problem> {
-        let _claim = self.scope.is_none().then(|| self.precedence.claim(at));
+        let has_precedence = self.scope.is_none() && !matches!(change, ModuleChange::DryRun(_));
+        let _claim = has_precedence.then(|| self.precedence.claim(at));
         for _ in 0..ATTEMPTS_MAX {
-            if self.scope.is_some() {
-                self.precedence.wait(at).await;
-            }
-            self.check()?;
+            self.wait_for_turn(at).await?;
             match node.change(at, change.clone(), self.scope.as_ref()).await {
                 Ok(done) => return Ok(json(done)),
                 Err(ChangeError::Failed(why)) => return Err(Problem::not_deployed(why)),
@@ -167,6 +173,7 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
         Operation::Data { at, mut request } => {
             if let DataRequest::Import { lines, .. } = &mut request {
                 *lines = operator.receive(body, MODULE_BYTES_MAX, Problem::not_changed).await?;
+                operator.wait_for_turn(&at).await?;
             }
             let is_read = matches!(request, DataRequest::List { .. } | DataRequest::Export { .. });
             let response = node.data(&at, request, &|| operator.check().is_ok()).await;

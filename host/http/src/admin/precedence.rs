@@ -19,9 +19,11 @@ impl Precedence {
         Claim { precedence: self, path }
     }
 
-    /// Waits until this path has no claim.
+    /// Waits until no path at or below this one has a claim.
     pub(super) async fn wait(&self, path: &str) {
-        drop(self.0.subscribe().wait_for(|paths| !paths.iter().any(|claimed| claimed == path)).await);
+        let is_affected =
+            |claimed: &String| claimed.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        drop(self.0.subscribe().wait_for(|paths| !paths.iter().any(is_affected)).await);
     }
 }
 
@@ -45,10 +47,10 @@ mod tests {
     fn a_tenant_waits_for_all_claims_of_its_path_and_for_no_others() {
         let precedence = Precedence::default();
         let is_free = |path| precedence.wait(path).now_or_never().is_some();
-        let (first, second) = (precedence.claim("/a"), precedence.claim("/a"));
-        assert!(!is_free("/a") && is_free("/b"));
+        let (first, second) = (precedence.claim("/a"), precedence.claim("/a/b"));
+        assert!(!is_free("/a") && is_free("/b") && is_free("/a/b/c"));
         drop(first);
-        assert!(!is_free("/a"));
+        assert!(!is_free("/a") && !is_free("/a/b"));
         drop(second);
         assert!(is_free("/a"));
     }
