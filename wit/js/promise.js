@@ -268,6 +268,7 @@ const adoptLater = (promise, then, thenable) => queueMicrotask(() => settleWith(
  */
 function derive(type, onFulfilled, onRejected) {
   const { promise, resolve, reject } = /** @type {any} */ (Promise.withResolvers.call(type));
+  if (typeof resolve !== 'function' || typeof reject !== 'function') throw new TypeError('a subclass of Promise must call its executor');
   const through = (/** @type {any} */ handler, /** @type {Settle} */ otherwise) => (/** @type {unknown} */ value) => {
     try {
       if (typeof handler === 'function') resolve(handler(value));
@@ -280,7 +281,7 @@ function derive(type, onFulfilled, onRejected) {
 }
 
 /** @type {(promise: any) => typeof Promise} */
-const speciesOf = (promise) => promise.constructor[Symbol.species] ?? Promise;
+const speciesOf = (promise) => promise.constructor?.[Symbol.species] ?? Promise;
 
 /** @type {(self: unknown) => typeof Promise} Modules could call the static functions of earlier SDKs without `this`. */
 const classOf = (self) => (typeof self === 'function' ? /** @type {any} */ (self) : Promise);
@@ -301,7 +302,10 @@ const combine = (self, items, watch, finish) =>
     let open = kept.length;
     if (!open) finish(kept, resolve, reject);
     kept.forEach((item, at) => {
+      let isKept = false;
       const keep = (/** @type {unknown} */ result) => {
+        if (isKept) return;
+        isKept = true;
         kept[at] = result;
         if (--open === 0) finish(kept, resolve, reject);
       };

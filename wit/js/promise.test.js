@@ -105,3 +105,23 @@ test('a rejection is reported if it has no handler when all jobs have run', (t) 
   assert.equal(runUntilSettled(new Own(() => {})), undefined);
   assert.deepEqual(warn.mock.calls.map((call) => call.arguments[1]), ['passed on']);
 });
+
+test('misbehaving promises are treated as native promises treat them', () => {
+  const cases = (Promise, note) => {
+    const [plain, twice] = [Promise.resolve(1), Promise.resolve(2)];
+    plain.constructor = undefined;
+    plain.then(note);
+    twice.then = (fulfil) => (fulfil(2), fulfil(2));
+    Promise.all([twice, new Promise(() => {})]).then(() => note('early'));
+    class Deaf extends Promise {
+      constructor() {
+        super((resolve) => resolve(3));
+      }
+    }
+    assert.throws(() => new Deaf().then(note), TypeError);
+  };
+  const seen = [];
+  cases(OWN.Promise, (value) => seen.push(value));
+  runJobs();
+  assert.deepEqual(seen, [1]);
+});
