@@ -263,7 +263,8 @@ pub struct HttpLimits {
     #[arg(skip = 100usize)]
     pub headers_max: usize,
     // About 20 KiB of buffers each: 200 MiB in the worst case.
-    /// Maximum number of concurrent client connections. Further connections wait to be accepted
+    /// Maximum number of concurrent client connections. A further one replaces an idle connection or else a subscriber's,
+    /// and waits if all have a request in flight
     #[arg(long, env = "RAFTLET_CONNECTIONS_MAX", value_name = "N", default_value = "10000",
         value_parser = count(1..=u32::MAX as usize))]
     pub connections_max: usize,

@@ -62,6 +62,9 @@ const CATCH_UP_RETRY: Duration = Duration::from_millis(50);
 /// The log's directory, relative to the data directory.
 pub const LOG_DIR: &str = "raft-log";
 
+/// Between attempts to confirm the leader.
+const READ_INDEX_RETRY: Duration = Duration::from_millis(50);
+
 /// A group's open on-disk storage.
 pub struct Stored {
     pub log: SledLog,
@@ -278,6 +281,16 @@ impl Group {
             changed: Box::pin(subscriber.changed(read_sets.query.clone(), index)),
             answer,
         })
+    }
+
+    /// Waits until a leader confirms an index that includes all acknowledged writes.
+    pub async fn read_index(&self) -> u64 {
+        loop {
+            match self.consensus.proposals.read_index().await {
+                Some(index) => return index,
+                None => tokio::time::sleep(READ_INDEX_RETRY).await,
+            }
+        }
     }
 
     /// False shortly after startup, while the state may lack writes that this node acknowledged before it stopped.

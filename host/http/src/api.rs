@@ -139,6 +139,14 @@ pub trait Api: Send + Sync + 'static {
     fn path_of_host(&self, _host: &str) -> Option<String> {
         None
     }
+    /// Whether a module has been given this host name, but hasn't applied that change yet.
+    fn is_host_moving(&self, _host: &str) -> bool {
+        false
+    }
+    /// Waits until this node knows of all deployments that were acknowledged before the call.
+    async fn catch_up(&self) -> Result<(), Refusal> {
+        Ok(())
+    }
     /// Returns `None` if no module serves `path`.
     fn admission(&self, _path: &str) -> Option<Admission> {
         None

@@ -13,6 +13,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap};
 use raftlet_program::{Access, Caller, Credential};
 
 use super::client_certificate::Presented;
+use super::host_name::ConfirmedName;
 use super::problem::Problem;
 use super::tls::Certificates;
 
@@ -48,6 +49,13 @@ struct Failures {
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
     pub(super) certificate: Option<Arc<Presented>>,
+    pub(super) confirmed: ConfirmedName,
+}
+
+impl Peer {
+    pub(super) fn new(address: SocketAddr, certificate: Option<Arc<Presented>>) -> Peer {
+        Peer { address, certificate, confirmed: ConfirmedName::default() }
+    }
 }
 
 /// The result of authentication: a caller with its credential, or an anonymous client.
@@ -189,7 +197,7 @@ mod tests {
         let caller = Caller::new("new", Access::Read, "/").ok();
         let known = move |_: &Credential| caller.clone().filter(|_| tokio::time::Instant::now() >= applied_at);
         let headers = HeaderMap::from_iter([(AUTHORIZATION, "Bearer raftlet_new".parse().unwrap())]);
-        let peer = Peer { address: ([127, 0, 0, 1], 1).into(), certificate: None };
+        let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
         let identity = Authenticator::new(None, true, known).authenticate(&headers, &peer, false).await;
         assert!(identity.is_ok_and(|identity| identity.caller().is_some()));
     }

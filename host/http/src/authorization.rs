@@ -1,16 +1,18 @@
 //! Authorization on the client port. An admitted request gets a [`Grant`], which is checked again for each message and
-//! each subscription update, because the token may have been revoked or another module may have taken over the path.
+//! each subscription update, because the token may have been revoked or another module may have taken over the path
+//! or the host name.
 //! All such decisions are made here. `authentication.rs` identifies the caller, and `raftlet_program::Caller` defines
 //! what a token permits.
 
 use hyper::http::request::Parts;
 use raftlet_machine::Request;
+use raftlet_machine::problems::ProblemType;
 use raftlet_program::{Answer, Caller, Refusal};
 
 use super::api::{Admission, Client, Consistency};
 use super::app::App;
 use super::authentication::{Identity, Peer};
-use super::browser::ByName;
+use super::host_name::{ByName, Route};
 use super::problem::Problem;
 
 /// Maximum number of times that a write is authorized and prepared while its module keeps changing.
@@ -23,6 +25,7 @@ pub(super) struct Grant {
     identity: Identity,
     /// The module's [`Admission::since`], or `None` for a built-in endpoint or a path without a module.
     since: Option<u64>,
+    route: Option<Route>,
 }
 
 impl Grant {
@@ -49,7 +52,8 @@ impl App {
         let is_public = admission.is_some_and(|admission| admission.is_public);
         let identity = self.authenticator.authenticate(&parts.headers, peer, is_public).await?;
         let client = Client { address: peer.address, host };
-        Ok(Grant { client, identity, since: admission.map(|admission| admission.since) })
+        let route = parts.extensions.get().cloned();
+        Ok(Grant { client, identity, since: admission.map(|admission| admission.since), route })
     }
 
     /// Checks that a grant is still valid for the module at `path` or, without a path, for the built-in endpoints.
@@ -62,6 +66,7 @@ impl App {
             let why = "the module that served this path is gone, or its state or its key was replaced; send the request again";
             return Err(Problem::stream_ended(why));
         }
+        self.check_route(grant).map_err(|why| Problem::stream_ended(&why))?;
         self.check_request(grant, path.unwrap_or_default(), admission)
     }
 
@@ -72,7 +77,21 @@ impl App {
 
     /// Authorizes a single request again once it has fully arrived, against the module that serves the path now.
     pub(super) fn reauthorize(&self, grant: &Grant, path: &str) -> Result<(), Problem> {
+        self.check_route(grant).map_err(|why| Problem::new(ProblemType::ModuleChanged, why))?;
         self.check_request(grant, path, self.api.admission(path))
+    }
+
+    /// See [`Route::confirm`].
+    pub(super) async fn confirm_route(&self, grant: &Grant) -> Result<(), Problem> {
+        match &grant.route {
+            // Boxed, because it rarely waits.
+            Some(route) => Box::pin(route.confirm(&*self.api)).await,
+            None => Ok(()),
+        }
+    }
+
+    fn check_route(&self, grant: &Grant) -> Result<(), String> {
+        grant.route.iter().try_for_each(|route| route.check(&*self.api))
     }
 
     /// Sends a command to the node. `prepare` authorizes and builds it, and is called again if the module at `path` changes before the
@@ -86,6 +105,9 @@ impl App {
         path: &str,
         prepare: impl Fn() -> Result<Request, Problem>,
     ) -> Result<Result<Answer, Problem>, Problem> {
+        if let Err(problem) = self.confirm_route(grant).await {
+            return Ok(Err(problem));
+        }
         let mut answer = Err(Refusal::Outdated);
         for _ in 0..ATTEMPTS_MAX {
             let basis = self.api.basis(path);

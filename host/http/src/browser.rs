@@ -4,12 +4,9 @@
 //!   accepts only host names that it knows.
 //! - CSRF: any page can send simple requests anywhere. So writes from another origin (RFC 6454) are rejected, unless
 //!   the origin is in `--allowed-origins`. Those origins also get CORS headers (Fetch standard, "CORS protocol").
-//!
-//! Routing by a module's own host name is here too, because it must precede these checks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::header::{
@@ -19,8 +16,9 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use hyper::{StatusCode, Uri, Version};
+use hyper::{StatusCode, Version};
 
+use super::host_name::{ByName, bare};
 use super::problem::Problem;
 use super::reply::{self, Reply};
 use raftlet_config::{HostNames, Origins};
@@ -28,44 +26,6 @@ use raftlet_machine::problems::ProblemType;
 
 /// How long a browser may cache a CORS preflight response, in seconds.
 const MAX_AGE: &str = "600";
-
-/// A request extension: the client used a module's own host name.
-#[derive(Clone)]
-pub(super) struct ByName {
-    /// The module's path was prepended to the path that the client sent.
-    pub(super) is_below: bool,
-    /// The name, with its port.
-    pub(super) host: Arc<str>,
-}
-
-/// Rewrites a request for a module's host name into one for the module's path. Must run before anything reads the path.
-pub(super) fn to_path(parts: &mut Parts, path_of: impl Fn(&str) -> Option<String>) -> Result<(), Problem> {
-    let host = match parts.uri.authority() {
-        Some(authority) => Some(authority.as_str()),
-        None => parts.headers.get(HOST).and_then(|host| host.to_str().ok()),
-    };
-    let Some(host) = host else { return Ok(()) };
-    let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
-    let Some(module) = path_of(bare(name)) else { return Ok(()) };
-    let asked = parts.uri.path_and_query().map_or("/", |asked| asked.as_str());
-    let is_below = module != "/" && asked.starts_with('/');
-    let port = Some(port).filter(|port| port.parse::<u16>().is_ok()).map(|port| format!(":{port}")).unwrap_or_default();
-    parts.extensions.insert(ByName { is_below, host: format!("{}{port}", bare(name)).into() });
-    if !is_below {
-        return Ok(());
-    }
-    let path = format!("{module}{asked}");
-    let mut uri = parts.uri.clone().into_parts();
-    let too_long = |_| Problem::new(ProblemType::BadPath, "the path is too long");
-    uri.path_and_query = Some(path.try_into().map_err(too_long)?);
-    parts.uri = Uri::from_parts(uri).expect("it only has another path");
-    Ok(())
-}
-
-/// Strips the trailing dot of a fully qualified name (RFC 1034 §3.1).
-fn bare(name: &str) -> &str {
-    name.strip_suffix('.').unwrap_or(name)
-}
 
 /// Requires exactly one valid `Host` (RFC 9112 §3.2), with an allowed name.
 pub(super) fn check_host(parts: &Parts, allowed: &HostNames) -> Result<(), Problem> {

@@ -93,6 +93,8 @@ async fn submit(
                 app.api.query_batch(archive, count, consistency).await.map_err(|r| Problem::query_refused(&r))?;
             return app.check(grant, None).map(|()| (answer, checked));
         }
+        app.confirm_route(grant).await?;
+        app.check(grant, None)?;
         match app.api.command_batch(&grant.client, archive, count, basis).await {
             Err(Refusal::Outdated) => {}
             answer => return Ok((answer.map_err(|r| Problem::command_refused(&r))?, checked)),

@@ -18,6 +18,8 @@ pub(super) struct Connections(Mutex<HashMap<u64, Arc<ConnectionState>>>);
 struct ConnectionState {
     /// The number of requests in flight.
     requests: AtomicU64,
+    /// The number of responses and upgraded sessions that are still open, such as subscriptions.
+    streams: AtomicU64,
     /// When the last request completed.
     idle_since: Mutex<Instant>,
     end: Notify,
@@ -46,10 +48,27 @@ pub(super) struct ConnectionGuard {
 /// Marks a connection as busy while a request is in flight.
 pub(super) struct RequestGuard(Arc<ConnectionState>);
 
+/// Counts a response or an upgraded session while it is open.
+pub(super) struct StreamGuard(Arc<ConnectionState>);
+
+impl StreamGuard {
+    fn new(usage: &Arc<ConnectionState>) -> StreamGuard {
+        usage.streams.fetch_add(1, Relaxed);
+        StreamGuard(usage.clone())
+    }
+}
+
+impl Drop for StreamGuard {
+    fn drop(&mut self) {
+        self.0.streams.fetch_sub(1, Relaxed);
+    }
+}
+
 impl Connections {
     pub(super) fn begin(self: &Arc<Self>, number: u64, stopped: &watch::Receiver<()>) -> ConnectionGuard {
         let usage = Arc::new(ConnectionState {
             requests: AtomicU64::new(0),
+            streams: AtomicU64::new(0),
             idle_since: Mutex::new(Instant::now()),
             end: Notify::new(),
             stopped: stopped.clone(),
@@ -59,14 +78,20 @@ impl Connections {
         ConnectionGuard { number, usage, open: self.clone() }
     }
 
-    /// Closes the connection that has been idle the longest, other than `newest`.
-    pub(super) fn end_idlest(&self, newest: u64) {
+    /// Closes the connection that has been idle the longest, other than `newest`. One with an open stream is the last
+    /// choice, but it is one: otherwise subscribers could lock out all other clients. Returns whether it had a stream.
+    pub(super) fn end_idlest(&self, newest: u64) -> bool {
         let mut open = self.lock();
+        let has_stream = |usage: &ConnectionState| usage.streams.load(Relaxed) > 0;
         let idle = open.iter().filter(|(number, usage)| **number != newest && usage.requests.load(Relaxed) == 0);
-        let idlest = idle.min_by_key(|(_, usage)| *usage.idle_since.lock().expect("no code panics under this lock"));
-        if let Some(usage) = idlest.map(|(number, _)| *number).and_then(|number| open.remove(&number)) {
-            usage.end.notify_one();
-        }
+        let idlest = idle.min_by_key(|(_, usage)| {
+            (has_stream(usage), *usage.idle_since.lock().expect("no code panics under this lock"))
+        });
+        let Some(usage) = idlest.map(|(number, _)| *number).and_then(|number| open.remove(&number)) else {
+            return false;
+        };
+        usage.end.notify_one();
+        has_stream(&usage)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<ConnectionState>>> {
@@ -89,6 +114,7 @@ impl ConnectionGuard {
         let next =
             next.and_then(|UpgradeSession(session)| session.lock().expect("no code panics under this lock").take());
         if let Some(session) = next {
+            let _open = StreamGuard::new(&self.usage);
             tokio::select! { () = session => {}, () = self.ended() => {} }
         }
     }
@@ -104,6 +130,11 @@ impl RequestGuard {
     /// Whether the connection must close after this response.
     pub(super) fn is_last(&self) -> bool {
         self.0.stopped.has_changed().unwrap_or(true)
+    }
+
+    /// Ends the request. The result must live as long as the response's body.
+    pub(super) fn respond(self) -> StreamGuard {
+        StreamGuard::new(&self.0)
     }
 
     /// Sets the session that takes over the connection after this response.

@@ -15,8 +15,8 @@ use super::api::Consistency;
 use super::app::App;
 use super::authorization::Grant;
 use super::body::{self, BodyBudget, BodyError, Charge};
-use super::browser::ByName;
 use super::credentials;
+use super::host_name::ByName;
 use super::problem::Problem;
 use super::request;
 

@@ -24,6 +24,7 @@ mod credentials;
 mod feed_parts;
 mod grpc;
 mod head;
+mod host_name;
 mod live;
 pub mod module_client;
 mod module_metrics;

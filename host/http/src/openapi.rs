@@ -27,7 +27,7 @@ pub(super) const OF_CLIENTS: &[Page] = &[
     ("GET", DOCUMENT, JSON, "Get the OpenAPI document of this node and its modules"),
     ("GET", "/_/health", TEXT, "Check liveness. Returns 200 while the process is running."),
     ("GET", "/_/ready", TEXT, "Check readiness. Returns 200 if the node can serve requests, and otherwise 503."),
-    ("GET", "/_/status", JSON, "Get this node's view of itself and the cluster"),
+    ("GET", "/_/status?modules=", JSON, "Get this node's view of itself and the cluster"),
     ("GET", "/_/overview", JSON, "Get the data of the status page"),
     ("GET", "/_/metrics", TEXT, "Get this node's metrics in OpenMetrics format"),
     ("POST", "/_/batch?consistency=", LINES, "Send a batch of requests. Each line is one request, as a JSON object."),
@@ -37,6 +37,7 @@ pub(super) const OF_CLIENTS: &[Page] = &[
 #[rustfmt::skip]
 const PARAMETERS: &[(&str, &str, &str)] = &[
     ("/_/batch", "consistency", "For a batch of reads: `linearizable` (the default) or `stale`."),
+    ("/_/status", "modules", "`false` leaves the list of modules empty."),
     ("/_/snapshot", "at", "The path of the module to back up. Default: the whole cluster."),
     ("/_/", "at", "The module's path. Default: `/`."),
     ("/_/data", "table", "A table's name. In an import, it says that each line is a bare record of that table."),

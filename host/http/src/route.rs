@@ -16,9 +16,9 @@ use raftlet_program::{CommandReply, Refusal, Scope};
 use super::app::App;
 use super::authentication::Peer;
 use super::authorization::Grant;
-use super::browser::ByName;
 use super::connections::GaugeGuard;
 use super::head::{consistency, emptied, to_body, to_head};
+use super::host_name::ByName;
 use super::live::{self, LiveMode};
 use super::module_metrics::Added;
 use super::openapi::{self, DOCUMENT};
@@ -28,7 +28,9 @@ use super::reply::{self, Answered, Reply};
 use super::request::HOST_PREFIX;
 use super::subscription::Subscription;
 use super::unread::BodyStream;
-use super::{authority, body, browser, bulk, grpc, module_client, module_metrics, request, stream, websocket};
+use super::{
+    authority, body, browser, bulk, grpc, host_name, module_client, module_metrics, request, stream, websocket,
+};
 
 const HEALTH: &str = "/_/health";
 const READY: &str = "/_/ready";
@@ -78,7 +80,7 @@ async fn dispatch(
     body: &mut Option<Incoming>,
     peer: &Peer,
 ) -> (&'static str, Result<Answered, Problem>) {
-    if let Err(problem) = browser::to_path(parts, |host| app.api.path_of_host(host)) {
+    if let Err(problem) = host_name::to_path(parts, &*app.api, &peer.confirmed) {
         return ("host", Err(problem));
     }
     if parts.method == hyper::Method::OPTIONS {
@@ -310,7 +312,7 @@ fn overview(app: &Arc<App>, grant: Grant) -> Response<BodyStream> {
 async fn host_page(app: &App, parts: &mut Parts, method: Method, scope: Option<&Scope>) -> Result<Reply, Problem> {
     let api = &app.api;
     // The authorization tests are generated from this list.
-    if !openapi::OF_CLIENTS.iter().any(|(_, path, ..)| *path == parts.uri.path()) {
+    if !openapi::OF_CLIENTS.iter().any(|(_, path, ..)| path.split('?').next() == Some(parts.uri.path())) {
         return Err(Problem::not_found(parts.uri.path()));
     }
     if !method.is_query() {

@@ -13,6 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
@@ -165,7 +166,7 @@ where
 
     async fn accept_all(self: Arc<Self>, listener: TcpListener, mut stopped: watch::Receiver<()>) -> JoinSet<()> {
         let mut connections = JoinSet::new();
-        let (mut errors, mut count) = (0u64, 0);
+        let (mut errors, mut count, mut evicted) = (0u64, 0, 0u64);
         let open = Arc::new(Connections::default());
         // A separate receiver for the connections, so that they still see the signal after this task has consumed it.
         let stops = stopped.clone();
@@ -175,8 +176,13 @@ where
             count += 1;
             let serve = self.clone().serve_connection(open.begin(count, &stops), socket, address, stops.clone());
             connections.spawn(unread::connection(count, Box::pin(serve)));
-            if connections.len() > connections_max() {
-                open.end_idlest(count);
+            if connections.len() > connections_max() && open.end_idlest(count) {
+                evicted += 1;
+                if evicted.is_power_of_two() {
+                    tracing::warn!(
+                        "closed a subscriber's connection to accept another one ({evicted} so far); raise --connections-max"
+                    );
+                }
             }
         };
         loop {
@@ -190,7 +196,7 @@ where
                     Err(error) => accept_failed(&mut errors, error).await,
                 },
                 // New modules have lowered the limit.
-                () = sleep(ACCEPT_PAUSE), if excess > 1 => (1..excess).for_each(|_| open.end_idlest(0)),
+                () = sleep(ACCEPT_PAUSE), if excess > 1 => (1..excess).for_each(|_| _ = open.end_idlest(0)),
             }
         }
         // Clients in the backlog may already have sent a request. Serve them, or they wouldn't learn its outcome.
@@ -247,8 +253,12 @@ where
                 if let Some(next) = reply.extensions_mut().remove::<UpgradeSession>() {
                     busy.set_upgrade(next);
                 }
-                drop(busy);
-                Ok::<_, Infallible>(reply)
+                let open = busy.respond();
+                let holding = move |error| {
+                    let _open = &open;
+                    error
+                };
+                Ok::<_, Infallible>(reply.map(|body| body.map_err(holding)))
             }
         });
         let streams = Arc::<AtomicU64>::default();
@@ -290,10 +300,7 @@ where
     ) -> Option<(Stream<Socket, Box<TlsStream<Socket>>>, Peer)> {
         let stall_timeout = self.limits.write_timeout;
         let Some(certificates) = &self.authenticator.certificates else {
-            return Some((
-                Stream::Left(Socket::new(socket, stall_timeout, stopped)),
-                Peer { address, certificate: None },
-            ));
+            return Some((Stream::Left(Socket::new(socket, stall_timeout, stopped)), Peer::new(address, None)));
         };
         let accepted = async {
             if !certificates.is_tls(&mut socket).await? {
@@ -304,7 +311,7 @@ where
         };
         match accepted.await {
             Ok(accepted) => {
-                accepted.map(|(stream, certificate)| (Stream::Right(Box::new(stream)), Peer { address, certificate }))
+                accepted.map(|(stream, certificate)| (Stream::Right(Box::new(stream)), Peer::new(address, certificate)))
             }
             Err(error) => {
                 let error: io::Error = error;

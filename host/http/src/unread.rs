@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -40,6 +40,10 @@ pub(super) struct Sender {
     /// All streams of a connection have the same number.
     connection: u64,
     cut: Notify,
+    /// The part of a large response that hasn't been sent. `None` once the sender has been aborted.
+    left: Mutex<Option<Bytes>>,
+    /// The response is a stream that has had an earlier message.
+    is_feed: AtomicBool,
     /// Part of a large response is waiting to be sent.
     waits: AtomicBool,
     /// The time of the last progress, in milliseconds after `began`.
@@ -73,8 +77,13 @@ impl Drop for Listening {
 impl Sender {
     fn new(connection: u64) -> Arc<Sender> {
         let (waits, moved_ms) = (AtomicBool::new(false), AtomicU64::new(0));
-        let listening = AtomicBool::new(false);
-        Arc::new(Sender { connection, cut: Notify::new(), waits, moved_ms, began: Instant::now(), listening })
+        let (cut, is_feed, listening) = Default::default();
+        let left = Mutex::new(Some(Bytes::new()));
+        Arc::new(Sender { connection, cut, left, is_feed, waits, moved_ms, began: Instant::now(), listening })
+    }
+
+    fn left(&self) -> MutexGuard<'_, Option<Bytes>> {
+        self.left.lock().expect("no code panics under this lock")
     }
 
     fn record_progress(&self, waits: bool) {
@@ -89,6 +98,15 @@ impl Sender {
     /// Resolves when the sender is aborted to free memory.
     async fn cut_off(&self) {
         self.cut.notified().await;
+    }
+
+    /// Like [`Sender::cut_off`], but a feed gets some time to fail by itself. HTTP/2 then resets it with `INTERNAL_ERROR`,
+    /// after which etcd's clients resume a watch. A dropped stream is reset with `CANCEL`, after which they give up.
+    async fn reset(&self) {
+        self.cut_off().await;
+        if self.is_feed.load(Relaxed) {
+            sleep(STALLED_AFTER).await;
+        }
     }
 
     /// Resolves when a pending response has made no progress for `timeout`.
@@ -141,7 +159,7 @@ impl<F: Future + Send + 'static> Executor<F> for Streams {
         let running = Running(self.running.clone());
         tokio::spawn(SENDER.scope(sender.clone(), async move {
             let _running = running;
-            tokio::select! { _ = stream => {}, () = sender.cut_off() => {}, () = sender.stalls(stall_timeout) => {} }
+            tokio::select! { _ = stream => {}, () = sender.reset() => {}, () = sender.stalls(stall_timeout) => {} }
         }));
     }
 }
@@ -168,12 +186,25 @@ impl Unread {
 
     /// Charges a response to the budget until it is read. Must be called by the task that sends it.
     pub(super) fn send(self: &Arc<Self>, reply: Response<Bytes>) -> Response<Sending> {
-        reply.map(|bytes| Sending { slot: self.slot(&bytes), left: bytes, more: None })
+        reply.map(|bytes| Sending { part: self.part(bytes), more: None, has_begun: false })
     }
 
     /// Like [`Unread::send`], for a streamed response. Each part is charged until it is read.
     pub(super) fn send_stream(self: &Arc<Self>, reply: Response<BodyStream>) -> Response<Sending> {
-        reply.map(|more| Sending { left: Bytes::new(), slot: None, more: Some((more, self.clone())) })
+        reply.map(|more| Sending {
+            part: Part::Small(Bytes::new()),
+            more: Some((more, self.clone())),
+            has_begun: false,
+        })
+    }
+
+    fn part(self: &Arc<Self>, bytes: Bytes) -> Part {
+        let Some(slot) = self.slot(&bytes) else { return Part::Small(bytes) };
+        let length = bytes.len();
+        if let Some(left) = slot.sender.left().as_mut() {
+            *left = bytes;
+        }
+        Part::Large(slot, length)
     }
 
     /// Charges `bytes` until the slot is dropped, unless they are few. Must be called by the task that sends them.
@@ -211,6 +242,7 @@ impl Unread {
                 break;
             }
             if let Some(sender) = waiting.remove(number) {
+                *sender.left() = None;
                 sender.cut.notify_one();
                 cut += 1;
             }
@@ -252,6 +284,7 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.sender.record_progress(false);
+        self.sender.left().iter_mut().for_each(|left| *left = Bytes::new());
         self.unread.waiting.lock().expect("no code panics under this lock").remove(self.number);
         self.unread.metrics.unread_replies_bytes.dec_by(self.bytes as u64);
     }
@@ -260,39 +293,68 @@ impl Drop for Slot {
 /// A response body. A large one is sent in copied chunks, so that a buffer with the last chunk doesn't keep all of it
 /// alive.
 pub(super) struct Sending {
-    left: Bytes,
-    slot: Option<Slot>,
+    part: Part,
     more: Option<(BodyStream, Arc<Unread>)>,
+    /// `more` has yielded a part.
+    has_begun: bool,
+}
+
+/// What is being sent.
+enum Part {
+    Small(Bytes),
+    /// With its length. The bytes are in [`Sender::left`], where an abort can free them.
+    Large(Slot, usize),
 }
 
 impl Body for Sending {
     type Data = Bytes;
-    type Error = std::convert::Infallible;
+    type Error = &'static str;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let Sending { left, slot, more } = self.get_mut();
-        while left.is_empty() {
-            *slot = None;
+        let Sending { part, more, has_begun } = self.get_mut();
+        loop {
+            match part {
+                Part::Small(bytes) if !bytes.is_empty() => {
+                    return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes)))));
+                }
+                Part::Small(_) => {}
+                Part::Large(slot, length) => {
+                    let piece = slot.sender.left().as_mut().map(|left| left.split_to(left.len().min(PIECE_BYTES)));
+                    let Some(piece) = piece else { return Poll::Ready(Some(Err("over --replies-bytes-max"))) };
+                    if !piece.is_empty() {
+                        *length -= piece.len();
+                        slot.record_progress();
+                        return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))));
+                    }
+                }
+            }
+            *part = Part::Small(Bytes::new());
             let Some((parts, unread)) = more else { return Poll::Ready(None) };
             match ready!(parts.poll_next_unpin(cx)).map(Frame::into_data) {
                 None => *more = None,
-                Some(Ok(part)) => (*slot, *left) = (unread.slot(&part), part),
+                Some(Ok(bytes)) => {
+                    *part = unread.part(bytes);
+                    if let Part::Large(slot, _) = part {
+                        slot.sender.is_feed.store(*has_begun, Relaxed);
+                    }
+                    *has_begun = true;
+                }
                 Some(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
-        let Some(slot) = slot else { return Poll::Ready(Some(Ok(Frame::data(std::mem::take(left))))) };
-        slot.record_progress();
-        let piece = left.split_to(left.len().min(PIECE_BYTES));
-        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))))
     }
 
     /// A large response ends only with one more poll. HTTP/2 makes that poll when the window opens, which shows that
     /// the client has read the last chunk.
     fn is_end_stream(&self) -> bool {
-        self.left.is_empty() && self.slot.is_none() && self.more.is_none()
+        matches!(&self.part, Part::Small(bytes) if bytes.is_empty()) && self.more.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {
-        if self.more.is_some() { SizeHint::default() } else { SizeHint::with_exact(self.left.len() as u64) }
+        match &self.part {
+            _ if self.more.is_some() => SizeHint::default(),
+            Part::Small(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Part::Large(_, length) => SizeHint::with_exact(*length as u64),
+        }
     }
 }

@@ -26,7 +26,7 @@ use raftlet_raft::{MemberChange, secret};
 use raftlet_state::snapshot::write_module;
 use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::deployments::Plan;
 use super::lines::{self, Logs};
@@ -39,8 +39,6 @@ const CATCH_UP: Duration = Duration::from_secs(10);
 const BUILD_WITHIN: Duration = Duration::from_secs(600);
 /// How often a request to a module is tried if the module keeps changing.
 const ATTEMPTS_MAX: usize = 8;
-/// Between attempts to confirm the leader.
-const RETRY: Duration = Duration::from_millis(50);
 
 pub struct Operator {
     pub group: Arc<Group>,
@@ -98,16 +96,8 @@ impl Operator {
 
     /// Waits until this node has applied all writes that were acknowledged before the call, and returns that index.
     async fn applied_now(&self) -> Result<u64, String> {
-        let index = async {
-            loop {
-                match self.group.consensus.proposals.read_index().await {
-                    Some(index) => return index,
-                    None => sleep(RETRY).await,
-                }
-            }
-        };
         let seconds = CATCH_UP.as_secs();
-        let index = timeout(CATCH_UP, index).await.map_err(|_| {
+        let index = timeout(CATCH_UP, self.group.read_index()).await.map_err(|_| {
             format!(
                 "no leader was confirmed within {seconds} s; a backup or a read needs a quorum to include all acknowledged writes"
             )

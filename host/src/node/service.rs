@@ -16,7 +16,7 @@ use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, 
 use raftlet_state::{Mount, ROOT, State};
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::Process;
 use super::cluster::{Cluster, is_led};
@@ -308,6 +308,20 @@ impl Api for Service {
 
     fn path_of_host(&self, host: &str) -> Option<String> {
         self.group.view.borrow().at_host(host).map(|mount| mount.path().into())
+    }
+
+    fn is_host_moving(&self, host: &str) -> bool {
+        self.group.view.borrow().is_host_moving(host)
+    }
+
+    async fn catch_up(&self) -> Result<(), Refusal> {
+        self.open(None)?;
+        let deadline = self.process.config.settings.limits.request_timeout;
+        let (until, waited_ms) = (tokio::time::Instant::now() + deadline, deadline.as_millis() as u64);
+        let index = timeout_at(until, self.group.read_index()).await.map_err(|_| Refusal::NoLeader { waited_ms })?;
+        let mut view = self.group.view.clone();
+        let applied = timeout_at(until, view.wait_for(|state| state.applied_index() >= index)).await;
+        applied.map_err(|_| Refusal::Lagging { waited_ms })?.map(drop).map_err(|_| Refusal::ShuttingDown)
     }
 
     fn admission(&self, path: &str) -> Option<Admission> {

@@ -178,7 +178,7 @@ impl State {
         match (path, self.mounts.only()) {
             (_, Some(only)) if only.path() == ROOT => Some(asked(only)),
             (Some(path), _) => self.route(path).map(|(at, _)| asked(&self.mounts[at])),
-            (None, _) => Some(self.mounts.iter().flat_map(|mount| asked(mount).to_vec()).collect()),
+            (None, _) => Some(self.mounts.request_headers()),
         }
     }
 

@@ -289,3 +289,20 @@ async fn idle_connections_make_room_for_more() {
         assert_eq!(client.reply().await.status, 200);
     }
 }
+
+#[tokio::test]
+async fn a_subscriber_is_the_last_to_make_room() {
+    let rig = Rig::new(HttpLimits { connections_max: 2, ..HttpLimits::default() }).await;
+    let subscribe = async || {
+        let mut client = rig.client().await;
+        client.send("GET /a HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n").await;
+        client.until("data:").await;
+        client
+    };
+    let (_oldest, mut idle) = (subscribe().await, rig.client().await);
+    idle.send(put(1)).await;
+    assert_eq!(idle.reply().await.status, 200);
+    let _newest = subscribe().await;
+    idle.closed().await;
+    assert_eq!(rig.ask(put(1)).await.status, 200);
+}

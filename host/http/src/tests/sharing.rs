@@ -24,7 +24,7 @@ struct Reader {
 impl Reader {
     async fn start(app: &Arc<App>, last: u64) -> Reader {
         let (parts, ()) = hyper::Request::get("/a").body(()).unwrap().into_parts();
-        let peer = Peer { address: Client::HOST.address, certificate: None };
+        let peer = Peer::new(Client::HOST.address, None);
         let grant = app.admit(&parts, &peer, app.api.admission("/a")).await.unwrap();
         let (headers, body) = Default::default();
         let request = Request { method: Method::Get, path: "/a".into(), query: last.to_string(), headers, body };

@@ -115,3 +115,18 @@ async fn a_stream_that_nobody_reads_ends_alone() {
     }
     assert_eq!(bytes, MIB);
 }
+
+#[tokio::test]
+async fn a_feed_that_is_cut_off_gets_the_error_after_which_grpc_clients_resume() {
+    let rig = Rig::new(HttpLimits { replies_bytes_max: MIB + MIB / 2, ..HttpLimits::default() }).await;
+    let mut client = connect(&rig, 64 << 10).await;
+    let subscribe = hyper::Request::get("http://localhost/a").header("accept", "text/event-stream");
+    let mut feed = client.send_request(subscribe.body(Empty::new()).unwrap()).await.unwrap();
+    feed.body_mut().frame().await.unwrap().unwrap();
+    rig.node.behave(replies_of(MIB));
+    rig.node.changed.notify_one();
+    rig.until("the event waits", |rig| waiting(rig) >= MIB).await;
+    assert_eq!(rig.ask(GET).await.body.len(), MIB);
+    let error = format!("{:?}", read(feed).await.unwrap_err());
+    assert!(error.contains("INTERNAL_ERROR"), "{error}");
+}

@@ -131,7 +131,11 @@ impl Router<'_> {
         let module = shared(&activation.digest, &module);
         let deployment = Deployment { activation, reach, module, rehearsal: rehearsal.to_vec() };
         let path = &deployment.activation.path;
-        let at = self.mounts.find(path).unwrap_or_else(|at| {
+        let found = self.mounts.find(path);
+        if let Some(reach) = deployment.reach.as_ref().filter(|_| found.is_ok()) {
+            self.cluster.changes.note_hosts(path, reach, self.routed.now.log_id.index);
+        }
+        let at = found.unwrap_or_else(|at| {
             if !self.cluster.is_founded() {
                 self.cluster.cluster_id = deployment.activation.cluster;
             }

@@ -72,6 +72,8 @@ pub(super) struct Scheduler {
     waiting: BTreeMap<u64, usize>,
     /// The positions of the queues that have changed since the state was last published.
     unpublished: BTreeSet<usize>,
+    /// The sum of [`Queue::bytes`].
+    queued_bytes: usize,
     /// The source of queue ids and turns.
     tickets: u64,
     buffer: ReorderBuffer,
@@ -158,6 +160,7 @@ impl Scheduler {
             queues: Vec::new(),
             waiting: BTreeMap::new(),
             unpublished: BTreeSet::new(),
+            queued_bytes: 0,
             tickets: 0,
             buffer: ReorderBuffer::new(None, [0; 32]),
             barriers: VecDeque::new(),
@@ -185,8 +188,13 @@ impl Scheduler {
             self.index_queues();
         }
         // Most ticks concern no module, and shouldn't wake a thread.
-        let is_needless = |queue: &Queue| queue.is_idle() && !queue.mount.is_due(now.time_ms);
-        tasks.retain(|(at, task)| !matches!(task, Task::Tick) || !is_needless(&self.queues[*at]));
+        let may_be_due = |at: usize| {
+            self.unpublished.contains(&at)
+                || self.state.mounts.next_due(at).is_some_and(|next| next.time_ms <= now.time_ms)
+        };
+        let is_needless =
+            |at: usize| self.queues[at].is_idle() && !(may_be_due(at) && self.queues[at].mount.is_due(now.time_ms));
+        tasks.retain(|(at, task)| !matches!(task, Task::Tick) || !is_needless(*at));
         self.buffer.push(now.log_id, id, 1 + tasks.len());
         let finished = self.buffer.complete(now.log_id.index, None, links, outcome);
         self.report(finished);
@@ -205,6 +213,7 @@ impl Scheduler {
     fn index_queues(&mut self) {
         let waiting = self.queues.iter().enumerate().filter(|(_, queue)| queue.is_waiting());
         self.waiting = waiting.map(|(at, queue)| (queue.turn, at)).collect();
+        self.queued_bytes = self.queues.iter().map(|queue| queue.bytes).sum();
         self.unpublished = (0..self.state.mounts.len()).collect();
     }
 
@@ -230,6 +239,7 @@ impl Scheduler {
             queue.last_tick = index;
         }
         queue.bytes += queued.task.bytes();
+        self.queued_bytes += queued.task.bytes();
         queue.tasks.push_back(queued);
         self.unpublished.insert(at);
         if let Some(reports_number) = removal {
@@ -287,11 +297,9 @@ impl Scheduler {
         self.unpublished.insert(at);
         let old = std::mem::replace(&mut queue.mount, mount.clone());
         self.output.discarded.extend((old.restored != mount.restored).then_some(old));
-        queue.bytes -= bytes;
-        for queued in tasks.into_iter().rev() {
-            queue.bytes += queued.task.bytes();
-            queue.tasks.push_front(queued);
-        }
+        let left: usize = tasks.iter().map(|queued| queued.task.bytes()).sum();
+        (queue.bytes, self.queued_bytes) = (queue.bytes - bytes + left, self.queued_bytes - bytes + left);
+        tasks.into_iter().rev().for_each(|queued| queue.tasks.push_front(queued));
         self.waiting.extend(queue.is_waiting().then_some((turn, at)));
         let Some(last) = completed.last().map(|completed| completed.index) else { return };
         for barrier in self.barriers.iter_mut().filter(|barrier| barrier.state.applied_index() >= last) {
@@ -465,7 +473,7 @@ impl Scheduler {
 
     /// The size of the batches in all queues.
     pub fn queued_bytes(&self) -> usize {
-        self.queues.iter().map(|queue| queue.bytes).sum()
+        self.queued_bytes
     }
 
     fn next_ticket(&mut self) -> u64 {

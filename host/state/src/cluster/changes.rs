@@ -5,16 +5,21 @@
 //! own place in the log, the write is outdated and must not be logged. The node checks the entries that it has applied
 //! ([`State::changed_since`]), and the leader checks the rest (`raft/src/entries/fence.rs`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlet_entry::Kind;
 use raftlet_machine::Batch;
 
-use crate::{Activation, DataOrder, ROOT, Removal, RestoreOrder, State, TokenChange};
+use crate::{Activation, DataOrder, ROOT, Reach, Removal, RestoreOrder, State, TokenChange};
 
 /// The last change at each path, the newest last. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
 #[derive(Debug, Clone, Default)]
-pub struct Changes(Arc<Vec<LastChange>>);
+pub struct Changes {
+    paths: Arc<Vec<LastChange>>,
+    /// The host names in the last deployment of each module, with its path and index.
+    hosts: Arc<BTreeMap<String, (String, u64)>>,
+}
 
 #[derive(Debug, Clone)]
 struct LastChange {
@@ -63,26 +68,33 @@ fn is_within(module: &str, path: &str) -> bool {
 
 impl Changes {
     pub(crate) fn of_snapshot(index: u64, time_ms: u64) -> Changes {
-        Changes(Arc::new(vec![LastChange { path: ROOT.into(), index, time_ms }]))
+        Changes { paths: Arc::new(vec![LastChange { path: ROOT.into(), index, time_ms }]), hosts: Arc::default() }
     }
 
     /// Notes an entry that is being applied, whether or not its change succeeds.
     pub(crate) fn note(&mut self, kind: Kind, bytes: &[u8], index: u64, now_ms: u64) {
         let Some(path) = changed_path(kind, bytes) else { return };
-        let all = Arc::make_mut(&mut self.0);
+        let all = Arc::make_mut(&mut self.paths);
         let before = all.iter().position(|change| change.path == path).map(|at| all.remove(at));
         let time_ms = if kind == Kind::ChangeTokens { before.map_or(0, |before| before.time_ms) } else { now_ms };
         all.push(LastChange { path, index, time_ms });
     }
 
+    /// Notes the host names in a deployment to an existing module.
+    pub(crate) fn note_hosts(&mut self, path: &str, reach: &Reach, index: u64) {
+        let hosts = Arc::make_mut(&mut self.hosts);
+        hosts.retain(|_, (other, _)| other != path);
+        hosts.extend(reach.names().map(|name| (name.clone(), (path.to_owned(), index))));
+    }
+
     /// The replicated clock when the module, or the keys, for a request with this path last changed.
     pub(crate) fn last_ms(&self, path: &str) -> u64 {
-        self.0.iter().filter(|change| is_within(&change.path, path)).map(|change| change.time_ms).max().unwrap_or(0)
+        self.paths.iter().filter(|change| is_within(&change.path, path)).map(|change| change.time_ms).max().unwrap_or(0)
     }
 
     /// The paths that have changed after this index.
     fn after(&self, index: u64) -> impl Iterator<Item = &str> {
-        self.0.iter().rev().take_while(move |change| change.index > index).map(|change| &*change.path)
+        self.paths.iter().rev().take_while(move |change| change.index > index).map(|change| &*change.path)
     }
 }
 
@@ -95,6 +107,13 @@ impl State {
     /// Whether a request with this path that was prepared at `basis` is outdated.
     pub fn changed_since(&self, basis: u64, path: &str) -> bool {
         self.changes.after(basis).any(|changed| is_within(changed, path))
+    }
+
+    /// Whether a module has yet to apply the deployment that gives it this host name.
+    pub fn is_host_moving(&self, host: &str) -> bool {
+        let Some((path, index)) = self.changes.hosts.get(&host.to_ascii_lowercase()) else { return false };
+        self.find_context(path).is_some_and(|applied| applied.log_id.index < *index)
+            && self.at_host(host).is_none_or(|mount| mount.path() != path)
     }
 
     /// Like [`State::changed_since`], for a whole proposal.

@@ -1,7 +1,7 @@
 //! The list of all modules, sorted by path. Every batch publishes a new copy of it and every request searches it, so
-//! neither may take time per module.
+//! neither touches every module.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::{Index, IndexMut};
 use std::sync::{Arc, OnceLock};
 
@@ -18,8 +18,15 @@ pub struct Mounts {
     /// All but the last are full.
     chunks: Vec<Arc<[Slot]>>,
     paths: Arc<[Box<str>]>,
-    /// The position of each host name's module. Built when it is first needed.
-    hosts: Arc<OnceLock<HashMap<String, usize>>>,
+    summary: Arc<Summary>,
+}
+
+/// What changes only with a deployment. Each part is built when it is first needed.
+#[derive(Default)]
+struct Summary {
+    /// The position of each host name's module.
+    hosts: OnceLock<HashMap<String, usize>>,
+    request_headers: OnceLock<Arc<[String]>>,
 }
 
 #[derive(Clone)]
@@ -67,7 +74,7 @@ impl Mounts {
 
     /// The first module with this host name, ignoring case.
     pub(crate) fn at_host(&self, host: &str) -> Option<&Mount> {
-        let hosts = self.hosts.get_or_init(|| {
+        let hosts = self.summary.hosts.get_or_init(|| {
             let mut hosts = HashMap::new();
             for (at, mount) in self.iter().enumerate() {
                 mount.reach.names().for_each(|name| _ = hosts.entry(name.to_ascii_lowercase()).or_insert(at));
@@ -78,18 +85,22 @@ impl Mounts {
         Some(&self[*at])
     }
 
-    /// The earliest scheduled request of each module that has one.
-    pub(crate) fn scheduled(&self) -> impl Iterator<Item = (&Arc<Mount>, Place)> {
-        let slots = self.chunks.iter().flat_map(|chunk| chunk.iter());
-        slots.filter_map(|Slot { mount, next_due }| {
-            Some((mount, (*next_due.get_or_init(|| schedule::next(&mount.map)))?))
-        })
+    /// The request headers that any module needs.
+    pub(crate) fn request_headers(&self) -> Arc<[String]> {
+        let all = || self.iter().flat_map(|mount| mount.module.program.description().request_headers.iter());
+        self.summary.request_headers.get_or_init(|| BTreeSet::from_iter(all()).into_iter().cloned().collect()).clone()
+    }
+
+    /// The earliest scheduled request of the module at this position.
+    pub(crate) fn next_due(&self, at: usize) -> Option<Place> {
+        let Slot { mount, next_due } = &self.chunks[at / CHUNK][at % CHUNK];
+        *next_due.get_or_init(|| schedule::next(&mount.map))
     }
 
     /// Replaces a module's state with a later one. Cheaper than assigning to it.
     pub(crate) fn set(&mut self, at: usize, mount: Arc<Mount>) {
-        if !Arc::ptr_eq(&self[at].reach, &mount.reach) {
-            self.hosts = Arc::default();
+        if !(Arc::ptr_eq(&self[at].reach, &mount.reach) && Arc::ptr_eq(&self[at].module, &mount.module)) {
+            self.summary = Arc::default();
         }
         *self.mount_mut(at) = mount;
     }
@@ -122,7 +133,7 @@ impl Index<usize> for Mounts {
 /// The module must keep its path.
 impl IndexMut<usize> for Mounts {
     fn index_mut(&mut self, at: usize) -> &mut Arc<Mount> {
-        self.hosts = Arc::default();
+        self.summary = Arc::default();
         self.mount_mut(at)
     }
 }
@@ -134,7 +145,7 @@ impl FromIterator<Arc<Mount>> for Mounts {
         Mounts {
             chunks: slots.chunks(CHUNK).map(Arc::from).collect(),
             paths: slots.iter().map(|slot| slot.mount.path().into()).collect(),
-            hosts: Arc::default(),
+            summary: Arc::default(),
         }
     }
 }
@@ -173,13 +184,12 @@ mod tests {
         assert!(list.iter().map(Arc::as_ptr).eq(model.iter().map(Arc::as_ptr)));
         for (at, mount) in model.iter().enumerate() {
             assert_eq!(list.serving(&format!("{}/x", mount.path())), Some((at, "/x")));
+            assert_eq!(list.next_due(at), schedule::next(&mount.map));
         }
         for host in (0..60).map(|host| format!("h{host}")) {
             let first = model.iter().find(|mount| mount.reach.names().any(|name| *name == host));
             assert_eq!(list.at_host(&host.to_uppercase()).map(Mount::path), first.map(|mount| mount.path()));
         }
-        let due = model.iter().filter_map(|mount| Some((mount.path(), schedule::next(&mount.map)?)));
-        assert!(list.scheduled().map(|(mount, due)| (mount.path(), due)).eq(due));
     }
 
     proptest! {

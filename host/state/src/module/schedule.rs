@@ -47,7 +47,8 @@ impl State {
     /// time.
     pub fn next_due(&self) -> Option<Place> {
         let mut earliest = None;
-        for (mount, due) in self.mounts.scheduled() {
+        for (at, mount) in self.mounts.iter().enumerate() {
+            let Some(due) = self.mounts.next_due(at) else { continue };
             if earliest.is_none_or(|earliest| due < earliest) && mount.lag.is_none_or(|lag| !lag.has_tick) {
                 earliest = Some(due);
             }
