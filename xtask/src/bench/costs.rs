@@ -23,6 +23,8 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 const WATCHES_PER_IDLE_STREAM: u32 = 50;
 const RESTART_VALUE_BYTES: u32 = 50_000;
 const RESTART_MEGABYTES_PER_MODULE: u32 = 20;
+/// So that the data of a scaled run still fits in memory.
+const RESTART_MEGABYTES_MAX: u32 = 4_000;
 
 #[derive(Clone, Copy)]
 enum Cost {
@@ -42,6 +44,10 @@ fn costs(scale: f64) -> [Cost; 5] {
         Cost::Restart { modules: scaled(100.0) },
         Cost::HonoRequest,
     ]
+}
+
+fn restart_megabytes(modules: u32) -> u32 {
+    RESTART_MEGABYTES_MAX.min(modules * RESTART_MEGABYTES_PER_MODULE)
 }
 
 /// Measures all costs, and prints the table. `other` is a second Raftlet binary to compare with.
@@ -87,7 +93,7 @@ impl Cost {
             }
             Cost::ModuleMemory { modules } => format!("Memory of each of {} idle etcd modules, kB", number(modules)),
             Cost::Restart { modules } => {
-                let megabytes = number(modules * RESTART_MEGABYTES_PER_MODULE);
+                let megabytes = number(restart_megabytes(modules));
                 format!("Restart with {megabytes} MB in {} etcd modules, ms", number(modules))
             }
             Cost::HonoRequest => "A Hono request, CPU µs".into(),
@@ -159,7 +165,7 @@ impl Bench<'_> {
         let mut cluster = self.start(ONE)?;
         cluster.deploy_etcd_modules(self.sh, self.programs, 0..modules)?;
         let each_module = format!("-modules {modules} -connections {modules} -writers {modules} -duration 1h");
-        let writes = modules * (RESTART_MEGABYTES_PER_MODULE * 1_000_000 / RESTART_VALUE_BYTES);
+        let writes = restart_megabytes(modules) * (1_000_000 / RESTART_VALUE_BYTES);
         let values = format!("-value-bytes-min {RESTART_VALUE_BYTES} -value-bytes-max {RESTART_VALUE_BYTES}");
         self.load(&cluster, &format!("{each_module} {values} -writes-max {writes}")).read()?;
         cluster.stop();
