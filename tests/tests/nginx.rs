@@ -188,6 +188,8 @@ fn a_write_whose_response_is_lost_is_applied_once() {
     let proxy = Proxy::start(&nodes);
     let (leader, follower) = nodes.leader_and_follower();
 
+    // The follower connects to the leader on demand, which it can't do once responses are cut off.
+    assert_eq!(nodes.counter(follower, "a"), 0);
     // The follower still forwards writes, but never learns their results. Round robin sends it one of these three.
     nodes.cluster.network().cut_one_way(leader, follower);
     let writes = [(); 3].map(|()| proxy.begin("/counter/a", &["--include", "-d", "1"]));
