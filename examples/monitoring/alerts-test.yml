@@ -103,3 +103,27 @@ tests:
             exp_annotations:
               summary: "Node a3 uses more than 80% of its memory limit"
               description: "All data is kept in memory, and a node holds two copies while it installs a snapshot."
+  - name: Quotas are checked for each module, and only a shared cluster needs them
+    interval: 1m
+    input_series:
+      - { series: 'raftlet_store_bytes{job="raftlet", cluster="a", instance="a1", module="/"}', values: 0x40 }
+      - { series: 'raftlet_store_quota_bytes{job="raftlet", cluster="a", instance="a1", module="/"}', values: 0x40 }
+      - { series: 'raftlet_store_bytes{job="raftlet", cluster="a", instance="a1", module="/full"}', values: 90x40 }
+      - { series: 'raftlet_store_quota_bytes{job="raftlet", cluster="a", instance="a1", module="/full"}', values: 100x40 }
+      - { series: 'raftlet_store_bytes{job="raftlet", cluster="a", instance="a1", module="/open"}', values: 10x40 }
+      - { series: 'raftlet_store_quota_bytes{job="raftlet", cluster="a", instance="a1", module="/open"}', values: 0x40 }
+      - { series: 'raftlet_store_bytes{job="raftlet", cluster="a", instance="a1", module="/fine"}', values: 10x40 }
+      - { series: 'raftlet_store_quota_bytes{job="raftlet", cluster="a", instance="a1", module="/fine"}', values: 100x40 }
+      - { series: 'raftlet_store_bytes{job="raftlet", cluster="b", instance="b1", module="/"}', values: 10x40 }
+      - { series: 'raftlet_store_quota_bytes{job="raftlet", cluster="b", instance="b1", module="/"}', values: 0x40 }
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: RaftletQuotaFills
+        exp_alerts:
+          - exp_labels: { severity: warning, job: raftlet, cluster: a, module: /full }
+            exp_annotations: { summary: "The module at /full of cluster a uses more than 80% of its quota" }
+      - eval_time: 35m
+        alertname: RaftletNoQuota
+        exp_alerts:
+          - exp_labels: { severity: warning, job: raftlet, cluster: a, module: /open }
+            exp_annotations: { summary: "The module at /open has no quota, and shares cluster a with others" }

@@ -48,6 +48,21 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} uses more than 80% of its memory limit"
           description: "All data is kept in memory, and a node holds two copies while it installs a snapshot."
+      - alert: RaftletQuotaFills
+        expr: max by (job, cluster, module) (raftlet_store_bytes / (raftlet_store_quota_bytes > 0)) > 0.8
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The module at {{ $labels.module }} of cluster {{ $labels.cluster }} uses more than 80% of its quota"
+      - alert: RaftletNoQuota
+        # Only in a shared cluster, and not for an unused module, such as the default one at /.
+        expr: >
+          max by (job, cluster, module) (raftlet_store_quota_bytes == 0 and raftlet_store_bytes > 0)
+          and on (job, cluster) count by (job, cluster, instance) (raftlet_store_bytes > 0) > 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The module at {{ $labels.module }} has no quota, and shares cluster {{ $labels.cluster }} with others"
       - alert: RaftletBehind
         expr: max by (job, cluster) (raftlet_applied_index) - on (job, cluster) group_right () raftlet_applied_index > 10000
         for: 5m

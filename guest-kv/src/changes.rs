@@ -68,12 +68,18 @@ pub fn note(done: &Done, store: &mut Store) {
     }
 }
 
+/// Discards the changes up to this revision.
 #[cold]
-fn clear(up_to: u64, store: &mut Store) {
-    if up_to > 0 {
+pub fn clear(up_to: u64, store: &mut Store) {
+    // After a restore, more than that is gone.
+    if up_to > gone(store) {
         store.delete_range(&KeyRange { start: Some(at(0).into()), end: Some(at(up_to + 1).into()), descending: false });
         store.set(GONE, &up_to.to_be_bytes());
     }
+}
+
+fn gone(store: &StoreView) -> u64 {
+    store.get(GONE).map_or(0, |gone| u64::from_be_bytes(gone.as_slice().try_into().expect("only `clear` writes it")))
 }
 
 /// Decodes the changes in one record.
@@ -93,9 +99,7 @@ pub fn list(request: &ArchivedRequest, store: &StoreView) -> Result<Reply, Reply
     let parameter = |name| request.parameter(name).transpose().map_err(Reply::bad_request);
     let limit = limit(parameter("limit")?)?;
     let prefix = parameter("prefix")?.unwrap_or_default();
-    let gone = store
-        .get(GONE)
-        .map_or(0, |gone| u64::from_be_bytes(gone.as_slice().try_into().expect("only `clear` writes it")));
+    let gone = gone(store);
     let after = match parameter("after")? {
         None => gone,
         Some(after) => str::from_utf8(&after)

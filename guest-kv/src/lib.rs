@@ -19,7 +19,7 @@ mod expiry;
 mod listing;
 
 use raftlet_machine::conditions::{Conditions, Verdict};
-use raftlet_machine::guest::{Context, Done, Machine, Route, Store, StoreView, percent_decode_into};
+use raftlet_machine::guest::{Context, Done, Machine, Restore, Route, Store, StoreView, percent_decode_into};
 use raftlet_machine::{ArchivedRequest, Method, Reply, limits};
 
 /// The prefix of all user keys in the store, so that other kinds of data can be added without a migration.
@@ -55,6 +55,11 @@ impl Machine for KeyValue {
 
     fn finish(done: &Done<'_>, store: &mut Store) {
         changes::note(done, store);
+    }
+
+    /// A restore changes keys without changes that a subscriber could get, so all have to read the keys again.
+    fn after_restore(ctx: &Context, _: &Restore, store: &mut Store) {
+        changes::clear(ctx.command_number - 1, store);
     }
 
     fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {

@@ -81,7 +81,19 @@ pub fn write_error(directory: &Path) -> impl FnOnce(io::Error) -> BackupError {
     |error| BackupError::Write { directory: directory.to_owned(), error }
 }
 
+/// Where the automatically named backups of the module at this path are: in a directory of their own, so that `--keep` counts
+/// each module's separately, and a cluster is never restored from one by mistake.
+pub fn module_place(place: &Path, at: &str) -> Result<PathBuf, BackupError> {
+    raftlet_state::check_path(at).map_err(|why| BackupError::Store { place: place.display().to_string(), why })?;
+    Ok(place.join(format!("modules{}", at.trim_end_matches('/'))))
+}
+
 impl BackupDir {
+    /// The backups of the module at this path or, without one, of the cluster.
+    pub fn of(place: &Path, module: Option<&str>) -> Result<BackupDir, BackupError> {
+        BackupDir::at(&module.map_or_else(|| Ok(place.to_owned()), |at| module_place(place, at))?)
+    }
+
     pub fn at(place: &Path) -> Result<BackupDir, BackupError> {
         let Some(url) = place.to_str().filter(|_| is_remote(place)) else {
             return Ok(BackupDir { place: place.to_owned(), store: None });

@@ -11,6 +11,8 @@ mod joining;
 mod lines;
 mod listening;
 mod operate;
+mod probes;
+mod seeds;
 mod service;
 mod shown;
 mod starting;
@@ -45,11 +47,15 @@ pub use deployments::{limit_names, unknown_limit};
 pub use joining::{bootstraps, complete, restore};
 pub use lines::{Lines, Logs, is_line_of};
 pub use listening::Listening;
+pub use probes::Health;
+pub use seeds::{discover, plan_invitations};
 pub use starting::mark_for_rejoin;
 pub use status::CLOCK_AHEAD_MAX;
 
-/// Files that `cluster start` creates in a data directory before the node's first start.
-const LAUNCHER_FILES: [&str; 4] = ["log", "log.old", "pid", "pid.new"];
+/// Files that may be in a data directory before the node's first start. `cluster start` creates the first four.
+const EARLY_FILES: [&str; 6] = ["log", "log.old", "pid", "pid.new", LOST_AND_FOUND, seeds::INVITING];
+/// Exists at the root of a new ext4 volume.
+pub const LOST_AND_FOUND: &str = "lost+found";
 /// The default code cache, in the data directory.
 const COMPILED: &str = "compiled";
 /// The listen backlog. When a node fails, all its clients may reconnect here at once, and those beyond the backlog wait
@@ -81,7 +87,7 @@ pub struct Node {
 impl Node {
     /// Opens the data directory, recovers, and starts listening. The node may not be ready when this returns: it may
     /// still have to join its cluster or apply its log.
-    pub async fn start(config: NodeConfig, logs: Logs) -> anyhow::Result<Node> {
+    pub async fn start(config: NodeConfig, logs: Logs, health: &Health) -> anyhow::Result<Node> {
         config.validate()?;
         let program = std::env::current_exe().context("can't find the raftlet executable")?;
         let code_dir = config.code_dir.clone().unwrap_or_else(|| config.dir.join(COMPILED));
@@ -104,7 +110,7 @@ impl Node {
         };
         let admin_address = operators.as_ref().map(TcpListener::local_addr).transpose()?;
         let client_certificates = callers::client_certificates(&config, [address].into_iter().chain(admin_address))?;
-        let identity = Identity::open(&config.dir, config.id, &LAUNCHER_FILES)?;
+        let identity = Identity::open(&config.dir, config.id, &EARLY_FILES)?;
 
         let metrics = Arc::new(Metrics::new());
         let mut stored = Stored::open(&config, identity.cluster.is_some(), &metrics).await?;
@@ -125,6 +131,7 @@ impl Node {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(service.clone().watch_readiness());
+        tasks.spawn(seeds::invite(group.clone(), process.config.dir.clone(), process.config.seeds.0.clone()));
         let limits = &process.config.settings.limits;
         let limits = HttpLimits { connections_max: descriptors::for_clients(limits.connections_max), ..limits.clone() };
         let allowed_hosts = limits.allowed_hosts.clone();
@@ -137,6 +144,7 @@ impl Node {
             limits,
             process.metrics.http.clone(),
         );
+        health.set_started(&service);
         let operator = Arc::new(Operator { group: group.clone(), service, logs, client_certificates });
         let admin = match operators.zip(admin_address) {
             Some((listener, address)) => {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::backup::{BackupError, Source, readable};
+use crate::node::LOST_AND_FOUND;
 use openraft::storage::RaftLogStorage;
 use raftlet_config::{Founding, check_peer_address};
 use raftlet_entry::{LEVEL, Member, Vote};
@@ -20,17 +21,17 @@ use raftlet_raft::Bootstrap;
 use raftlet_raft::clock::now_ms;
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::secret::{self, Keys};
-use raftlet_state::snapshot::{self, Header, SnapshotError, Summary};
-use raftlet_state::{ROOT, draw_secret};
+use raftlet_state::snapshot::{self, Header, Notified, SnapshotError, Summary};
+use raftlet_state::{COMMANDS_SKIPPED, ROOT, command_number_after_restore, draw_secret};
 
 /// The snapshot directory within a data directory.
 const SNAPSHOTS: &str = "snapshots";
 /// Placeholder for the module in the bootstrap plan. The real module is in the snapshot.
 const PLAN: &[u8] = b"restored from a snapshot; the module is in it\n";
 
-/// Command numbers jump by this much at a restore: twelve days at a million commands per second. They stay exact as
-/// JavaScript numbers for 8,000 restores.
-const COMMANDS_SKIPPED: u64 = 1 << 40;
+/// What happens to a module that isn't told about a restore.
+pub const COUNTERS_GO_BACK: &str = "Counters in its store have gone back: an etcd module reuses revisions, so watches can miss \
+                                    writes and stale transactions can succeed";
 
 /// What to restore, and who the first node will be.
 #[derive(Debug, Clone)]
@@ -47,6 +48,8 @@ pub struct Restore {
     pub founding: Founding,
     /// Resets the state's clock to this machine's time.
     pub reset_clock: bool,
+    /// A cache for compiled modules.
+    pub code_dir: Option<PathBuf>,
 }
 
 /// What was restored.
@@ -54,6 +57,8 @@ pub struct Restore {
 pub struct Restored {
     /// What the operator must do by hand.
     pub next_steps: String,
+    /// About modules that weren't told about the restore.
+    pub warnings: Vec<String>,
     /// The name of the backup that was used.
     pub backup: PathBuf,
     pub summary: Summary,
@@ -112,8 +117,8 @@ impl Restore {
         let settings = self.settings(&summary.header).map_err(RestoreError::Founding)?;
         let cluster = restored_id(summary.header.cluster);
         let next_steps = next_steps(&summary.header);
-        let summary = self.fill(&backup.path, cluster, &settings).await?;
-        Ok(Restored { backup: backup.named.clone(), summary, cluster, next_steps })
+        let (summary, warnings) = self.fill(&backup.path, cluster, &settings).await?;
+        Ok(Restored { backup: backup.named.clone(), summary, cluster, next_steps, warnings })
     }
 
     /// Returns whether the directory exists. It must be empty, except for partial files of an interrupted restore,
@@ -129,6 +134,7 @@ impl Restore {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             found => found.map_err(io)?,
         };
+        let found: Vec<PathBuf> = found.into_iter().filter(|path| !path.ends_with(LOST_AND_FOUND)).collect();
         let partial = if found == [&*snapshots] { list(&snapshots).map_err(io)? } else { found };
         if !partial.iter().all(|path| path.extension().is_some_and(|ending| ending == "partial")) {
             return Err(RestoreError::NotEmpty(self.dir.clone()));
@@ -149,7 +155,12 @@ impl Restore {
         raftlet_group::changed(Settings::new(), settings)
     }
 
-    async fn fill(&self, backup: &Path, cluster: u64, settings: &Settings) -> Result<Summary, RestoreError> {
+    async fn fill(
+        &self,
+        backup: &Path,
+        cluster: u64,
+        settings: &Settings,
+    ) -> Result<(Summary, Vec<String>), RestoreError> {
         let io = |path: &Path| {
             let path = path.to_owned();
             move |error| RestoreError::Io { path, error }
@@ -166,6 +177,9 @@ impl Restore {
         let (secret, settings) = (seal(&draw_secret())?, seal(settings)?);
         let unnamed = snapshots.join("restored.partial");
         let mut summary = snapshot::rewrite(backup, &unnamed, |header| {
+            if self.reset_clock {
+                header.time_ms = now_ms();
+            }
             own(header, self.node, member, cluster);
             if !header.secret.is_empty() {
                 header.secret = secret;
@@ -174,34 +188,33 @@ impl Restore {
                 mount.activation.settings = settings;
                 mount.reach.is_public = self.founding.is_public.unwrap_or(mount.reach.is_public);
             }
-            if self.reset_clock {
-                header.time_ms = now_ms();
-            }
         })?;
+        let program = std::env::current_exe().map_err(io(&self.dir))?;
+        let engine = Engine::with_worker(Worker { program, cache: self.code_dir.clone() });
+        let engine = engine.map_err(|e| io(&self.dir)(io::Error::other(e.to_string())))?;
+        // Running modules needs the key, to decrypt the cluster secret.
+        secret::keep(&self.dir, &keys).map_err(io(&self.dir))?;
+        let compiler = Arc::new(Sealing { compiler: Arc::new(engine), dir: self.dir.clone() });
         if let Some(path) = &self.module {
             let module = raftlet_group::read_module(path).map_err(io(path))?.into_owned();
             let refused = |why: String| RestoreError::Module { path: path.clone(), why };
-            let program = std::env::current_exe().map_err(io(path))?;
-            let engine = Engine::with_worker(Worker { program, cache: None }).map_err(|e| refused(e.to_string()))?;
-            engine.check(&module, Limits::default().of_engine(engine.identity(LEVEL))).map_err(refused)?;
-            // The migration needs the key to decrypt the cluster secret.
-            secret::keep(&self.dir, &keys).map_err(io(&self.dir))?;
-            let compiler = Sealing { compiler: Arc::new(engine), dir: self.dir.clone() };
-            summary = snapshot::upgrade(&unnamed, Arc::new(compiler), module.into())?.map_err(refused)?;
+            compiler.check(&module, Limits::default().of_engine(compiler.identity(LEVEL))).map_err(refused)?;
+            summary = snapshot::upgrade(&unnamed, compiler.clone(), module.into())?.map_err(refused)?;
         }
+        let Notified { summary: notified, unaware } = snapshot::notify_restored(&unnamed, compiler)?;
+        let summary = notified.unwrap_or(summary);
         let last = summary.header.last;
         let named = snapshots.join(snapshot::file_name(last, summary.header.id));
         fs::rename(&unnamed, &named).map_err(io(&named))?;
         sync(&snapshots).map_err(io(&snapshots))?;
         self.log(last.leader_id.term).await.map_err(RestoreError::Log)?;
         Bootstrap::plan(&self.dir, PLAN).map_err(io(&self.dir))?;
-        secret::keep(&self.dir, &keys).map_err(io(&self.dir))?;
         // Written last: no node starts without it.
         identity.save(&self.dir).map_err(io(&self.dir))?;
         if let Some(parent) = self.dir.parent().filter(|p| !p.as_os_str().is_empty()) {
             sync(parent).map_err(io(parent))?;
         }
-        Ok(summary)
+        Ok((summary, warnings(unaware)))
     }
 
     /// Creates an empty log with a vote in the snapshot's term, so that the next term follows the snapshot's last
@@ -214,12 +227,16 @@ impl Restore {
     }
 
     fn clean_up(&self, existed: bool) {
-        let made =
-            if existed { vec![self.dir.join(SNAPSHOTS), self.dir.join(LOG_DIR)] } else { vec![self.dir.clone()] };
-        let removed = made.iter().try_for_each(|path| match fs::remove_dir_all(path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        });
+        // It was empty, so all that it has now comes from this restore.
+        let remove = |entry: io::Result<fs::DirEntry>| match entry?.path() {
+            path if path.ends_with(LOST_AND_FOUND) => Ok(()),
+            path if path.is_dir() => fs::remove_dir_all(path),
+            path => fs::remove_file(path),
+        };
+        let removed = match existed {
+            true => fs::read_dir(&self.dir).and_then(|mut entries| entries.try_for_each(remove)),
+            false => fs::remove_dir_all(&self.dir).or_else(|e| if self.dir.exists() { Err(e) } else { Ok(()) }),
+        };
         if let Err(e) = removed {
             tracing::warn!("can't clean up {} ({e}); remove it before the next attempt", self.dir.display());
         }
@@ -234,6 +251,20 @@ pub fn ca_notice(dir: &Path) -> String {
          keep one certificate across restores, run the nodes with --tls-cert and --tls-key.",
         dir.join("ca.pem").display()
     )
+}
+
+fn warnings(unaware: Vec<(String, Option<String>)>) -> Vec<String> {
+    let (failed, old): (Vec<_>, Vec<_>) = unaware.into_iter().partition(|(_, error)| error.is_some());
+    let remedy = "To repair a module before its clients return, deploy a current version, save it with `raftlet snapshot save \
+                  --at`, and restore that with `raftlet module restore`";
+    let old = (!old.is_empty()).then(|| {
+        let paths = Vec::from_iter(old.iter().map(|(path, _)| path.as_str())).join(", ");
+        format!("a module that was built before 0.4.0 is not told about the restore ({paths})")
+    });
+    let failed = failed.into_iter().map(|(path, error)| {
+        format!("the module at {path} failed when it was told about the restore: {}", error.unwrap_or_default())
+    });
+    old.into_iter().chain(failed).map(|cause| format!("{cause}. {COUNTERS_GO_BACK}. {remedy}")).collect()
 }
 
 fn next_steps(backup: &Header) -> String {
@@ -271,6 +302,7 @@ pub fn restored_id(cluster: u64) -> u64 {
 /// Rewrites the header for the new cluster. The clock and the idempotency keys are kept. Command numbers jump far
 /// beyond any that the old cluster can have used since the snapshot, because clients may still hold its revisions.
 fn own(header: &mut Header, node: u64, member: Member, cluster: u64) {
+    let time_ms = header.time_ms.max(now_ms());
     let membership = openraft::Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, member)]));
     let membership = membership.expect("one voter that is a node");
     header.membership = openraft::StoredMembership::new(*header.membership.log_id(), membership);
@@ -281,7 +313,7 @@ fn own(header: &mut Header, node: u64, member: Member, cluster: u64) {
     // Pause scheduled requests, so that a copy doesn't repeat the work of the original.
     header.is_paused = true;
     for mount in &mut header.mounts {
-        mount.first_command += COMMANDS_SKIPPED;
+        mount.first_command = command_number_after_restore(mount.first_command, time_ms);
         mount.activation.cluster = cluster;
         // Settings are encrypted with the old cluster's key, so the operator has to set them again.
         mount.activation.settings.clear();

@@ -98,7 +98,7 @@ until_true "the module follows" grep "Mirroring" "$work/follow.log"
 until_true "there are objects" has 20
 began=$(date +%s%N)
 stop api
-"${follow[@]}" --switch
+"${follow[@]}" --switch --quiet-period 2s
 api_server "http://127.0.0.1:$port,http://127.0.0.1:$((port + 1)),http://127.0.0.1:$((port + 2))"
 echo "the API server was away for $((($(date +%s%N) - began) / 1000000)) ms, its own start included"
 check "the module"

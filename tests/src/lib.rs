@@ -29,6 +29,7 @@ pub mod nemesis;
 pub mod newcomer;
 pub mod paths;
 pub mod payload;
+pub mod pki;
 pub mod poison;
 pub mod ports;
 pub mod process;

@@ -58,6 +58,7 @@ const ADMIN_PORT: &[(&str, Rule)] = &[
     ("POST /_/nodes/invite", ClusterOperator),
     ("DELETE /_/nodes/invite/{invitation}", ClusterOperator),
     ("POST /_/nodes/rekey", ClusterOperator),
+    ("POST /_/nodes/transfer-leadership", ClusterOperator),
     ("DELETE /_/nodes/{id}", ClusterOperator),
     ("POST /_/nodes/{id}/demote", ClusterOperator),
     ("POST /_/nodes/{id}/promote", ClusterOperator),
@@ -270,6 +271,7 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
             for at in PATHS {
                 let query = match path.rsplit('/').next() {
                     Some("invite") => "",
+                    Some("transfer-leadership") => "to=99",
                     Some("tokens") => "name=mine",
                     _ => &format!("at={at}{required}"),
                 };

@@ -413,3 +413,39 @@ fn a_node_reconnects_with_a_wrong_clock() {
         clocks::set(cluster.directory(), away, 0);
     }
 }
+
+#[test]
+fn leadership_is_transferred_through_any_node_while_clients_write() {
+    let mut options = Options::calm();
+    options.args.push("--admin-listen=127.0.0.1:0".into());
+    let mut cluster = Cluster::start_with(3, options);
+    let load = Load::start(&cluster, 4, &mut seed::rng("leadership_is_transferred"));
+    for (asked, to) in [(1, 2), (1, 3), (2, 2), (2, 2)] {
+        load.wait_for_more(20, PROGRESS_WITHIN);
+        done(node(&cluster, asked, &["transfer-leadership", &to.to_string()]));
+        assert_eq!(cluster.leader(), to);
+    }
+    load.stop();
+    refused(&node(&cluster, 1, &["transfer-leadership", "9"]), "node 9 is not a member");
+    cluster.kill(3);
+    wait::until("node 3 counts as down", PROGRESS_WITHIN, || {
+        done(node(&cluster, 2, &["list"])).contains("unreachable").then_some(())
+    });
+    refused(&node(&cluster, 2, &["transfer-leadership", "3"]), "node 3 is unreachable; node 2 remains the leader");
+    done(node(&cluster, 1, &["transfer-leadership"]));
+    assert_eq!(cluster.leader(), 1);
+}
+
+#[test]
+fn a_join_with_a_fixed_id_leaves_no_dead_member() {
+    let cluster = start(1);
+    let invited = invitation(&done(node(&cluster, 1, &["invite"])));
+    let mut new = Newcomer::new(&paths::raftlet(), cluster.directory(), "new");
+    new.run(&["--join", &invited, "--id", "1"]);
+    assert!(!new.process().wait(COMMAND_WITHIN).success() && new.process().stderr().contains("remove --id"));
+    assert_eq!(members(&cluster, 1).len(), 1);
+    // The cluster could assign this ID, but doesn't.
+    new.run(&["--join", &invited, "--id", "7"]);
+    new.wait_ready();
+    assert_eq!(voters(&cluster, 1), [1, 2]);
+}

@@ -1,4 +1,4 @@
-// One step of a migration. Built modules (`adapter.js`) and tests (`test.js`) share this code.
+// One step of a migration, and the hook after a restore. Built modules (`adapter.js`) and tests (`test.js`) share this code.
 import { beginReporting } from './exceptions.js';
 import { enter } from './globals.js';
 import { Store } from './store.js';
@@ -22,4 +22,15 @@ export async function migrationStep({ migrate }, host, batch, fromSchema, cursor
   // As a cursor, `store.page` would take it for the start, and every record would be converted again.
   if (next === '') throw new TypeError('migrate returned an empty string; return null to end the migration, or another cursor to continue it');
   return toJson(next, () => 'the cursor that migrate returned');
+}
+
+/**
+ * Calls the module's `afterRestore`, if it has one. `batch.firstCommand` is the floor for counters.
+ * @type {(module: Module, host: Host, batch: Parameters<typeof enter>[0]) => Promise<void>}
+ */
+export async function restoreHook({ afterRestore }, host, batch) {
+  if (afterRestore === undefined) return;
+  beginReporting('afterRestore');
+  enter(batch, 0, host.setting);
+  await afterRestore({ store: new Store(host), counterFloor: Number(batch.firstCommand) });
 }

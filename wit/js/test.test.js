@@ -360,3 +360,19 @@ test('a new version takes over in a simulation', async () => {
     assert.equal(why.split('\n')[0], "/seats/3 isn't sold");
   }
 });
+
+test('a counter that afterRestore moves to the floor repeats no number', async () => {
+  const fetch = (_, { store }) => {
+    store.put('next', (store.get('next') ?? 0) + 1);
+    return Response.json(store.get('next'));
+  };
+  const host = new TestHost({ default: { fetch }, afterRestore: ({ store, counterFloor }) => store.put('next', counterFloor) });
+  const next = async () => (await host.fetch('/', { method: 'POST' })).json();
+  const [numbers, backup] = [[await next()], host.backup()];
+  for (let round = 0; round < 2; round++) {
+    numbers.push(await next(), await next());
+    await host.restore(backup);
+  }
+  numbers.push(await next());
+  assert.ok(numbers.every((number, at) => Number.isSafeInteger(number) && number > (numbers[at - 1] ?? 0)), `${numbers}`);
+});

@@ -3,7 +3,7 @@
 use prost::Message;
 use raftlet_machine::guest::{Context, KeyRange, changes_with};
 use raftlet_machine::{
-    ArchivedRequest, BEFORE, CHANGES_AT, CHANGES_WITH, FOLLOW, FOLLOW_PARTS, NEEDS_PARTS, Reply, STREAM,
+    ArchivedRequest, BEFORE, CHANGES_AT, CHANGES_WITH, FOLLOW, FOLLOW_PARTS, NEEDS_PARTS, Reply, STREAM, THEN,
 };
 
 use crate::errors::{self, Failure};
@@ -120,6 +120,8 @@ pub struct Answer {
     parts: Option<(&'static str, String)>,
     /// When to wake the subscription even without a write.
     changes_at_ms: Option<u64>,
+    /// The target of a deferred write.
+    then: Option<String>,
 }
 
 impl<M: Message> From<M> for Answer {
@@ -170,6 +172,10 @@ impl Answer {
         Answer { changes_at_ms, ..self }
     }
 
+    pub fn then(self, target: String) -> Self {
+        Answer { then: Some(target), ..self }
+    }
+
     fn into_reply(mut self, gateway: Option<&'static Method>) -> Reply {
         let reply = match (self.messages.len(), gateway) {
             (0, _) => Reply::status(204),
@@ -190,6 +196,7 @@ impl Answer {
             }
         };
         let reply = self.parts.into_iter().fold(reply, |reply, (name, value)| reply.with_header(name, value));
+        let reply = self.then.into_iter().fold(reply, |reply, target| reply.with_header(THEN, target));
         let Some(follow) = self.follow else { return reply };
         let mut reply = reply.with_header(FOLLOW, follow);
         if gateway.is_some() {

@@ -164,7 +164,7 @@ fn mixed(hash: u64, bytes: &[u8]) -> u64 {
 /// The error for an unsupported method, which names the Raftlet equivalent.
 pub fn missing(method: &str) -> Failure {
     let instead = match method {
-        "/etcdserverpb.Maintenance/MoveLeader" => "stop the node that leads, and another one does",
+        "/etcdserverpb.Maintenance/MoveLeader" => "use `raftlet node transfer-leadership`",
         "/etcdserverpb.Maintenance/Downgrade" => "use `raftlet module rollback`",
         "/etcdserverpb.Cluster/MemberAdd" => "use `raftlet node invite`",
         "/etcdserverpb.Cluster/MemberPromote" => "use `raftlet node promote`",

@@ -94,11 +94,11 @@ fn keys(watch: &Watch) -> Keys {
 }
 
 /// Returns the response that cancels a watch, if it can't continue. A running watch can continue below the compacted
-/// revision until that history is deleted.
+/// revision until that history is deleted, but never across a restore.
 fn ended(view: &View, watch: &Watch) -> Option<pb::WatchResponse> {
     let (next, meta) = (watch.request.start_revision, view.meta);
     let watch_id = watch.request.watch_id;
-    if watch.is_lost || next < meta.compacted && next <= meta.removed.revision {
+    if watch.is_lost || next < meta.restored || next < meta.compacted && next <= meta.removed.revision {
         let compact_revision = meta.compacted;
         return Some(pb::WatchResponse { watch_id, canceled: true, compact_revision, ..Default::default() });
     }

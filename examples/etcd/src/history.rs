@@ -9,7 +9,7 @@
 //! | `t` key | `Pointer` to a deleted key's tombstone, until it is compacted |
 //! | `h` revision, sub (8 + 4 bytes, big-endian) | `Version`: the result of one operation, and the position of the previous version |
 //!
-//! `lease.rs`, `snapshot.rs`, `retention.rs` and `auth/mod.rs` describe the other keys.
+//! `lease.rs`, `holds.rs`, `import.rs`, `retention.rs` and `auth/mod.rs` describe the other keys.
 
 use std::cell::Cell;
 
@@ -36,6 +36,10 @@ pub struct Meta {
     pub opened_ms: u64,
     /// Whether a request is scheduled that samples the revision (`retention.rs`).
     pub noting: bool,
+    /// This instance's own ID. 0 if it was created without one, and reports the cluster's.
+    pub cluster_id: u64,
+    /// The revision at which it continued after the last restore; 0 if there was none.
+    pub restored: i64,
 }
 
 const AUTH: u8 = 1;
@@ -58,12 +62,16 @@ impl Meta {
         importing: false,
         opened_ms: 0,
         noting: false,
+        cluster_id: 0,
+        restored: 0,
     };
 
     pub fn load(store: &StoreView) -> Meta {
         let Some(bytes) = store.get(b"m") else {
             return Meta::NEW;
         };
+        // Earlier builds wrote fewer fields.
+        let later = |at: usize| if bytes.len() > at { i64_at(&bytes, at) } else { 0 };
         Meta {
             revision: i64_at(&bytes, 0),
             compacted: i64_at(&bytes, 8),
@@ -71,9 +79,10 @@ impl Meta {
             auth: bytes[32] & AUTH != 0,
             alarms: bytes[32] & !(AUTH | IMPORTING | NOTING),
             importing: bytes[32] & IMPORTING != 0,
-            // Earlier builds didn't write it.
-            opened_ms: if bytes.len() > 40 { i64_at(&bytes, 40) as u64 } else { 0 },
+            opened_ms: later(40) as u64,
             noting: bytes[32] & NOTING != 0,
+            cluster_id: later(48) as u64,
+            restored: later(56),
         }
     }
 
@@ -96,9 +105,16 @@ impl Meta {
             let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
             let flags =
                 flag(meta.auth, AUTH) | flag(meta.importing, IMPORTING) | flag(meta.noting, NOTING) | meta.alarms;
-            let opened_ms = meta.opened_ms as i64;
-            let numbers =
-                [meta.revision, meta.compacted, removed.revision, removed.sub.into(), flags.into(), opened_ms];
+            let numbers = [
+                meta.revision,
+                meta.compacted,
+                removed.revision,
+                removed.sub.into(),
+                flags.into(),
+                meta.opened_ms as i64,
+                meta.cluster_id as i64,
+                meta.restored,
+            ];
             if !store.set(b"m", numbers.map(i64::to_le_bytes).as_flattened()) {
                 retention::mark_new(store);
             }

@@ -6,8 +6,10 @@
 //! | at or before the latest one stored | skipped as a duplicate, so retries are safe |
 //! | the next revision, or a later position in the latest one | imported |
 //! | a later revision | imported up to the compacted revision, where gaps are expected; otherwise rejected |
+//!
+//! The store key `i` has the source's cluster ID, and the revision at which the module was opened. Each is 0 if unknown.
 
-use raftlet_machine::guest::KeyRange;
+use raftlet_machine::guest::{KeyRange, StoreView};
 
 use crate::answer::Call;
 use crate::errors::{self, Failure};
@@ -19,6 +21,15 @@ use crate::{compaction, later, lease, retention, service};
 
 /// The number of store entries that one request deletes. More could exceed a command's fuel.
 const DELETED_AT_ONCE: u32 = 20_000;
+
+const ORIGIN: &[u8] = b"i";
+
+fn origin(store: &StoreView) -> (u64, i64) {
+    match store.get(ORIGIN).unwrap_or_default().as_chunks().0 {
+        [source, opened] => (u64::from_le_bytes(*source), i64::from_le_bytes(*opened)),
+        _ => (0, 0),
+    }
+}
 
 pub fn take(kv: &mut Kv, call: &Call) -> Result<pb::ImportResponse, Failure> {
     if !service::is_operator(kv.ctx, call.request) {
@@ -37,11 +48,19 @@ pub fn take(kv: &mut Kv, call: &Call) -> Result<pb::ImportResponse, Failure> {
     if !again && matches!(step, ImportStep::Open | ImportStep::GiveUp) && kv.meta.importing {
         kv.meta.importing = false;
         kv.meta.opened_ms = kv.ctx.time_ms;
+        if step == ImportStep::Open {
+            kv.set_origin(origin(kv.store).0, kv.meta.revision);
+        }
     }
-    Ok(pb::ImportResponse { revision: kv.meta.revision, importing: kv.meta.importing, again })
+    let (Meta { revision, importing, .. }, (source, opened)) = (kv.meta, origin(kv.store));
+    Ok(pb::ImportResponse { revision, importing, again, source, opened })
 }
 
 impl Kv<'_> {
+    fn set_origin(&mut self, source: u64, opened: i64) {
+        self.store.set(ORIGIN, &[source.to_le_bytes(), opened.to_le_bytes()].concat());
+    }
+
     /// Returns false if there is still data to delete.
     fn begin_import(&mut self) -> Result<bool, Failure> {
         let is_used = [b"k", b"u"].iter().any(|table| self.store.count(&KeyRange::prefix(*table)) > 0);
@@ -56,7 +75,8 @@ impl Kv<'_> {
     /// deleted last, because the rest points to it.
     fn empty(&mut self) -> bool {
         let mut left = DELETED_AT_ONCE;
-        self.meta = Meta { revision: 0, importing: true, noting: self.meta.noting, ..Meta::NEW };
+        let Meta { noting, cluster_id, .. } = self.meta;
+        self.meta = Meta { revision: 0, importing: true, noting, cluster_id, ..Meta::NEW };
         // All but `m`.
         for (start, end) in [("", "h"), ("i", "m"), ("n", "{"), ("h", "i")] {
             let mut range = KeyRange { start: Some(start.into()), end: Some(end.into()), descending: false };
@@ -87,6 +107,12 @@ impl Kv<'_> {
         if request.compacted > self.meta.compacted.max(0) {
             self.meta.compacted = request.compacted;
             self.store.set(b"c", &request.compacted.to_le_bytes());
+        }
+        if request.source != 0 {
+            self.set_origin(request.source, 0);
+        }
+        if !request.changes.is_empty() && !self.meta.noting {
+            self.look_later();
         }
         self.take_changes(request.changes)?;
         self.meta.revision = self.meta.revision.max(request.revision);

@@ -84,7 +84,7 @@ pub fn heads(store: &StoreView, range: &KeyRange, limit: u32) -> Vec<(At, Versio
 impl View<'_> {
     pub fn header(&self) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader {
-            cluster_id: self.ctx.cluster,
+            cluster_id: if self.meta.cluster_id == 0 { self.ctx.cluster } else { self.meta.cluster_id },
             member_id: self.member,
             revision: self.meta.revision,
             raft_term: self.ctx.term,

@@ -16,9 +16,11 @@ mod gateway;
 mod hash;
 mod health;
 mod history;
+mod holds;
 mod import;
 mod keys;
 mod lease;
+mod lifecycle;
 mod lock;
 mod metrics;
 mod pages;
@@ -41,7 +43,7 @@ use std::marker::PhantomData;
 use std::sync::LazyLock;
 
 use history::Meta;
-use raftlet_machine::guest::{Context, Done, Machine, Route, Schedule, Store, StoreView};
+use raftlet_machine::guest::{Context, Done, Machine, Restore, Route, Schedule, SettingsReport, Store, StoreView};
 use raftlet_machine::{
     ArchivedRequest, CLUSTER, FOLLOW, FOLLOW_PARTS, Method, OPERATOR, Reply, Request, WITHOUT_LEADER,
 };
@@ -77,14 +79,13 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let paths =
         proto::METHODS.iter().flat_map(|method| [method.path].into_iter().chain(method.gateway.iter().copied()));
     let gets = ["/version", "/metrics"].iter().chain(health::PATHS).map(|path| Route::new(Method::Get, path, ""));
-    paths.chain([settings::CHECK_PATH]).map(|path| Route::new(Method::Post, path, "")).chain(gets).collect()
+    paths.map(|path| Route::new(Method::Post, path, "")).chain(gets).collect()
 });
 
 /// The paths of the read-only methods.
 static QUERIES: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let reads = proto::METHODS.iter().filter(|method| method.reads);
-    let paths = reads.flat_map(|method| [method.path].into_iter().chain(method.gateway.iter().copied()));
-    paths.chain([settings::CHECK_PATH]).collect()
+    reads.flat_map(|method| [method.path].into_iter().chain(method.gateway.iter().copied())).collect()
 });
 
 /// The paths of the methods whose messages contain passwords, which a pre-replication hook hashes.
@@ -139,7 +140,24 @@ impl<R: Rules> Machine for Etcd<R> {
     }
 
     fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
-        service::query::<R>(ctx, request, store)
+        service::query(ctx, request, store)
+    }
+
+    fn check_settings(ctx: &Context, names: &[&str]) -> SettingsReport {
+        // Custom rules may have settings of their own.
+        settings::check(ctx, if R::NAME == Plain::NAME { names } else { &[] })
+    }
+
+    fn create(ctx: &Context, store: &mut Store) {
+        lifecycle::create(ctx, store);
+    }
+
+    fn before_restore(store: &StoreView) -> Vec<u8> {
+        lifecycle::before_restore(store)
+    }
+
+    fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
+        lifecycle::after_restore(ctx, restore, store);
     }
 }
 

@@ -135,14 +135,11 @@ impl Kv<'_> {
     /// Runs the scheduled check.
     pub(crate) fn retain(&mut self) {
         self.meta.noting = false;
-        if self.meta.importing {
-            return self.look_later();
-        }
         let stored = self.store.get(TABLE).unwrap_or_default();
         let Notes { mut notes, complaint: said } = Notes::decode(&*stored).expect("it was written here");
         let complaint = settings::problems(self.ctx).join(". ");
         if !complaint.is_empty() && complaint != said {
-            log(Level::Warn, &complaint);
+            log(Level::Warn, &format!("{complaint}; the default applies"));
         }
         match Kept::of(self.ctx, self.store) {
             Kept::All => notes.clear(),

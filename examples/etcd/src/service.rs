@@ -7,13 +7,12 @@ use crate::answer::{Answer, Call, GATEWAY};
 use crate::auth::{Caller, token, users};
 use crate::errors::{self, Failure};
 use crate::history::Meta;
+use crate::holds::{self, Holds};
 use crate::keys::View;
 use crate::proto::{METHODS, pb};
 use crate::rules::Rules;
 use crate::write::Kv;
-use crate::{
-    cluster, compaction, hash, health, import, lease, lock, metrics, pages, retention, settings, snapshot, watch,
-};
+use crate::{cluster, compaction, hash, health, import, lease, lock, metrics, pages, retention, snapshot, watch};
 
 /// The request header with which clients require a leader, so that they can fail over from a node without one. They wait
 /// for a short election instead of being rejected, because they don't retry a rejected watch.
@@ -28,6 +27,10 @@ pub fn command<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &mut S
     }
     if call.method == token::USED && request.header(AGAIN).is_some() {
         token::note(ctx, store, &request.query);
+        return Reply::status(204);
+    }
+    if call.method == holds::ENDED && request.header(AGAIN).is_some() {
+        Holds::end(ctx, store, &request.query);
         return Reply::status(204);
     }
     let meta = Meta::shared(store);
@@ -127,14 +130,13 @@ pub fn is_operator(ctx: &Context, request: &ArchivedRequest) -> bool {
     request.header(OPERATOR).is_some() && ctx.has_secret()
 }
 
-pub fn query<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
+pub fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
     let leaderless = request.header(WITHOUT_LEADER);
     let has_leader = leaderless.is_none();
     match request.path() {
         "/version" => return Reply::json(cluster::version()),
         path if health::is_probe(path) => return health::answer(ctx, request, store),
         "/metrics" => return metrics::answer(ctx, request, store),
-        settings::CHECK_PATH => return settings::check::<R>(ctx, request),
         _ => {}
     }
     let (call, meta) = (Call::of(ctx, request), Meta::load(store));

@@ -1,15 +1,9 @@
-//! Parses and checks the module's settings. An invalid value never makes a request fail: the default applies, and
-//! [`problems`] reports it. `raftlet module deploy` prints these reports, and the compaction check logs them.
+//! Parses and checks the module's settings. A deployment with an invalid value is rejected. One that an earlier release has
+//! accepted never makes a request fail: the default applies, and the compaction check logs the [`problems`].
 
-use raftlet_machine::guest::Context;
-use raftlet_machine::{ArchivedRequest, Reply};
+use raftlet_machine::guest::{Context, SettingsReport};
 
 use crate::retention::Kept;
-use crate::rules::Rules;
-use crate::{Plain, service};
-
-/// The read-only route that `raftlet module deploy` calls.
-pub const CHECK_PATH: &str = "/raftlet.Settings/Check";
 
 pub const COMPACTION_MODE: &str = "AUTO_COMPACTION_MODE";
 pub const COMPACTION_RETENTION: &str = "AUTO_COMPACTION_RETENTION";
@@ -49,29 +43,19 @@ fn parse_progress_ms(text: &str) -> Result<u64, String> {
     Ok(seconds.max(1).saturating_mul(1_000))
 }
 
-/// One message for each setting whose value is ignored.
+/// One message for each setting whose value is invalid.
 pub fn problems(ctx: &Context) -> Vec<String> {
     let problems = [
         Kept::configured(ctx).err(),
         ctx.setting(REQUEST_BYTES).and_then(|text| parse_request_bytes(&text).err()),
         ctx.setting(PROGRESS_SECONDS).and_then(|text| parse_progress_ms(&text).err()),
     ];
-    problems.into_iter().flatten().map(|problem| format!("{problem}; the default applies")).collect()
+    problems.into_iter().flatten().collect()
 }
 
-/// Responds with the [`problems`] as a JSON array. A module can't list its settings, so the request's body has the
-/// names that were just set, one on each line.
-pub fn check<R: Rules>(ctx: &Context, request: &ArchivedRequest) -> Reply {
-    if !service::is_operator(ctx, request) {
-        return Reply::status(403);
-    }
-    let mut problems = problems(ctx);
-    // Custom rules may have settings of their own.
-    if R::NAME == Plain::NAME {
-        let names = String::from_utf8_lossy(request.body());
-        let unknown = names.lines().filter(|name| !NAMES.contains(name) && ctx.setting(name).is_some());
-        problems
-            .extend(unknown.map(|name| format!("etcd has no setting {name}; valid settings: {}", NAMES.join(", "))));
-    }
-    Reply::json(serde_json::Value::from(problems).to_string())
+/// Reports invalid values, and those of `names` that are set but aren't settings of etcd.
+pub fn check(ctx: &Context, names: &[&str]) -> SettingsReport {
+    let unknown = names.iter().filter(|name| !NAMES.contains(name) && ctx.setting(name).is_some());
+    let warnings = unknown.map(|name| format!("etcd has no setting {name}; valid settings: {}", NAMES.join(", ")));
+    SettingsReport { errors: problems(ctx), warnings: warnings.collect() }
 }

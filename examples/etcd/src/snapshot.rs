@@ -1,13 +1,12 @@
 //! `Snapshot`: streams a database file that etcd can restore, generating it on the fly. The size is sent first, so the
 //! history is traversed twice: once to count the pages and once to write them. Each response reads the current state,
-//! which is safe because writes only append. Compaction is suspended meanwhile, until the time under the store key `x`.
-//! Otherwise a deleted key could reappear, if its tombstone were compacted before it was written to the file.
+//! which is safe because writes only append, and compaction waits meanwhile (`holds.rs`).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message;
 use raftlet_machine::AGAIN;
-use raftlet_machine::guest::{KeyRange, StoreView};
+use raftlet_machine::guest::KeyRange;
 use sha2::compress256;
 use sha2::digest::generic_array::GenericArray;
 
@@ -16,10 +15,11 @@ use crate::auth::users;
 use crate::bolt::{self, PAGE_BYTES, Place, Writer};
 use crate::errors::{self, Failure};
 use crate::history::{At, Version};
+use crate::holds::{ENDED, Holds};
 use crate::keys::View;
+use crate::lease;
 use crate::proto::pb;
 use crate::write::Kv;
-use crate::{later, lease};
 
 /// Versions that one answer goes through: little, because the time of a query is limited.
 pub const STEP: u32 = 5_000;
@@ -27,18 +27,19 @@ pub const STEP_BYTES: u32 = 1 << 20;
 const BLOB_BYTES: usize = 1 << 20;
 /// The oldest etcd that looks at this.
 const STORAGE_VERSION: &str = "3.6.0";
-/// Compactions wait so long, and longer by this for each version.
+/// Compactions wait at most this long, and longer by this for each version.
 const HOLD_MS: u64 = 60_000;
 const HOLD_EACH_US: u64 = 200;
-const TABLE: &[u8] = b"x";
-/// The path of a compaction's steps that have waited; its revision follows.
-const WAITED: &str = "/compact/waited/";
 
 /// How far it is. The host brings it back with each question.
 #[derive(Clone, PartialEq, Message)]
 struct Snapshot {
-    #[prost(uint64, tag = "1")]
-    until_ms: u64,
+    /// That of its hold.
+    #[prost(uint64, tag = "9")]
+    id: u64,
+    /// `Meta::restored` when it began.
+    #[prost(int64, tag = "10")]
+    restored: i64,
     /// How far old history was removed when it began.
     #[prost(bytes = "vec", tag = "2")]
     removed: Vec<u8>,
@@ -58,33 +59,15 @@ struct Snapshot {
     hash: Vec<u32>,
 }
 
-/// Until when compactions wait.
-fn held_until(store: &StoreView) -> u64 {
-    store.get(TABLE).and_then(|until| until.try_into().ok()).map_or(0, u64::from_le_bytes)
-}
-
 impl Kv<'_> {
     /// The call `Snapshot`. The host asks for all that follows.
     pub(crate) fn snapshot(&mut self) -> Result<Answer, Failure> {
         self.caller.must_be_admin()?;
         let count = self.store.count(&KeyRange::prefix(b"h"));
-        let until_ms = self.ctx.time_ms + HOLD_MS + count * HOLD_EACH_US / 1_000;
-        let until_ms = until_ms.max(held_until(self.store));
-        self.store.set(TABLE, &until_ms.to_le_bytes());
+        let (id, restored) =
+            (Holds::begin(self.ctx, self.store, HOLD_MS + count * HOLD_EACH_US / 1_000), self.meta.restored);
         let (removed, next) = (self.meta.removed.key().to_vec(), At::default().key().to_vec());
-        Ok(Answer::default().follow(Snapshot { until_ms, removed, next, ..Default::default() }.query()))
-    }
-
-    /// A step of a compaction, if no snapshot is being taken, and if it isn't one of the history that was here before an import.
-    pub(crate) fn compact_if_free(&mut self, path: &str) {
-        let revision = path.rsplit('/').next().and_then(|revision| revision.parse().ok());
-        let (revision, until_ms) = (revision.unwrap_or(self.meta.compacted), held_until(self.store));
-        // It waits once, else it would wait for ever where snapshots are taken all the time.
-        if self.ctx.time_ms < until_ms && !path.starts_with(WAITED) {
-            later(self.ctx, self.store, until_ms, &format!("{WAITED}{revision}"));
-        } else if revision <= self.meta.compacted {
-            self.compact_step(path);
-        }
+        Ok(Answer::default().follow(Snapshot { id, restored, removed, next, ..Default::default() }.query()))
     }
 }
 
@@ -100,9 +83,12 @@ pub fn go_on(view: &View, call: &Call) -> Result<Answer, Failure> {
     let state = call.parameter("state").filter(|_| call.request.header(AGAIN).is_some());
     let state = state.and_then(|state| Snapshot::decode(&*URL_SAFE_NO_PAD.decode(state).ok()?).ok());
     let mut snapshot = state.ok_or(errors::UNREADABLE)?;
-    if held_until(view.store) < snapshot.until_ms {
+    if Holds::load(view.ctx, view.store).last_id < snapshot.id {
         // This node hasn't come so far.
         return Ok(Answer::default().follow(snapshot.query()));
+    }
+    if snapshot.restored != view.meta.restored {
+        return Err(Failure::rule("etcdserver: the data was restored during the snapshot: take another one".into()));
     }
     if snapshot.removed != view.meta.removed.key() {
         return Err(late());
@@ -193,7 +179,7 @@ impl Snapshot {
             end[56..].copy_from_slice(&(self.pages * PAGE_BYTES as u64 * 8).to_be_bytes());
             add_hash(&mut hash, &end);
             messages.push(message((0, hash.map(u32::to_be_bytes).as_flattened())));
-            return Ok(Answer::several(&messages).follow(""));
+            return Ok(Answer::several(&messages).follow("").then(format!("{ENDED}?{}", self.id)));
         }
         self.hash = hash.to_vec();
         Ok(Answer::several(&messages).follow(self.query()))

@@ -5,6 +5,7 @@ mod imports;
 mod leases;
 mod probes;
 mod ranges;
+mod restores;
 mod retention;
 mod settings;
 mod snapshots;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-pub use values::{ConfigError, HostNames, Origins, SkipEntry, check_peer_address, size};
-use values::{client_url, count, or_zero, peers, time, wide};
+pub use values::{ConfigError, HostNames, Origins, Seeds, SkipEntry, check_peer_address, size};
+use values::{client_url, count, or_zero, peers, seeds, time, wide};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -44,6 +44,16 @@ pub struct NodeConfig {
     #[arg(long, env = "RAFTLET_ADMIN_LISTEN", value_name = "IP:PORT")]
     #[arg(value_parser = listen_address)]
     pub admin_listen: Option<SocketAddr>,
+    /// Address to serve health checks and the metrics of all modules on, over plain HTTP and without authentication
+    /// [default: disabled]
+    #[arg(long, env = "RAFTLET_METRICS_LISTEN", value_name = "IP:PORT")]
+    #[arg(value_parser = listen_address)]
+    pub metrics_listen: Option<SocketAddr>,
+    /// Peer addresses of all nodes, for deployments in which they have the same command line. The first one creates a
+    /// cluster if all have empty data directories. Otherwise an empty node waits for `raftlet node replace --send`
+    #[arg(long, env = "RAFTLET_SEEDS", value_name = "HOST:PORT,...", value_parser = seeds, default_value = "",
+        hide_default_value = true)]
+    pub seeds: Seeds,
     /// IDs and peer addresses of all nodes, including this one [default: the stored membership; with --bootstrap, only
     /// this node]
     #[arg(long, env = "RAFTLET_PEERS", value_name = "1=HOST:PORT,2=...", value_parser = peers, default_value = "",
@@ -428,12 +438,12 @@ impl NodeConfig {
                 return Err(ConfigError(format!("--peers gives nodes {other} and {id} the same address {address}")));
             }
         }
-        let listeners = [Some(self.listen), Some(self.peer_listen), self.admin_listen];
+        let listeners = [Some(self.listen), Some(self.peer_listen), self.admin_listen, self.metrics_listen];
         let mut fixed: Vec<_> = listeners.into_iter().flatten().filter(|a| a.port() != 0).collect();
         fixed.sort_unstable();
         if let Some([twice, _]) = fixed.array_windows().find(|[a, b]| a == b) {
             return Err(ConfigError(format!(
-                "{twice} is given twice; --listen, --peer-listen and --admin-listen need different ports"
+                "{twice} is given twice; --listen, --peer-listen, --admin-listen and --metrics-listen need different ports"
             )));
         }
         self.settings.validate()

@@ -194,6 +194,24 @@ pub fn peers(text: &str) -> Result<BTreeMap<u64, String>, ConfigError> {
     Ok(peers)
 }
 
+/// The value of `--seeds`: peer addresses, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Seeds(pub Vec<String>);
+
+pub fn seeds(text: &str) -> Result<Seeds, ConfigError> {
+    let mut seeds = Vec::new();
+    for address in text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(String::from) {
+        if address.contains('=') || check_peer_address(0, &address).is_err() {
+            return Err(ConfigError(format!("invalid seed {address:?}; expected HOST:PORT, such as 10.0.0.1:9080")));
+        }
+        if seeds.contains(&address) {
+            return Err(ConfigError(format!("the seed {address} is given twice")));
+        }
+        seeds.push(address);
+    }
+    Ok(Seeds(seeds))
+}
+
 /// Parses a URL without a path, such as `https://kv.example.com:8080`.
 pub fn client_url(text: &str) -> Result<String, ConfigError> {
     let site = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));

@@ -19,6 +19,8 @@ pub struct KeyValue {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Header {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }
@@ -35,6 +37,8 @@ pub struct RangeRequest {
     pub revision: i64,
     #[prost(bool, tag = "8")]
     pub keys_only: bool,
+    #[prost(bool, tag = "9")]
+    pub count_only: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -45,6 +49,8 @@ pub struct RangeResponse {
     pub kvs: Vec<KeyValue>,
     #[prost(bool, tag = "3")]
     pub more: bool,
+    #[prost(int64, tag = "4")]
+    pub count: i64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -61,6 +67,8 @@ pub struct WatchCreate {
     pub range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub start_revision: i64,
+    #[prost(bool, tag = "6")]
+    pub prev_kv: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -84,6 +92,8 @@ pub struct Event {
     pub kind: i32,
     #[prost(message, optional, tag = "2")]
     pub kv: Option<KeyValue>,
+    #[prost(message, optional, tag = "3")]
+    pub prev_kv: Option<KeyValue>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -112,6 +122,34 @@ pub struct AuthStatus {
     pub enabled: bool,
     #[prost(uint64, tag = "3")]
     pub revision: u64,
+}
+
+/// The response of `UserList` or `RoleList`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Names {
+    #[prost(string, repeated, tag = "2")]
+    pub names: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Status {
+    #[prost(message, optional, tag = "1")]
+    pub header: Option<Header>,
+    #[prost(string, tag = "2")]
+    pub version: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Alarm {
+    #[prost(uint64, tag = "1")]
+    pub member: u64,
+    #[prost(int32, tag = "2")]
+    pub kind: i32,
+}
+
+impl Alarm {
+    pub const NOSPACE: i32 = 1;
+    pub const CORRUPT: i32 = 2;
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -152,8 +190,11 @@ pub struct Import {
     pub compacted: i64,
     #[prost(message, optional, tag = "6")]
     pub auth: Option<Auth>,
-    #[prost(bytes = "vec", repeated, tag = "7")]
-    pub alarms: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "7")]
+    pub alarms: Vec<Alarm>,
+    /// The source's cluster ID, or 0 if it is unknown.
+    #[prost(uint64, tag = "8")]
+    pub source: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
@@ -210,6 +251,12 @@ pub struct Taken {
     /// The step had too much to delete and is unfinished: send it again.
     #[prost(bool, tag = "3")]
     pub again: bool,
+    /// See [`Import::source`]. A module from before 0.4.0 sends neither this field nor the next.
+    #[prost(uint64, tag = "4")]
+    pub source: u64,
+    /// The revision at which an import has ended, or 0.
+    #[prost(int64, tag = "5")]
+    pub opened: i64,
 }
 
 impl Import {

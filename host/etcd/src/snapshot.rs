@@ -9,17 +9,19 @@
 //! | `alarm` | `AlarmMember` | none |
 //! | `meta` | `scheduledCompactRev`, `finishedCompactRev` and others | begins with a revision |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::bolt::{BoltFile, Bucket, Each};
-use crate::messages::{Auth, Change, Import, KeyValue, Lease};
+use crate::messages::{Alarm, Auth, Change, Import, KeyValue, Lease};
 
 /// `etcdctl snapshot save` appends a SHA-256 hash to the database. The file in etcd's data directory has none.
 const HASH_BYTES: u64 = 32;
@@ -41,12 +43,37 @@ pub struct Found {
     pub compacted: i64,
     pub leases: u64,
     pub users: u64,
+    /// About how many bytes of the module's quota the data takes.
+    pub store_bytes: u64,
+    pub key_bytes_max: usize,
+    pub value_bytes_max: usize,
+    pub has_nospace_alarm: bool,
+    pub has_corrupt_alarm: bool,
 }
+
+/// What the module stores besides keys and values: for a change, for a key, for a key's lease, and for a lease with its expiry.
+const CHANGE_BYTES: usize = 65;
+const KEY_BYTES: usize = 37;
+const ATTACHMENT_BYTES: usize = 9;
+const LEASE_BYTES: u64 = 200;
+
+/// Other formats that backups of etcd come in: a signature, its offset, and what to do.
+const OTHER_FORMATS: [(&[u8], usize, &str); 8] = [
+    (b"\x1f\x8b", 0, "compressed with gzip; decompress it with `gunzip` first"),
+    (b"PK\x03\x04", 0, "a ZIP archive; extract the snapshot with `unzip` first"),
+    (b"\x28\xb5\x2f\xfd", 0, "compressed with zstd; decompress it with `unzstd` first"),
+    (b"\xfd7zXZ\0", 0, "compressed with xz; decompress it with `unxz` first"),
+    (b"BZh", 0, "compressed with bzip2; decompress it with `bunzip2` first"),
+    (b"ustar", 257, "a tar archive; extract the snapshot with `tar -xf` first"),
+    (b"age-encryption.org/", 0, "encrypted with age; decrypt it first"),
+    (b"raftletS", 0, "a Raftlet backup; restore it with `raftlet module restore`"),
+];
 
 impl Snapshot {
     /// Reads the whole file, so that a corrupt one is rejected before anything is imported.
     pub fn open(path: &Path) -> anyhow::Result<Snapshot> {
         let file = File::open(path)?;
+        check_format(&file)?;
         check_hash(&file)?;
         let file = BoltFile::open(file)?;
         let mut buckets = BTreeMap::new();
@@ -57,13 +84,23 @@ impl Snapshot {
         ensure!(buckets.contains_key(&b"key"[..]), "the file is a bbolt database, but not an etcd database");
         let mut snapshot = Snapshot { file, buckets, found: Found::default() };
         let mut found = Found { compacted: snapshot.compacted()?, ..Found::default() };
-        snapshot.changes(&mut |change| {
+        let (hasher, mut keys) = (RandomState::new(), HashSet::new());
+        snapshot.changes(&mut |Change { kv: KeyValue { key, value, mod_revision, lease, .. }, .. }| {
+            let of_key = KEY_BYTES + key.len() + if lease == 0 { 0 } else { ATTACHMENT_BYTES + key.len() };
+            let is_new = keys.insert(hasher.hash_one(&key));
+            found.store_bytes += (CHANGE_BYTES + key.len() + value.len() + if is_new { of_key } else { 0 }) as u64;
+            found.key_bytes_max = found.key_bytes_max.max(key.len());
+            found.value_bytes_max = found.value_bytes_max.max(value.len());
             found.changes += 1;
-            found.revision = change.kv.mod_revision;
+            found.revision = mod_revision;
             Ok(())
         })?;
         found.revision = found.revision.max(found.compacted).max(1);
         found.leases = snapshot.leases()?.len() as u64;
+        found.store_bytes += found.leases * LEASE_BYTES;
+        let alarms = snapshot.alarms()?;
+        found.has_nospace_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::NOSPACE);
+        found.has_corrupt_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::CORRUPT);
         found.users = snapshot.auth()?.users.len() as u64;
         snapshot.found = found;
         Ok(snapshot)
@@ -92,7 +129,15 @@ impl Snapshot {
 
     /// Visits the retained history in revision order.
     pub fn changes(&self, each: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        self.walk("key", &mut |place, value| each(change(place, value).context("a key change is corrupt")?))
+        self.walk("key", &mut |place, value| {
+            let change = change(place, value).context("a key change is corrupt")?;
+            // `etcdutl snapshot restore --bump-revision` leaves a record without a key, at a revision that it marks as compacted.
+            if change.kv.key.is_empty() { Ok(()) } else { each(change) }
+        })
+    }
+
+    fn alarms(&self) -> anyhow::Result<Vec<Alarm>> {
+        self.entries("alarm")?.keys().map(|alarm| Alarm::decode(&**alarm).context("an alarm is corrupt")).collect()
     }
 
     pub fn leases(&self) -> anyhow::Result<Vec<Lease>> {
@@ -111,15 +156,30 @@ impl Snapshot {
         })
     }
 
-    /// The last request of an import: the final revision, users, roles and alarms.
+    /// The last request of an import: the final revision, users, roles and alarms. `NOSPACE` is left out, because it is
+    /// about the source's quota.
     pub fn rest(&self) -> anyhow::Result<Import> {
         Ok(Import {
             revision: self.found.revision,
             auth: Some(self.auth()?),
-            alarms: self.entries("alarm")?.into_keys().collect(),
+            alarms: self.alarms()?.into_iter().filter(|alarm| alarm.kind != Alarm::NOSPACE).collect(),
             ..Import::default()
         })
     }
+}
+
+fn check_format(file: &File) -> anyhow::Result<()> {
+    ensure!(!file.metadata()?.is_dir(), "it is a directory; in etcd's data directory, the database is member/snap/db");
+    let mut start = [0; 512];
+    let length = file.read_at(&mut start, 0)?;
+    // The magic number of bbolt. Beyond it, a database may have any bytes.
+    let is_bolt = start[16..20] == 0xed0c_daed_u32.to_le_bytes();
+    for (signature, at, what) in OTHER_FORMATS {
+        if !is_bolt && start[..length].get(at..).is_some_and(|rest| rest.starts_with(signature)) {
+            bail!("the file is {what}");
+        }
+    }
+    Ok(())
 }
 
 fn check_hash(mut file: &File) -> anyhow::Result<()> {

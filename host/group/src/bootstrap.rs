@@ -13,7 +13,7 @@ use raftlet_program::{Compiler, Description, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::secret::{self, Keys};
-use raftlet_state::{Activation, ROOT, Reach, View, draw_secret};
+use raftlet_state::{Activation, ROOT, Reach, View, check_settings, draw_secret};
 
 use super::built_in::{KEY_VALUE_MODULE, read_module};
 use super::settings::changed;
@@ -37,6 +37,9 @@ pub fn plan(
     if identity.cluster.is_none() && (config.bootstrap || planned.is_some()) {
         // An existing plan wins: the node crashed after writing it, before it recorded the cluster id.
         if planned.is_none() {
+            if let Some(module) = proposed.as_deref().filter(|_| !settings.is_empty()) {
+                check_founding_settings(module, &settings, compiler).map_err(anyhow::Error::msg)?;
+            }
             Bootstrap::plan(&config.dir, proposed.as_deref().unwrap_or(KEY_VALUE_MODULE))?;
         }
         secret::keep(&config.dir, &Keys::draw())?;
@@ -59,6 +62,15 @@ pub fn plan(
     let secret = compiler.seal(&draw_secret()).map_err(anyhow::Error::msg)?;
     let level = Upgrade { level: LEVEL, engine: compiler.identity(LEVEL).into(), secret };
     Ok(Some(Bootstrap::new(config.dir.clone(), module, &level, activation, active)))
+}
+
+fn check_founding_settings(module: &[u8], settings: &Settings, compiler: &dyn Compiler) -> Result<(), String> {
+    let program = compiler.compile(module, Limits::default().of_engine(compiler.identity(LEVEL)))?;
+    let names: Vec<&str> = settings.keys().map(String::as_str).collect();
+    for warning in check_settings(&*program.with_settings(settings.clone()), &names, LEVEL)? {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
 }
 
 fn checked_module(path: &Path, compiler: &dyn Compiler) -> anyhow::Result<Cow<'static, [u8]>> {

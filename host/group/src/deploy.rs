@@ -1,4 +1,4 @@
-//! Deploys, restores and removes modules in a running cluster.
+//! Deploys and removes modules in a running cluster. `restore.rs` restores them.
 //!
 //! A deployment has three phases: the module's bytes are written to the log in chunks, every voter compiles them in the
 //! background, and a single entry then switches all nodes to the new module. This file only proposes entries. Their
@@ -17,25 +17,28 @@ use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
 use super::settings::{changed, check_size};
 use raftlet_entry::{BatchId, Kind, LEVEL};
+use raftlet_machine::limits::counter_floor;
 use raftlet_program::{ChangeError, Compiler, Credential, Declared, Description, Feature, Limits, Program, Settings};
+use raftlet_raft::clock::now_ms;
 use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::idempotency::IdempotencyLimits;
-use raftlet_state::snapshot::read_module;
 use raftlet_state::{
     Activation, CHUNK_BYTES, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange,
-    Removal, RestoreOrder, Retained, ScheduleChange, State, TokenChange, Uploads, View, check_path,
+    Removal, Retained, ScheduleChange, State, TokenChange, Uploads, View, check_path, check_settings,
 };
 
 /// How long a proposal waits for a leader.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a deployment waits for a new cluster's first module.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of upload attempts. A leader change can lose a chunk, and then the whole upload starts again.
-const ATTEMPTS: u32 = 20;
+/// Maximum number of attempts to start or continue an upload. A leader change can lose a chunk.
+pub(super) const ATTEMPTS: u32 = 20;
 /// How long a deployment waits for all voters to compile the module. After that, a quorum is enough.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a change to be applied, including the first step of its migration.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a restore, which loads the whole backup.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(1_800);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How many chunks of an upload are in the log and not yet applied. Other modules' writes queue behind them.
 const CHUNKS_AT_ONCE: usize = 4;
@@ -69,11 +72,19 @@ pub struct NewModule {
     pub basis: Option<u64>,
 }
 
-/// Rejects a command number from outside that is implausibly far ahead of the cluster's. When its module is removed, all
+/// The result of [`Deployer::check_settings`].
+#[derive(Default)]
+pub struct CheckedSettings {
+    pub warnings: Vec<String>,
+    /// Keeps the compiled code for the deployment.
+    _program: Option<Arc<dyn Program>>,
+}
+
+/// Rejects a command number from outside that is implausibly far ahead of the cluster's and of any restore's. When its module is removed, all
 /// later modules count on from it, and their numbers must stay exact in JavaScript.
 pub(super) fn check_command_number(number: u64, of_cluster: u64) -> Result<(), String> {
     const LEAD_MAX: u64 = 1 << 44;
-    if number.saturating_sub(of_cluster) <= LEAD_MAX {
+    if number.saturating_sub(of_cluster.max(counter_floor(now_ms()))) <= LEAD_MAX {
         return Ok(());
     }
     Err(format!("its command number, {number}, is more than {LEAD_MAX} ahead of this cluster's"))
@@ -96,7 +107,7 @@ pub(super) fn check(
     module: &[u8],
 ) -> Result<Arc<dyn Program>, String> {
     let present = state.mount(&wanted.path).filter(|mount| mount.is_compiled());
-    let Declared { identity, level_min } = compiler.declared(module);
+    let Declared { identity, level_min, .. } = compiler.declared(module);
     state.check_level(level_min, MODULE_IMPORTS)?;
     if let Some((mount, (name, schema))) = present.zip(identity) {
         // 0 stands for a schema that wasn't known when the module was built.
@@ -167,13 +178,7 @@ impl Deployer {
     /// # Errors
     /// The deployment was rejected, or its outcome is unknown. The message says which.
     pub async fn deploy(&self, new: NewModule) -> Result<Option<Arc<Deployed>>, ChangeError> {
-        let mut view = self.view.clone();
-        let founded = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_founded())).await;
-        founded
-            .map_err(|_| {
-                "the cluster is still starting; nothing has changed, so try again when it is ready".to_owned()
-            })?
-            .map_err(|e| e.to_string())?;
+        self.founded().await?;
         let mut activation = self.activation(&new)?;
         let NewModule { module, reach, chosen, basis, .. } = new;
         let reach = self.view.borrow().reach(&activation.path, &reach)?;
@@ -193,7 +198,7 @@ impl Deployer {
             activation.limits = activation.limits.at_least(&program.description().limits, &chosen);
         }
         for _ in 0..ATTEMPTS {
-            let Some(id) = self.upload(&module).await? else { continue };
+            let Some(id) = self.upload(&module, |_| {}).await? else { continue };
             self.prepare(id, &activation, false).await?;
             // As late as possible, because the module has to check the writes that follow it.
             let mut rehearsal = Vec::new();
@@ -218,6 +223,33 @@ impl Deployer {
              so try again when the cluster is stable"
             .to_owned()
             .into())
+    }
+
+    async fn founded(&self) -> Result<(), String> {
+        let mut view = self.view.clone();
+        let founded = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_founded())).await;
+        let starting = "the cluster is still starting; nothing has changed, so try again when it is ready";
+        founded.map_err(|_| starting)?.map(drop).map_err(|e| e.to_string())
+    }
+
+    /// Has the module check its settings, if they change.
+    ///
+    /// # Errors
+    /// It rejects them, or the deployment would be rejected for another reason.
+    pub async fn check_settings(&self, new: &NewModule) -> Result<CheckedSettings, String> {
+        if new.set.is_empty() {
+            return Ok(CheckedSettings::default());
+        }
+        self.founded().await?;
+        let activation = self.activation(new)?;
+        let settings = self.compiler.open(&activation.settings)?;
+        let program = self.compile(activation, new.module.clone()).await?.with_settings(settings);
+        let (set, level) = (new.set.clone(), self.view.borrow().level);
+        let checked = tokio::task::spawn_blocking(move || {
+            let warnings = check_settings(&*program, &Vec::from_iter(set.keys().map(String::as_str)), level)?;
+            Ok(CheckedSettings { warnings, _program: Some(program) })
+        });
+        checked.await.map_err(|e| e.to_string())?
     }
 
     /// Runs those checks of [`Deployer::deploy`] that need no log entry.
@@ -248,67 +280,6 @@ impl Deployer {
                 "the module at {path} is still applying an earlier change; nothing has changed, so try again later"
             )),
         }
-    }
-
-    /// Parses a module backup (`raftlet_state::snapshot::write_module`). Returns the payload that restores it at this
-    /// path, the module's bytes, and the size of its store in bytes.
-    ///
-    /// # Errors
-    /// The backup is invalid, or this cluster can't run its module.
-    pub async fn read_backup(
-        &self,
-        path: &str,
-        backup: Bytes,
-        is_tenants: bool,
-    ) -> Result<(RestoreOrder, Bytes, u64), String> {
-        self.view.borrow().check_level(Feature::ModuleRestore.level(), "single-module backups are")?;
-        let (compiler, level) = (self.compiler.clone(), self.view.borrow().level);
-        let cluster_number = self.view.borrow().first_command;
-        let read = tokio::task::spawn_blocking(move || -> Result<_, String> {
-            let loaded = read_module(&backup, level)?;
-            if is_tenants {
-                check_command_number(loaded.header.mounts[0].first_command, cluster_number)?;
-            }
-            let activation = &loaded.header.mounts[0].activation;
-            let store_bytes = loaded.stores.iter().map(|(store, _)| store.bytes()).sum();
-            let module = loaded.module(activation);
-            let limits = activation.limits.of_engine(compiler.identity(level));
-            compiler.check(&module, limits)?;
-            let program = compiler.compile(&module, limits)?;
-            Ok((program.description().clone(), module, store_bytes, loaded.header.mounts[0].migration.clone()))
-        });
-        let (Description { name, schema, .. }, module, store_bytes, migration) =
-            read.await.map_err(|e| e.to_string())??;
-        let order = RestoreOrder { path: path.into(), name, schema, rehearsal: Vec::new() };
-        // Below feature level 4, nothing checks this when the entry is applied.
-        let deployed = self.view.borrow().mount(path).map(|mount| mount.module.program.description().clone());
-        if let Some(deployed) = deployed.filter(|deployed| deployed.name == order.name) {
-            order.check_migration(migration.as_ref(), deployed.schema)?;
-        }
-        Ok((order, module, store_bytes))
-    }
-
-    /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`].
-    ///
-    /// # Errors
-    /// As for [`Deployer::deploy`].
-    pub async fn restore(
-        &self,
-        order: &RestoreOrder,
-        backup: &Bytes,
-        basis: Option<u64>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
-        let _slot = self.upload_slot().await;
-        let order =
-            RestoreOrder { rehearsal: self.rehearse_restore(order.clone(), backup.clone()).await?, ..order.clone() };
-        for _ in 0..ATTEMPTS {
-            let Some(id) = self.upload(backup).await? else { continue };
-            return self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await;
-        }
-        Err("the backup upload failed repeatedly, probably because the leader keeps changing; nothing has changed, \
-             so try again when the cluster is stable"
-            .to_owned()
-            .into())
     }
 
     /// Removes the module at this path, with all its data.
@@ -383,7 +354,7 @@ impl Deployer {
 
     /// Waits until this node may start another upload. The cluster keeps a limited number, and evicts the oldest. So
     /// each node uses only its share of them, from the upload until the entry that consumes it.
-    async fn upload_slot(&self) -> SemaphorePermit<'_> {
+    pub(super) async fn upload_slot(&self) -> SemaphorePermit<'_> {
         let level = self.view.borrow().level;
         let nodes = self.view.borrow().membership.nodes().count();
         let share = (Uploads::capacity(level) / nodes.max(1)).clamp(1, UPLOADS_PER_NODE_MAX);
@@ -392,27 +363,36 @@ impl Deployer {
     }
 
     /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns the id for the entry
-    /// that will use the upload, or None if a chunk was lost.
-    async fn upload(&self, bytes: &Bytes) -> Result<Option<BatchId>, String> {
-        let mut id = self.new_id();
-        for round in bytes.chunks(CHUNKS_AT_ONCE * CHUNK_BYTES) {
+    /// that will use the upload, or None if it has to start again. `report` gets the number of bytes so far.
+    pub(super) async fn upload(&self, bytes: &[u8], report: impl Fn(u64)) -> Result<Option<BatchId>, String> {
+        let (first, count) = (self.new_id(), bytes.len().div_ceil(CHUNK_BYTES));
+        let id = |chunk: usize| BatchId { sequence: first.sequence + chunk as u64, ..first };
+        let (mut arrived, mut stalls) = (0, 0);
+        while arrived < count {
             let mut proposed = Vec::new();
-            for chunk in round.chunks(CHUNK_BYTES) {
-                proposed.push(self.propose(id, Kind::ModuleChunk, bytes.slice_ref(chunk)).await?);
-                id.sequence += 1;
+            for (at, chunk) in bytes.chunks(CHUNK_BYTES).enumerate().skip(arrived).take(CHUNKS_AT_ONCE) {
+                // Copied, because a slice would keep the whole upload alive for as long as the log caches the entry.
+                proposed.push(self.propose(id(at), Kind::ModuleChunk, Bytes::copy_from_slice(chunk)).await?);
             }
-            let has_arrived = |state: &State| state.uploads.whole(id).is_some();
-            if !has_arrived(&*self.applied(select_all(proposed).map(drop), has_arrived).await?) {
+            let end = arrived + proposed.len();
+            let has_arrived = |state: &State| state.uploads.arrived(first) >= end;
+            let state = self.applied(APPLY_TIMEOUT, select_all(proposed).map(drop), has_arrived).await?;
+            // After a lost chunk, the next round continues with that one. Chunks that arrive out of turn are harmless:
+            // they start another upload, which expires.
+            let before = std::mem::replace(&mut arrived, state.uploads.arrived(first));
+            stalls = if arrived > before { 0 } else { stalls + 1 };
+            if arrived == 0 || stalls == ATTEMPTS {
                 return Ok(None);
             }
+            report(bytes.len().min(arrived * CHUNK_BYTES) as u64);
         }
-        let uploaded = self.view.borrow().uploads.whole(id).map(|chunks| chunks.iter().map(Bytes::len).sum());
-        Ok((uploaded.unwrap_or(0) == bytes.len()).then_some(id))
+        Ok(Some(id(count)))
     }
 
     /// Waits until `is_done` holds or `lost` resolves, and returns the state at that moment.
     async fn applied(
         &self,
+        within: Duration,
         lost: impl Future<Output = ()>,
         is_done: impl Fn(&State) -> bool,
     ) -> Result<Arc<State>, String> {
@@ -428,7 +408,7 @@ impl Deployer {
                 () = lost => Some(self.view.borrow().clone()),
             }
         };
-        match timeout(APPLY_TIMEOUT, known).await {
+        match timeout(within, known).await {
             Ok(Some(state)) => Ok(state),
             _ => Err(
                 "timed out waiting for the change to be applied, but it may still take effect; check the result (for \
@@ -488,7 +468,8 @@ impl Deployer {
             };
             let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
             let ours = |state: &State| state.deployed.iter().any(|deployed| deployed.id == id);
-            let state = self.applied(proposed, ours).await?;
+            let within = if kind == Kind::RestoreModule { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
+            let state = self.applied(within, proposed, ours).await?;
             if let Some(deployed) = state.deployed.iter().find(|deployed| deployed.id == id) {
                 return match &deployed.result {
                     Ok(_) => Ok(deployed.clone()),

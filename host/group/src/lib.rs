@@ -38,10 +38,11 @@ use tokio::task::AbortHandle;
 
 use bootstrap::{other_module, plan};
 pub use built_in::{built_in_digest, read_module};
-pub use deploy::{Deployer, NewModule};
+pub use deploy::{CheckedSettings, Deployer, NewModule};
 use dry_run::RecentStates;
 use port::Port;
 pub use port::admitted_tasks;
+pub use restore::CheckedBackup;
 pub use settings::{Sealing, changed, seal};
 
 mod bootstrap;
@@ -52,6 +53,7 @@ mod dry_run;
 mod migrations;
 mod port;
 mod rehearsal;
+mod restore;
 mod settings;
 mod ticker;
 mod upgrade;

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use raftlet_machine::{Batch, Method, Request};
 use raftlet_program::{
-    Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, Feature, KeyRange, Limits,
-    LocalFault, MaintenanceCall, Program, Progress, QueryBounds, ReadStore, RecordChange, RequestId, Settings,
-    StepContext, Stepped, ValidBatch,
+    Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, Feature, Finding, KeyRange,
+    Limits, LocalFault, MaintenanceCall, Notice, Program, Progress, QueryBounds, ReadStore, RecordChange, RequestId,
+    Settings, StepContext, Stepped, ValidBatch,
 };
 
 use super::attempt::{Attempt, Job, Verdict};
@@ -96,6 +96,27 @@ impl Program for Module {
     fn check_written(&self, keys: &[&[u8]], context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<u32> {
         let check = |exports: Exports<'_>| exports.check_written(keys).map(Ok);
         self.apply_entry_point().step(self.configuration(), context, store, false, check)
+    }
+
+    fn before_restore(&self, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<Vec<u8>> {
+        let call = |exports: Exports<'_>| exports.before_restore().map(Ok);
+        self.apply_entry_point().step(self.configuration(), context, store, false, call)
+    }
+
+    fn notify(
+        &self,
+        notice: Notice<'_>,
+        context: &Context,
+        step: &StepContext,
+        store: Box<dyn CommandStore>,
+    ) -> Stepped<()> {
+        let call = |exports: Exports<'_>| exports.notify(notice, context).map(Ok);
+        self.apply_entry_point().step(self.configuration(), step, store, false, call)
+    }
+
+    fn check_settings(&self, names: &[&str], context: &Context, store: Box<dyn CommandStore>) -> Stepped<Vec<Finding>> {
+        let call = |exports: Exports<'_>| exports.check_settings(names, context).map(Ok);
+        self.apply_entry_point().step(self.configuration(), &StepContext::default(), store, false, call)
     }
 
     fn change_records(

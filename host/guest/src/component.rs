@@ -61,7 +61,7 @@ struct WasmReply {
 
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
-struct WasmContext {
+pub(super) struct WasmContext {
     #[component(name = "log-index")]
     log_index: u64,
     term: u64,
@@ -72,6 +72,13 @@ struct WasmContext {
     #[component(name = "first-command")]
     first_command: u64,
     seed: u64,
+}
+
+impl From<&Context> for WasmContext {
+    fn from(context: &Context) -> Self {
+        let Context { log_index, term, time_ms, leading_since_ms, first_command, seed, .. } = *context;
+        WasmContext { log_index, term, time_ms, leading_since_ms, first_command, seed }
+    }
 }
 
 #[derive(ComponentType, Lift)]
@@ -176,10 +183,9 @@ impl EntryPoint {
     /// Calls the export on a fresh instance. An empty `run` means all positions.
     pub(super) fn call(&self, store: &mut Store<HostState>, job: &Job<'_>, run: &[u32]) -> wasmtime::Result<Vec<u8>> {
         let instance = self.pre.instantiate(&mut *store)?;
-        let Context { log_index, term, time_ms, leading_since_ms, first_command, seed, .. } = *job.context;
-        let mut context = WasmContext { log_index, term, time_ms, leading_since_ms, first_command, seed };
+        let mut context = WasmContext::from(job.context);
         if self.is_typed {
-            context.seed = store.data_mut().secrets.seed().unwrap_or(seed);
+            context.seed = store.data_mut().secrets.seed().unwrap_or(context.seed);
             let requests = requests(job, run);
             let function = instance.get_typed_func::<TakesRecords<'_>, (Vec<WasmReply>,)>(&mut *store, &self.export)?;
             let replies = function.call(store, (context, &requests)).map_err(of_call)?.0;

@@ -189,8 +189,11 @@ pub(super) fn declared(module: &[u8]) -> Declared {
         let (schema, name) = section.data().split_first_chunk().filter(|_| section.name() == "raftlet:module")?;
         Some((str::from_utf8(name).ok()?.to_owned(), u32::from_le_bytes(*schema)))
     });
-    let has_crypto = inspect(module).is_ok_and(|found| found.imports.iter().any(|name| name == CRYPTO));
-    Declared { identity, level_min: if has_crypto { Feature::HostCryptography.level() } else { 1 } }
+    let found = inspect(module).ok();
+    let has_crypto = found.iter().flat_map(|found| &found.imports).any(|name| name == CRYPTO);
+    let has_restore =
+        found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(super::optional::RESTORE));
+    Declared { identity, level_min: if has_crypto { Feature::HostCryptography.level() } else { 1 }, has_restore }
 }
 
 /// The interfaces from which a core module imports functions that were added after feature level 1.

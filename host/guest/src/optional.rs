@@ -1,4 +1,4 @@
-//! The optional exports of the contract: `routing`, `clock`, `maintenance` and `tables`.
+//! The optional exports of the contract: `routing`, `clock`, `maintenance`, `tables`, `restore` and `setup`.
 //!
 //! Release 0.3.0 ignores them, and a module that it has accepted must stay usable. So an export with the wrong type
 //! counts as absent.
@@ -8,14 +8,17 @@ use wasmtime::component::{ComponentNamedList, ComponentType, Instance, Lift, Low
 use wit_component::{StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
+use super::component::WasmContext;
 use super::fault::of_call;
 use super::host::{HostState, breach};
-use raftlet_program::{Cause, Description, MaintenanceCall, Progress, RecordChange, Table};
+use raftlet_program::{Cause, Context, Description, Finding, MaintenanceCall, Notice, Progress, RecordChange, Table};
 
 const ROUTING: &str = "raftlet:machine/routing@0.1.0";
 const CLOCK: &str = "raftlet:machine/clock@0.1.0";
 const MAINTENANCE: &str = "raftlet:machine/maintenance@0.1.0";
 const TABLES: &str = "raftlet:machine/tables@0.1.0";
+pub(super) const RESTORE: &str = "raftlet:machine/restore@0.1.0";
+const SETUP: &str = "raftlet:machine/setup@0.1.0";
 
 /// Every node keeps the list in memory.
 const TABLES_MAX: usize = 1_000;
@@ -24,6 +27,10 @@ const TABLE_BYTES_MAX: usize = 4 << 10;
 type Start<'a> = TypedFunc<(WasmCause, bool, &'a [u8], bool), (WasmProgress,)>;
 type Step<'a> = TypedFunc<(&'a [u8],), (WasmProgress,)>;
 type ChangeRecords<'a> = TypedFunc<(&'a [WasmChange<'a>], bool), (Vec<WasmRejection>,)>;
+type BeforeRestore = TypedFunc<(), (Vec<u8>,)>;
+type AfterRestore<'a> = TypedFunc<(WasmContext, &'a [u8]), ()>;
+type CheckSettings<'a> = TypedFunc<(WasmContext, &'a [&'a str]), (Vec<WasmFinding>,)>;
+type Create = TypedFunc<(WasmContext,), ()>;
 
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(enum)]
@@ -70,11 +77,19 @@ struct WasmRejection {
     reason: String,
 }
 
+#[derive(ComponentType, Lift)]
+#[component(record)]
+struct WasmFinding {
+    message: String,
+    #[component(name = "is-error")]
+    is_error: bool,
+}
+
 /// Returns a core module with the types of those optional interfaces that are among its `exports`, or None if there are
 /// none. The Rust SDK leaves the types out, as it does for imports that came later.
 pub(super) fn with_types(core: &[u8], exports: &[String]) -> Option<Vec<u8>> {
     let is_exported = |interface: &&str| exports.iter().any(|name| name.split('#').next() == Some(interface));
-    let interfaces = [ROUTING, CLOCK, MAINTENANCE, TABLES].into_iter().filter(is_exported);
+    let interfaces = [ROUTING, CLOCK, MAINTENANCE, TABLES, RESTORE, SETUP].into_iter().filter(is_exported);
     let items: String = interfaces.map(|interface| format!("export {interface}; ")).collect();
     if items.is_empty() {
         return None;
@@ -111,9 +126,19 @@ impl Exports<'_> {
         self.function(TABLES, "change-records")
     }
 
+    fn restore<'a>(&mut self) -> Option<(BeforeRestore, AfterRestore<'a>)> {
+        self.function(RESTORE, "before-restore").zip(self.function(RESTORE, "after-restore"))
+    }
+
+    fn setup<'a>(&mut self) -> Option<(CheckSettings<'a>, Create)> {
+        self.function(SETUP, "check-settings").zip(self.function(SETUP, "create"))
+    }
+
     /// Adds what the optional exports say to a description.
     pub fn describe(mut self, description: &mut Description) {
         description.has_maintenance = self.maintenance().is_some();
+        description.has_restore = self.restore().is_some();
+        description.has_setup = self.setup().is_some();
         let is_complete = self.function::<(), (bool,)>(ROUTING, "is-complete");
         description.routes_complete =
             is_complete.is_some_and(|export| matches!(export.call(&mut *self.1, ()), Ok((true,))));
@@ -144,6 +169,30 @@ impl Exports<'_> {
         };
         let WasmProgress { cursor, is_done, changes, warnings } = called.map_err(of_call)?.0;
         Ok(Progress { cursor, is_done, changes, warnings })
+    }
+
+    pub fn before_restore(mut self) -> wasmtime::Result<Vec<u8>> {
+        let (before, _) = self.restore().ok_or_else(|| breach("the module has no export `restore`"))?;
+        Ok(before.call(self.1, ()).map_err(of_call)?.0)
+    }
+
+    pub fn notify(mut self, notice: Notice<'_>, context: &Context) -> wasmtime::Result<()> {
+        match notice {
+            Notice::Created => {
+                let (_, create) = self.setup().ok_or_else(|| breach("the module has no export `setup`"))?;
+                create.call(self.1, (context.into(),)).map_err(of_call)
+            }
+            Notice::Restored { live } => {
+                let (_, after) = self.restore().ok_or_else(|| breach("the module has no export `restore`"))?;
+                after.call(self.1, (context.into(), live)).map_err(of_call)
+            }
+        }
+    }
+
+    pub fn check_settings(mut self, names: &[&str], context: &Context) -> wasmtime::Result<Vec<Finding>> {
+        let (check, _) = self.setup().ok_or_else(|| breach("the module has no export `setup`"))?;
+        let (findings,) = check.call(self.1, (context.into(), names)).map_err(of_call)?;
+        Ok(findings.into_iter().map(|WasmFinding { message, is_error }| Finding { message, is_error }).collect())
     }
 
     pub fn check_written(mut self, keys: &[&[u8]]) -> wasmtime::Result<u32> {

@@ -5,6 +5,7 @@
 mod api;
 mod operation;
 mod precedence;
+mod restore;
 mod streams;
 
 use std::sync::Arc;
@@ -34,14 +35,14 @@ use raftlet_metrics::HttpMetrics;
 use raftlet_program::{ChangeError, Scope};
 
 pub use api::{
-    Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
+    Admin, Backup, BackupFile, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
     ScheduleRequest, TokenRequest,
 };
 #[cfg(test)]
 pub(crate) use operation::{is_open_to_tenants, pages};
 
 const CERTIFICATE_BYTES_MAX: usize = 64 << 10;
-/// Also limits a module's backup. Both are replicated through the Raft log, and held in every node's memory meanwhile.
+/// A module is replicated through the Raft log, and held in every node's memory meanwhile.
 const MODULE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of concurrent connections. Further ones wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 16;
@@ -124,13 +125,13 @@ impl Operator {
         self.check()
     }
 
-    async fn change(&self, node: &Node, at: &str, change: ModuleChange) -> Result<Response, Problem> {
+    async fn change(&self, node: &Node, at: &str, change: ModuleChange) -> Result<Vec<u8>, Problem> {
         let has_precedence = self.scope.is_none() && !matches!(change, ModuleChange::DryRun(_));
         let _claim = has_precedence.then(|| self.precedence.claim(at));
         for _ in 0..ATTEMPTS_MAX {
             self.wait_for_turn(at).await?;
             match node.change(at, change.clone(), self.scope.as_ref()).await {
-                Ok(done) => return Ok(json(done)),
+                Ok(done) => return Ok(done),
                 Err(ChangeError::Failed(why)) => return Err(Problem::not_deployed(why)),
                 Err(ChangeError::Outdated) => {}
             }
@@ -199,15 +200,14 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
         Operation::Deploy { at, order, is_dry_run } => {
             let module = operator.receive(body, MODULE_BYTES_MAX, Problem::not_deployed).await?;
             let change = if is_dry_run { ModuleChange::DryRun } else { ModuleChange::Deploy };
-            operator.change(&node, &at, change(ModuleSpec { module, ..order })).await
+            operator.change(&node, &at, change(ModuleSpec { module, ..order })).await.map(json)
         }
         Operation::Remove { at, revoke_tokens } => {
-            operator.change(&node, &at, ModuleChange::Remove { revoke_tokens }).await
+            operator.change(&node, &at, ModuleChange::Remove { revoke_tokens }).await.map(json)
         }
-        Operation::Rollback { at } => operator.change(&node, &at, ModuleChange::Rollback).await,
-        Operation::Restore { at, revoke_tokens } => {
-            let backup = operator.receive(body, MODULE_BYTES_MAX, Problem::not_deployed).await?;
-            operator.change(&node, &at, ModuleChange::Restore { backup, revoke_tokens }).await
+        Operation::Rollback { at } => operator.change(&node, &at, ModuleChange::Rollback).await.map(json),
+        Operation::Restore { at, revoke_tokens, shows_progress } => {
+            restore::answer(node, operator, (at, revoke_tokens, shows_progress), body).await
         }
         Operation::Ask { at, to } => {
             let body = operator.receive(body, MODULE_BYTES_MAX, |why| Problem::body_broken(&why)).await?;

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{AUTHORIZATION, HeaderMap};
-use raftlet_program::{Access, Caller, Credential};
+use raftlet_program::{Access, Caller, Credential, Scope};
 
 use super::client_certificate::Presented;
 use super::host_name::ConfirmedName;
@@ -60,12 +60,21 @@ impl Peer {
 
 /// The result of authentication: a caller with its credential, or an anonymous client.
 #[derive(Debug, Clone)]
-pub(super) struct Identity(Option<Arc<(Credential, Caller)>>);
+pub(super) struct Identity(Option<Arc<Known>>);
+
+#[derive(Debug)]
+struct Known {
+    credential: Credential,
+    /// As its token describes it.
+    caller: Caller,
+    /// The same with the name in its certificate, if the token is for any name.
+    renamed: Option<Caller>,
+}
 
 impl Identity {
     /// Returns `None` for an anonymous client.
     pub(super) fn caller(&self) -> Option<&Caller> {
-        self.0.as_ref().map(|known| &known.1)
+        self.0.as_ref().map(|known| known.renamed.as_ref().unwrap_or(&known.caller))
     }
 }
 
@@ -92,7 +101,7 @@ impl Authenticator {
     ) -> Result<Identity, Problem> {
         let token = token(headers);
         let identify = || match &token {
-            Some(token) => self.identify(*blake3::hash(token.as_bytes()).as_bytes()),
+            Some(token) => self.identify(*blake3::hash(token.as_bytes()).as_bytes()).map(Arc::new),
             None => peer.certificate.as_deref().and_then(|presented| self.identify_certificate(presented)),
         };
         let known = identify();
@@ -125,7 +134,7 @@ impl Authenticator {
         match identity.0.as_deref() {
             // Compares the caller too, because the same certificate may have been registered again with other
             // permissions.
-            Some((credential, caller)) if self.caller(credential).as_ref() == Some(caller) => Ok(()),
+            Some(Known { credential, caller, .. }) if self.caller(credential).as_ref() == Some(caller) => Ok(()),
             Some(_) => Err(Problem::unauthorized("the token or client certificate has been revoked")),
             None if is_public || !self.requires_credentials => Ok(()),
             None => Err(Problem::unauthorized(
@@ -134,15 +143,23 @@ impl Authenticator {
         }
     }
 
-    fn identify(&self, credential: Credential) -> Option<Arc<(Credential, Caller)>> {
-        Some(Arc::new((credential, self.caller(&credential)?)))
+    fn identify(&self, credential: Credential) -> Option<Known> {
+        Some(Known { credential, caller: self.caller(&credential)?, renamed: None })
     }
 
     /// The most specific token that matches the certificate.
-    fn identify_certificate(&self, presented: &Presented) -> Option<Arc<(Credential, Caller)>> {
+    fn identify_certificate(&self, presented: &Presented) -> Option<Arc<Known>> {
         let known = presented.credentials.iter().find_map(|credential| self.identify(*credential))?;
-        self.certificates.as_ref()?.clients.note_use(presented, known.0, &known.1);
-        Some(known)
+        self.certificates.as_ref()?.clients.note_use(presented, known.credential, &known.caller);
+        let renamed =
+            presented.own_name(&known.credential).map(|name| Caller { name: name.into(), ..known.caller.clone() });
+        Some(Arc::new(Known { renamed, ..known }))
+    }
+
+    /// The scope of a caller that its client certificate identifies.
+    pub(super) fn scope_of_certificate(&self, headers: &HeaderMap, peer: &Peer) -> Option<Scope> {
+        let presented = peer.certificate.as_deref().filter(|_| token(headers).is_none())?;
+        presented.credentials.iter().find_map(|credential| self.caller(credential)).map(|caller| caller.path)
     }
 
     fn caller(&self, credential: &Credential) -> Option<Caller> {

@@ -1,10 +1,11 @@
-//! Client certificates as credentials. A token can match a certificate in three ways. Each gives a different hash, so
+//! Client certificates as credentials. A token can match a certificate in four ways. Each gives a different hash, so
 //! the replicated state needn't distinguish them. A connection gets the first token that exists, from the most specific
 //! to the least:
 //!
 //! 1. the certificate itself (pinned), whoever signed it;
 //! 2. its name under one issuer, from the CA that signed it up to the root;
-//! 3. its name under any CA in `--client-ca`.
+//! 3. its name under any CA in `--client-ca`;
+//! 4. any name under one issuer. The caller then has the certificate's name instead of the token's.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,6 +19,10 @@ use super::client_ca::{ClientCa, IssuerKey, Verified};
 /// The contexts for `blake3::derive_key`. Stored tokens depend on them.
 const NAME: &str = "raftlet 2026-12-23 name in a client's certificate";
 const NAME_AND_ISSUER: &str = "raftlet 2026-12-25 issuer and name of a client's certificate";
+/// With an issuer, this stands for every name.
+const ANY_NAME: &str = "*";
+/// The limit of X.509 for a common name.
+const NAME_BYTES_MAX: usize = 64;
 
 /// Which certificates a new token is for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +45,9 @@ impl CertificateMatch {
     pub(super) fn parse(name: Option<String>, issuer: Option<&str>, body: &[u8]) -> Result<Option<Self>, String> {
         let name = name.filter(|name| !name.is_empty());
         Ok(Some(match (name, issuer) {
+            (Some(name), None | Some("any")) if name == ANY_NAME => {
+                return Err("a token for every certificate name needs --certificate-issuer".into());
+            }
             (Some(name), Some("body")) => Self::Issued(name, IssuerKey::from_pem(body)?),
             (Some(name), Some("any")) if body.is_empty() => Self::AnyIssuer(name),
             (Some(_), Some(_)) => {
@@ -84,8 +92,17 @@ fn named(name: &str) -> Credential {
 pub(super) struct Presented {
     /// In order of precedence.
     pub(super) credentials: Vec<Credential>,
-    /// The last of them, if it is a name without an issuer.
+    /// The one that is a name without an issuer.
     without_issuer: Option<Credential>,
+    /// The certificate's name, and the credentials that are for any name.
+    any_name: Option<(String, Vec<Credential>)>,
+}
+
+impl Presented {
+    /// The name that replaces that of the token with this credential, if any.
+    pub(super) fn own_name(&self, credential: &Credential) -> Option<&str> {
+        self.any_name.as_ref().filter(|(_, credentials)| credentials.contains(credential)).map(|(name, _)| &**name)
+    }
 }
 
 /// A node's view of client certificates. Its listeners share it.
@@ -104,11 +121,22 @@ impl ClientCertificates {
     /// The credentials of a certificate chain. The client must have proved that it holds the first certificate's
     /// private key.
     pub(super) fn presented(&self, chain: &[CertificateDer<'_>]) -> Option<Presented> {
-        let mut presented = Presented { credentials: vec![pinned(chain.first()?)], without_issuer: None };
+        let mut presented =
+            Presented { credentials: vec![pinned(chain.first()?)], without_issuer: None, any_name: None };
         if let Some(Verified { name, issuers }) = self.ca.as_ref().and_then(|ca| ca.verify(chain)) {
             presented.without_issuer = Some(named(&name));
-            let issued = issuers.into_iter().map(|issuer| issued(&name, issuer));
-            presented.credentials.extend(issued.chain(presented.without_issuer));
+            let under_issuers = |name: &str| Vec::from_iter(issuers.iter().map(|issuer| issued(name, *issuer)));
+            let (by_name, by_any_name) = (under_issuers(&name), under_issuers(ANY_NAME));
+            // Modules receive the name as a header.
+            let is_text = name.bytes().all(|byte| byte.is_ascii_graphic());
+            if name != ANY_NAME {
+                presented.credentials.extend(by_name);
+            }
+            presented.credentials.extend(presented.without_issuer);
+            if is_text && (1..=NAME_BYTES_MAX).contains(&name.len()) {
+                presented.credentials.extend(&by_any_name);
+                presented.any_name = Some((name, by_any_name));
+            }
         }
         Some(presented)
     }
@@ -187,7 +215,9 @@ mod tests {
             |name: &str, issuer, body: &str| CertificateMatch::parse(Some(name.into()), issuer, body.as_bytes());
         assert_eq!(parse("", None, ""), Ok(None));
         assert_eq!(parse("app", Some("any"), ""), Ok(Some(CertificateMatch::AnyIssuer("app".into()))));
-        for (name, issuer, body) in [("", "any", ""), ("app", "any", "x"), ("app", "body", ""), ("app", "", "")] {
+        for (name, issuer, body) in
+            [("", "any", ""), ("app", "any", "x"), ("app", "body", ""), ("app", "", ""), ("*", "any", "")]
+        {
             assert!(parse(name, Some(issuer), body).is_err(), "{name} {issuer} {body}");
         }
     }

@@ -1,4 +1,4 @@
-//! Routing by a module's own host name. A node that is behind has outdated names, so the [`Route`] of a request is checked
+//! Routing by a module's own host name, or by the client's certificate. A node that is behind has outdated names, so the [`Route`] of a request is checked
 //! again wherever its authorization is: no module serves a request for a name that belongs to another.
 
 use std::net::IpAddr;
@@ -10,7 +10,10 @@ use hyper::http::request::Parts;
 use raftlet_machine::problems::ProblemType;
 
 use super::api::Api;
+use super::app::App;
+use super::authentication::Peer;
 use super::problem::Problem;
+use super::request::HOST_PREFIX;
 
 /// A request extension: the client used a module's own host name.
 #[derive(Clone)]
@@ -77,14 +80,31 @@ pub(super) fn to_path(parts: &mut Parts, api: &dyn Api, confirmed: &ConfirmedNam
     let route = Route(Arc::new(Resolved { name: name.into(), module, confirmed: confirmed.clone() }));
     parts.extensions.insert(route.clone());
     let Some(module) = &route.0.module else { return Ok(()) };
-    let asked = parts.uri.path_and_query().map_or("/", |asked| asked.as_str());
-    let is_below = module != "/" && asked.starts_with('/');
+    let is_below = module != "/" && parts.uri.path().starts_with('/');
     let port = Some(port).filter(|port| port.parse::<u16>().is_ok()).map(|port| format!(":{port}")).unwrap_or_default();
     parts.extensions.insert(ByName { is_below, host: format!("{name}{port}").into() });
-    if !is_below {
+    if is_below { prepend(parts, module) } else { Ok(()) }
+}
+
+/// Routes the request of a client that can't add a path prefix and has no host name for its module: if its certificate is valid
+/// for just that module, and the module lists the path. Without this, the request would be outside the caller's scope.
+pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Result<(), Problem> {
+    if peer.certificate.is_none() || parts.extensions.get::<ByName>().is_some() {
         return Ok(());
     }
-    let path = format!("{module}{asked}");
+    let path = parts.uri.path();
+    if !path.starts_with('/') || path.starts_with(HOST_PREFIX) || app.api.prefix(path).is_some() {
+        return Ok(());
+    }
+    let Some(scope) = app.authenticator.scope_of_certificate(&parts.headers, peer) else { return Ok(()) };
+    let (module, below) = (scope.module(), format!("{}{path}", scope.module()));
+    let is_listed =
+        app.api.prefix(&below).is_some_and(|prefix| prefix == module) && !app.api.methods(&below).is_empty();
+    if is_listed && !scope.is_prefix() { prepend(parts, module) } else { Ok(()) }
+}
+
+fn prepend(parts: &mut Parts, module: &str) -> Result<(), Problem> {
+    let path = format!("{module}{}", parts.uri.path_and_query().map_or("/", |asked| asked.as_str()));
     let mut uri = parts.uri.clone().into_parts();
     let too_long = |_| Problem::new(ProblemType::BadPath, "the path is too long");
     uri.path_and_query = Some(path.try_into().map_err(too_long)?);

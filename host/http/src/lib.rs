@@ -1,4 +1,4 @@
-//! The HTTP servers of a node: the client port and the admin port.
+//! The HTTP servers of a node: the client port, the admin port and the metrics port.
 //!
 //! This crate owns every client socket and every status code. It checks a request against the limits, authenticates and
 //! authorizes it, and turns it into a command (write), a query (read) or a call of a built-in endpoint under `/_/`. It
@@ -30,6 +30,7 @@ pub mod module_client;
 mod module_metrics;
 mod openapi;
 mod page;
+mod probes;
 mod problem;
 mod reply;
 mod request;
@@ -50,13 +51,14 @@ mod websocket;
 mod tests;
 
 pub use admin::{
-    Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
+    Admin, Backup, BackupFile, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
     ScheduleRequest, TokenRequest,
 };
 pub use api::{Admission, Api, Client, Consistency, Signer};
 pub use authentication::{Authenticator, TOKEN_PREFIX};
 pub use client_ca::ClientCa;
 pub use client_certificate::{CertificateMatch, ClientCertificates};
+pub use probes::Probes;
 pub use server::{LAST_REQUEST, Server};
 pub use status::{
     DiskStatus, HoldStatus, IdempotencyStatus, MaintenanceStatus, Member, MemberRole, MigrationStatus, ModuleStatus,

@@ -63,6 +63,7 @@ const PARAMETERS: &[(&str, &str, &str)] = &[
     ("/_/modules/ask", "path", "The path within the module. It can contain slashes."),
     ("/_/modules/logs", "follow", "Keep the response open, and stream new lines. It takes no value: `?follow`."),
     ("/_/nodes", "id", "The node's ID."),
+    ("/_/nodes/transfer-leadership", "to", "The ID of the voter that becomes the leader."),
     ("/_/nodes/invite", "expires_in", "The invitation's lifetime in seconds. Default: 3600."),
     ("/_/nodes/invite", "learner", "`true` adds the node as a learner, which doesn't vote."),
     ("/_/nodes/invite", "replace", "The ID of the voter that the new node replaces."),

@@ -80,7 +80,8 @@ async fn dispatch(
     body: &mut Option<Incoming>,
     peer: &Peer,
 ) -> (&'static str, Result<Answered, Problem>) {
-    if let Err(problem) = host_name::to_path(parts, &*app.api, &peer.confirmed) {
+    let routed = host_name::to_path(parts, &*app.api, &peer.confirmed);
+    if let Err(problem) = routed.and_then(|()| host_name::by_certificate(parts, app, peer)) {
         return ("host", Err(problem));
     }
     if parts.method == hyper::Method::OPTIONS {

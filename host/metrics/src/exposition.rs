@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn well_formed_lines_stay_as_they_are() {
-        let all = crate::Metrics::new().encode([("/a", [1; 6])].into_iter());
+        let all = crate::Metrics::new().encode([("/a", [1; 7])].into_iter());
         let more = [r#"a:b{c="\"},d=\\",e=""} -1.5e3 17.5"#, r#"a_total 1 # {trace="x # y"} 1"#, r#"# HELP a "b" \n"#];
         for line in all.lines().filter(|line| *line != "# EOF").chain(more) {
             assert_eq!(Line::parse(line).map(|line| line.to_string()), Some(format!("{line}\n")));

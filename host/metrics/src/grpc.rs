@@ -183,7 +183,7 @@ mod tests {
         let forged = "\",module=\"/a";
         assert_eq!([call("/a", "more"), call("/a", "0"), call("/b", forged)], ["unknown", "0", forged]);
         let calls =
-            |module| metrics.encode([(module, [0; 6])].into_iter()).matches("grpc_server_started_total").count();
+            |module| metrics.encode([(module, [0; 7])].into_iter()).matches("grpc_server_started_total").count();
         assert_eq!([calls("/a"), calls("/b"), calls("/c")], [GRPC_METHODS_MAX + 1, 1, 0]);
     }
 }

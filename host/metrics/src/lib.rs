@@ -240,9 +240,10 @@ impl Metrics {
 }
 
 /// The name and description of each per-module gauge.
-const OF_MODULES: [(&str, &str); 6] = [
+const OF_MODULES: [(&str, &str); 7] = [
     ("store_keys", "Number of keys in each module's store"),
     ("store_bytes", "Bytes of keys and values in each module's store"),
+    ("store_quota_bytes", "Each module's store quota (store_bytes_max) in bytes, or 0 if it has none"),
     ("idempotency_keys", "Number of idempotency keys stored for each module"),
     ("idempotency_bytes", "Bytes of idempotency keys and recorded responses stored for each module"),
     (
@@ -255,10 +256,10 @@ const OF_MODULES: [(&str, &str); 6] = [
 impl Metrics {
     /// Encodes all metrics as OpenMetrics text. `modules` has the path of each module that the caller may see, and its
     /// values in the order of `OF_MODULES`.
-    pub fn encode<'a>(&self, modules: impl Iterator<Item = (&'a str, [u64; 6])>) -> String {
+    pub fn encode<'a>(&self, modules: impl Iterator<Item = (&'a str, [u64; 7])>) -> String {
         self.memory_bytes.set(memory::used_bytes());
         self.memory_limit_bytes.set(memory::limit_bytes());
-        let families: [Family<OfModule, Gauge<u64, AtomicU64>>; 6] = Default::default();
+        let families: [Family<OfModule, Gauge<u64, AtomicU64>>; 7] = Default::default();
         let mut paths = BTreeSet::new();
         for (path, values) in modules {
             paths.insert(path);

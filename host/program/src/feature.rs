@@ -60,6 +60,10 @@ pub enum Feature {
     DataChanges,
     /// A snapshot stores identical code once, and large modules in files of their own.
     SnapshotParts,
+    /// Modules are told that they were created or restored, and a restore raises their command numbers by the clock.
+    Lifecycle,
+    /// A module's backup can have any size.
+    LargeRestores,
 }
 
 impl Feature {
@@ -71,7 +75,8 @@ impl Feature {
             ResultDigests | ModuleKeys | StoreQuotas | ModuleRestore | HostHeaders | TenantTokens | CountedStack => 3,
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
             | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
-            | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges | SnapshotParts => 4,
+            | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges | SnapshotParts
+            | Lifecycle | LargeRestores => 4,
         }
     }
 

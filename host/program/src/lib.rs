@@ -19,7 +19,7 @@ pub use feature::Feature;
 pub use limits::{COUNTED, InvalidLimits, Limits, MEMORY_BYTES_CAP, SHARED};
 pub use outcome::{
     Answer, BatchAnswer, BatchReplies, ChangeError, Changed, CommandReply, Failure, Followed, ModuleReplies,
-    ModuleReply, Outcome, Refusal, ReplyView, RequestId, Run,
+    ModuleReply, Outcome, Refusal, ReplyView, RequestId, RestoreProgress, Run,
 };
 pub use program::{
     Applied, Compiler, Context, Declared, Description, KeptBatch, LocalFault, Migrated, PREFIX, Program, QueryBounds,
@@ -28,7 +28,7 @@ pub use program::{
 pub use read_set::{Observed, ReadSet, ReadSets, RecordedReads, Span};
 pub use routes::{Route, Routes};
 pub use secret::{Randomness, Secret, Secrets};
-pub use step::{Cause, MaintenanceCall, Progress, RecordChange, StepContext, Stepped, Table};
+pub use step::{Cause, Finding, MaintenanceCall, Notice, Progress, RecordChange, StepContext, Stepped, Table};
 pub use store::{CommandStore, KeyRange, Order, ReadStore, head};
 
 /// Batches with commands for several modules use the request queues whose keys are below this. Clients can make up far

@@ -195,6 +195,15 @@ pub enum Failure {
     IndexNotReady(String),
 }
 
+/// How far the restore of a module has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+pub struct RestoreProgress {
+    /// `receiving`, `verifying`, `replicating` or `loading`.
+    pub phase: &'static str,
+    /// How much of the backup this phase has handled, if that is known.
+    pub bytes: Option<u64>,
+}
+
 /// Why a module wasn't changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use raftlet_machine::{ArchivedBatch, Batch, InvalidArchive};
 
 use crate::{
-    BatchReplies, CommandStore, Limits, MaintenanceCall, Progress, ReadStore, RecordChange, RequestId, Routes, Secrets,
-    StepContext, Stepped, Table,
+    BatchReplies, CommandStore, Finding, Limits, MaintenanceCall, Notice, Progress, ReadStore, RecordChange, RequestId,
+    Routes, Secrets, StepContext, Stepped, Table,
 };
 
 /// Stack size of a running module, in bytes. A thread that calls a module needs this plus at least 1 MiB.
@@ -79,6 +79,8 @@ pub struct Declared {
     pub identity: Option<(String, u32)>,
     /// A lower bound on the feature level that it requires.
     pub level_min: u32,
+    /// Whether it seems to have the export `restore`.
+    pub has_restore: bool,
 }
 
 /// A module that is ready to run.
@@ -141,6 +143,21 @@ pub trait Program: Send + Sync + 'static {
         Err(LocalFault("the module has no tables".into()))
     }
 
+    /// Only for a program with [`Description::has_restore`].
+    fn before_restore(&self, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Vec<u8>> {
+        Err(LocalFault("the module has no export `restore`".into()))
+    }
+
+    /// Only for a program that has the notice's export.
+    fn notify(&self, _: Notice<'_>, _: &Context, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<()> {
+        Err(LocalFault("the module takes no notices".into()))
+    }
+
+    /// Only for a program with [`Description::has_setup`].
+    fn check_settings(&self, _names: &[&str], _: &Context, _: Box<dyn CommandStore>) -> Stepped<Vec<Finding>> {
+        Err(LocalFault("the module has no export `setup`".into()))
+    }
+
     /// Like `apply`, for queries. A query that exceeds the time limit fails with
     /// [`Failure::QueryTimeout`](crate::Failure::QueryTimeout), or with
     /// [`Failure::BatchBudget`](crate::Failure::BatchBudget) if other queries used up the time. The call waits while
@@ -191,6 +208,10 @@ pub struct Description {
     pub request_headers: Arc<[String]>,
     /// Whether it has the export `maintenance`.
     pub has_maintenance: bool,
+    /// Whether it has the export `restore`.
+    pub has_restore: bool,
+    /// Whether it has the export `setup`.
+    pub has_setup: bool,
     pub tables: Arc<[Table]>,
 }
 

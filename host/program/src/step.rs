@@ -1,4 +1,5 @@
-//! Calls that change a module's data outside of a batch: migration, maintenance, and an operator's changes to records.
+//! Calls that change a module's data outside of a batch: migration, maintenance, notices, and an operator's changes to
+//! records.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,4 +55,20 @@ pub struct RecordChange {
     pub table: String,
     pub key: Vec<u8>,
     pub json: String,
+}
+
+/// What a module is told about its life cycle.
+#[derive(Debug, Clone, Copy)]
+pub enum Notice<'a> {
+    /// The function `create` of the export `setup`.
+    Created,
+    /// The function `after-restore` of the export `restore`.
+    Restored { live: &'a [u8] },
+}
+
+/// A result of the function `check-settings`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    pub message: String,
+    pub is_error: bool,
 }

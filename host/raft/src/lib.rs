@@ -60,7 +60,7 @@ pub use members::bootstrap::Bootstrap;
 pub use members::change::{Listed, MemberChange, Members, NotChanged};
 pub use members::identity::{self, Identity};
 pub use members::invitation::Invitation;
-pub use members::{joining, secret};
+pub use members::{joining, secret, seed};
 pub use network::{Build, REMOVED};
 pub use snapshots::compaction::reconcile;
 pub use snapshots::due::Due;

@@ -1,10 +1,14 @@
-//! `raftlet etcd`: migrates an etcd cluster into the `etcd` module, from a snapshot file or live (`etcd/mirror.rs`).
-//! Revisions, leases and users are preserved, so that clients can continue where they were. `etcd/source.rs` is the
-//! client for the source cluster, and `etcd/target.rs` the one for the module.
+//! `raftlet etcd`: migrates an etcd cluster into the `etcd` module, from a snapshot file or live (`etcd/mirror.rs`, then
+//! `etcd/cutover.rs`). Revisions, leases and users are preserved, so that clients can continue where they were.
+//! `etcd/check.rs` finds problems beforehand. `etcd/source.rs` is the client for the source cluster, and `etcd/target.rs`
+//! the one for the module.
 
+mod check;
+mod cutover;
 mod mirror;
 mod source;
 mod target;
+mod writers;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,11 +23,14 @@ use tokio::sync::mpsc;
 use super::local::AdminArgs;
 use super::on_this_thread;
 use super::out::{counted, say};
+use check::CheckArgs;
 use mirror::MirrorArgs;
 use target::Target;
 
 #[derive(Subcommand, Debug)]
 pub enum EtcdCommand {
+    #[command(alias = "preflight")]
+    Check(Box<CheckArgs>),
     Import(ImportArgs),
     #[command(alias = "follow")]
     Mirror(Box<MirrorArgs>),
@@ -50,6 +57,9 @@ pub struct ModuleArgs {
 pub struct ImportArgs {
     /// Snapshot from `etcdctl snapshot save`, or `member/snap/db` in the data directory of a stopped etcd
     pub file: PathBuf,
+    /// Only check the file and the module, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     #[command(flatten)]
     pub module: ModuleArgs,
 }
@@ -65,6 +75,7 @@ pub struct CancelArgs {
 impl EtcdCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
+            EtcdCommand::Check(args) => on_this_thread(args.run()),
             EtcdCommand::Import(args) => on_this_thread(args.run()),
             EtcdCommand::Mirror(args) => on_this_thread(args.run()),
             EtcdCommand::Cancel(CancelArgs { module }) => on_this_thread(async {
@@ -86,8 +97,20 @@ impl ImportArgs {
         let at = self.module.at.clone();
         let mut target = Target::new(self.module);
         let started = Instant::now();
-        let found = copy(&self.file, &mut target).await?;
-        target.take(&Import::of(Step::Open)).await?;
+        let snapshot = open(&self.file).await.with_context(|| format!("can't import {}", self.file.display()))?;
+        let found = snapshot.found;
+        check::check_module(&mut target).await?;
+        check::check_data(&found, &target).await?;
+        if self.dry_run {
+            say(format_args!("The module at {at} can import {}. Nothing was changed.", shown(&found)));
+            return Ok(());
+        }
+        let imported = async {
+            copy(snapshot, 0, &mut target).await?;
+            target.take(&Import::of(Step::Open)).await
+        };
+        let imported = imported.await;
+        target.with_way_out(imported)?;
         let seconds = started.elapsed().as_secs_f64();
         say(format_args!(
             "Imported into the module at {at} in {seconds:.1} s: {}. It is open to clients.",
@@ -109,17 +132,16 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const REQUEST_BYTES: usize = 700_000;
 const REQUEST_CHANGES: usize = 2_000;
 
-/// Imports a snapshot file and leaves the module closed to clients.
-async fn copy(file: &Path, target: &mut Target) -> anyhow::Result<Found> {
-    let name = file.display().to_string();
-    let opened = tokio::task::spawn_blocking({
-        let file = file.to_owned();
-        move || Snapshot::open(&file)
-    });
-    let snapshot = opened.await?.with_context(|| format!("can't import {name}"))?;
+async fn open(file: &Path) -> anyhow::Result<Snapshot> {
+    let file = file.to_owned();
+    tokio::task::spawn_blocking(move || Snapshot::open(&file)).await?
+}
+
+/// Imports a snapshot of the cluster with the ID `source`, and leaves the module closed to clients.
+async fn copy(snapshot: Snapshot, source: u64, target: &mut Target) -> anyhow::Result<()> {
     let found = snapshot.found;
     // Send the compaction revision first: the history may have gaps up to it.
-    target.take(&Import { compacted: found.compacted, ..Import::of(Step::Begin) }).await?;
+    target.take(&Import { compacted: found.compacted, source, ..Import::of(Step::Begin) }).await?;
     let (sender, mut pieces) = mpsc::channel(2);
     let reading = tokio::task::spawn_blocking(move || read(&snapshot, &sender));
     let (mut sent, mut reported) = (0, Instant::now());
@@ -131,8 +153,7 @@ async fn copy(file: &Path, target: &mut Target) -> anyhow::Result<Found> {
             reported = Instant::now();
         }
     }
-    reading.await?.with_context(|| format!("{name} changed during the import"))?;
-    Ok(found)
+    reading.await?.context("the file has changed during the import")
 }
 
 /// Sends leases first, because keys refer to them, then the history, and last what has no revision (users, alarms).

@@ -116,9 +116,14 @@ impl AdminArgs {
     }
 
     /// Sends a GET to the admin API, and passes the response's body to `take` as it arrives.
-    pub async fn download(
+    pub async fn download(&self, target: &str, take: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.stream(Request::get(target).body(Full::default())?, take).await
+    }
+
+    /// Like [`AdminArgs::download`], for any request.
+    pub async fn stream(
         &self,
-        target: &str,
+        request: Request<Full<Bytes>>,
         mut take: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let (admin, mut connection) = self.connect().await?;
@@ -136,8 +141,8 @@ impl AdminArgs {
             }
             Ok(Ok(None))
         };
-        let done = connection.exchange_with(Request::get(target).body(Full::default())?, read).await;
-        match done.map_err(|broken| self.unreachable(format_args!("{admin}: {}", broken.detail)))?? {
+        let broken = |detail| Interrupted(format!("{:#}", self.unreachable(format_args!("{admin}: {detail}"))));
+        match connection.exchange_with(request, read).await.map_err(|error| broken(error.detail))?? {
             Some((status, body)) => Err(self.rejection(status, &body).await),
             None => Ok(()),
         }

@@ -4,6 +4,7 @@
 
 mod limits;
 mod report;
+mod restore;
 pub(super) mod settings;
 
 use std::borrow::Cow;
@@ -18,22 +19,20 @@ use hyper::header::HeaderMap;
 use indicatif::HumanBytes;
 use raftlet_http::ModuleStatus;
 use raftlet_http::module_client::{Language, source};
-use raftlet_http::text::one_line;
 use serde_json::Value;
 
 use super::hints::Name;
 use super::local::AdminArgs;
 use super::new::NewArgs;
 use super::on_this_thread;
-use super::out::{complain, say, say_lines, table};
+use super::out::{say, say_lines, table};
 use super::script::TestArgs;
-use super::sources::ValueSources;
-use crate::backup::{self, Source, readable};
 use crate::node::is_line_of;
 use raftlet_entry::LEVEL;
 use raftlet_guest::{Engine, Module, REQUIRED_EXPORTS, Worker};
 use raftlet_program::{Compiler as _, Limits, Route};
 use report::{maintenance, print_change, print_dry_run};
+use restore::RestoreArgs;
 use settings::SettingsArgs;
 
 #[derive(Subcommand, Debug)]
@@ -119,30 +118,6 @@ pub struct RollbackArgs {
     pub node: AdminArgs,
 }
 
-/// Replace one module's data with a backup of that module
-///
-/// Everything that the module has stored since the backup is lost. If its schema version has changed, it migrates the
-/// restored data. If there is no module at the path, the one in the backup is deployed.
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  raftlet module restore team-a.snapshot --at /team-a")]
-pub struct RestoreArgs {
-    #[command(flatten)]
-    sources: ValueSources,
-    /// Backup file from `raftlet snapshot save --at`
-    pub file: PathBuf,
-    /// Path of the module. Required to overwrite the module at `/` with a backup from another path
-    #[arg(long, value_name = "PATH", default_value = "/")]
-    pub at: String,
-    /// Identity (private key) file from age-keygen, to decrypt an encrypted backup
-    #[arg(short, long, value_name = "FILE")]
-    pub identity: Option<PathBuf>,
-    /// If no module is at PATH yet, first revoke the existing tokens for PATH, such as those of a removed tenant
-    #[arg(long)]
-    pub revoke_tokens: bool,
-    #[command(flatten)]
-    pub node: AdminArgs,
-}
-
 /// Remove a module and all its data
 ///
 /// The module's limits are retained for the next module at its path. Tokens for the path stay valid unless you revoke them.
@@ -174,9 +149,6 @@ pub struct LogsArgs {
     #[command(flatten)]
     pub node: AdminArgs,
 }
-
-/// The route at which the etcd module reports the settings that it ignores (`examples/etcd/src/settings.rs`).
-const SETTINGS_CHECK: &str = "/raftlet.Settings/Check";
 
 /// Validate and compile a module, and show its name, version, imports, exports and routes
 ///
@@ -286,21 +258,8 @@ impl DeployArgs {
             print_dry_run(&at, &done);
             return Ok(());
         }
-        print_change(&done)?;
-        let names: Vec<&str> = settings.keys().map(String::as_str).collect();
-        for problem in ignored_settings(&node, &done["module"], &names).await.unwrap_or_default() {
-            complain(format_args!("warning: {problem}"));
-        }
-        Ok(())
+        print_change(&done)
     }
-}
-
-/// Asks a deployed module which of its settings it ignores. `names` are those that were just set. Returns `None` if the
-/// module has no such check or the request fails, since the deployment has succeeded either way.
-async fn ignored_settings(node: &AdminArgs, module: &Value, names: &[&str]) -> Option<Vec<String>> {
-    module["routes"].as_array()?.iter().find(|route| route["path"] == SETTINGS_CHECK)?;
-    let target = format!("/_/modules/ask{SETTINGS_CHECK}?at={}", module["path"].as_str()?);
-    serde_json::from_value(node.ask(Method::POST, &target, HeaderMap::new(), names.join("\n").into()).await.ok()?).ok()
 }
 
 /// Adds the possible remedies if the deployment failed because a different module owns the path, as `kv` owns `/` in a
@@ -316,29 +275,6 @@ fn explain_occupied_path(error: anyhow::Error, file: &Path, at: &str) -> anyhow:
          to replace the old module and delete its data, run `raftlet module remove --at {at}` first\n\
          to create a new cluster with this module, use `raftlet cluster start --module {file}` with a new --dir"
     )
-}
-
-impl RestoreArgs {
-    async fn run(self) -> anyhow::Result<Value> {
-        let source = Source { place: self.file, cluster: None, identity: self.identity };
-        let backup = readable(&source, &backup::temp_dir()).await?;
-        let bytes = std::fs::read(&backup.path).with_context(|| format!("can't read {}", backup.named.display()))?;
-        // The node reports what is wrong with an unreadable backup.
-        if self.sources.is_default("at")
-            && let Ok(header) = raftlet_state::snapshot::header(&backup.path)
-            && let [saved] = &header.mounts[..]
-            && saved.activation.path != self.at
-        {
-            let modules: Vec<ModuleStatus> = serde_json::from_value(ask(&self.node, Method::GET, "").await?)?;
-            let path = one_line(&saved.activation.path);
-            ensure!(
-                modules.iter().all(|module| module.path != self.at),
-                "this is a backup of {path}; restore it there with --at {path}, or replace the data at / with --at /"
-            );
-        }
-        let target = format!("/_/modules/restore?at={}{}", self.at, revoking(self.revoke_tokens));
-        self.node.ask(Method::POST, &target, HeaderMap::new(), bytes).await
-    }
 }
 
 /// The query parameter for `--revoke-tokens`. Omitted when false, because nodes before 0.4.0 reject it.

@@ -23,7 +23,7 @@ use super::snapshot::BackupArgs;
 use super::sources::cores;
 use super::{journal, members, on_this_thread};
 use crate::backup::Source;
-use crate::node::{Lines, Logs, Node, bootstraps, complete, restore};
+use crate::node::{Health, Lines, Logs, Node, bootstraps, complete, discover, plan_invitations, restore};
 use crate::recover::Survivor;
 use raftlet_config::{ConfigError, NodeConfig};
 use raftlet_disk::make_files_for_owner;
@@ -60,6 +60,7 @@ pub enum NodeCommand {
     /// Demote a voter to a learner, which still replicates the log and serves clients but doesn't vote
     #[command(after_help = "Example:\n  raftlet node demote 4")]
     Demote(members::OneArgs),
+    TransferLeadership(members::TransferArgs),
     Rekey(members::RekeyArgs),
 }
 
@@ -134,6 +135,7 @@ impl NodeCommand {
             NodeCommand::Remove(args) => return args.run(Method::DELETE, ""),
             NodeCommand::Promote(args) => return args.run(Method::POST, "/promote"),
             NodeCommand::Demote(args) => return args.run(Method::POST, "/demote"),
+            NodeCommand::TransferLeadership(args) => return args.run(),
             NodeCommand::Rekey(args) => return args.run(),
         };
         // Must run before any other thread is started.
@@ -252,18 +254,22 @@ fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
 
 /// Runs the node until it gets a signal or fails.
 async fn serve(
-    config: NodeConfig,
+    mut config: NodeConfig,
     source: Option<(Source, bool)>,
     (_log, logs): (WorkerGuard, Logs),
 ) -> anyhow::Result<()> {
     let mut signals = EndSignals::new()?;
+    let health = std::sync::Arc::new(Health::default());
+    let _probes = health.listen(&config)?;
     let started = async {
+        discover(&mut config, &health).await?;
         if let Some((source, reset_clock)) = source {
             restore(&config, source, reset_clock).await?;
         }
+        plan_invitations(&config)?;
         let config = complete(config).await?;
         let id = config.id;
-        let node = Node::start(config, logs).await.with_context(|| format!("node {id} can't start"))?;
+        let node = Node::start(config, logs, &health).await.with_context(|| format!("node {id} can't start"))?;
         anyhow::Ok((id, node))
     };
     let (id, node) = tokio::select! {

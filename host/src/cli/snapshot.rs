@@ -9,7 +9,7 @@ use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::out::{counted, say, say_lines, table, time};
+use super::out::{complain, counted, say, say_lines, table, time};
 use crate::backup::{self, BackupDir, Source, readable};
 use crate::restore::{Restore, ca_notice};
 use raftlet_state::snapshot::{MountHead, Summary, verify};
@@ -53,6 +53,9 @@ pub enum SnapshotCommand {
 pub struct ListArgs {
     /// Local directory, or `s3://BUCKET/PREFIX`
     pub directory: PathBuf,
+    /// List the backups of the module at this path, instead of those of the whole cluster
+    #[arg(long, value_name = "PATH")]
+    pub at: Option<String>,
 }
 
 /// Check the integrity of a backup and print a summary of its contents
@@ -114,7 +117,7 @@ impl SnapshotCommand {
 }
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
-    let backups = BackupDir::at(&args.directory)?.list().await?;
+    let backups = BackupDir::of(&args.directory, args.at.as_deref())?.list().await?;
     let row = |(name, bytes): (backup::Name, u64)| {
         [
             name.time(),
@@ -181,10 +184,19 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
     let RestoreArgs { file, key, dir, id, address, module, reset_clock } = args;
     raftlet_disk::make_files_for_owner(&dir);
     let (source, founding) = (key.of(file), Default::default());
-    let restore =
-        Restore { source, dir: dir.clone(), node: id, address: address.clone(), module, founding, reset_clock };
+    let restore = Restore {
+        source,
+        dir: dir.clone(),
+        node: id,
+        address: address.clone(),
+        module,
+        founding,
+        reset_clock,
+        code_dir: None,
+    };
     let restored = restore.run().await?;
     say(format_args!("restored {}: {}", restored.backup.display(), describe(&restored.summary)));
+    restored.warnings.iter().for_each(|warning| complain(format_args!("warning: {warning}")));
     say(ca_notice(&dir));
     say(&restored.next_steps);
     let (dir, cluster) = (dir.display(), restored.cluster);

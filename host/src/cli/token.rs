@@ -47,7 +47,8 @@ pub struct CreateArgs {
     /// Authenticate the caller by this client certificate (PEM) instead of a token
     #[arg(long, value_name = "FILE")]
     pub certificate: Option<PathBuf>,
-    /// Authenticate the caller by this name in a client certificate that was issued by the nodes' --client-ca
+    /// Authenticate the caller by this name in a client certificate that was issued by the nodes' --client-ca. `*` accepts
+    /// every certificate of --certificate-issuer, and modules see the certificate's name as the caller's
     #[arg(long, value_name = "NAME", conflicts_with = "certificate")]
     pub certificate_name: Option<String>,
     /// Accept --certificate-name only from this CA (PEM) or one of its intermediate CAs

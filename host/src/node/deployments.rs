@@ -2,10 +2,11 @@
 //! Deploying, rolling back and restoring all create a module through [`Plan::new_module`].
 
 use bytes::Bytes;
-use raftlet_group::{Group, NewModule};
+use raftlet_group::{CheckedBackup, Group, NewModule};
 use raftlet_http::{ModuleChange, ModuleSpec};
 use raftlet_program::{ChangeError, Feature, Limits, SHARED, Scope};
 use raftlet_state::idempotency::IdempotencyLimits;
+use raftlet_state::snapshot::BACKUP_BYTES_MAX;
 use raftlet_state::{ROOT, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
@@ -63,14 +64,21 @@ impl Plan<'_> {
         }
         let state = self.group.view.borrow().clone();
         let is_new = state.mount(path).is_none();
-        let mut revoked = Vec::new();
+        let (mut revoked, mut warnings) = (Vec::new(), Vec::new());
+        let is_restore = matches!(change, ModuleChange::Restore { .. });
         let done = match change {
             ModuleChange::DryRun(order) => {
-                return Ok(json!(deployer.dry_run(self.new_module(&state, order, basis)?).await?));
+                let new = self.new_module(&state, order, basis)?;
+                let checked = deployer.check_settings(&new).await?;
+                let mut report = deployer.dry_run(new).await?;
+                report.warnings.extend(checked.warnings.iter().cloned());
+                return Ok(json!(report));
             }
             ModuleChange::Deploy(order) => {
                 let revoke_tokens = order.revoke_tokens && is_new;
                 let new = self.new_module(&state, order, basis)?;
+                let checked = deployer.check_settings(&new).await?;
+                warnings.clone_from(&checked.warnings);
                 if revoke_tokens {
                     deployer.check(&new).await?;
                     revoked = self.revoke_tokens().await?;
@@ -84,32 +92,35 @@ impl Plan<'_> {
                 }
                 Some(deployer.remove(path).await?)
             }
-            ModuleChange::Restore { backup, revoke_tokens } => {
+            ModuleChange::Restore { backup, revoke_tokens, progress } => {
                 self.check_path(&state)?;
-                let (order, module, store_bytes) =
-                    deployer.read_backup(path, backup.clone(), self.tenant.is_some()).await?;
+                let CheckedBackup { order, module, store_bytes } =
+                    deployer.read_backup(path, backup.clone(), self.tenants_backup_bytes_max(&state)?).await?;
+                // Before the backup is replicated, and before a module is created for it.
+                let bytes_max = self.limits(&state, &[])?.store_bytes_max;
+                if (1..store_bytes).contains(&bytes_max) {
+                    let why = format!(
+                        "the backup has {store_bytes} bytes of data, but the module is limited to {bytes_max} \
+                         (store_bytes_max); raise store_bytes_max first"
+                    );
+                    return Err(why.into());
+                }
                 if is_new {
                     let new = self.new_module(&state, ModuleSpec { module, ..ModuleSpec::default() }, basis)?;
-                    // Before the module is created, or a rejected restore would leave an empty one.
-                    let bytes_max = new.limits.store_bytes_max;
-                    if (1..store_bytes).contains(&bytes_max) {
-                        let why = format!(
-                            "the backup has {store_bytes} bytes of data, but the module is limited to {bytes_max} \
-                             (store_bytes_max)"
-                        );
-                        return Err(why.into());
-                    }
                     if revoke_tokens {
                         revoked = self.revoke_tokens().await?;
                     }
                     let created = deployer.deploy(new).await?;
                     basis = created.map(|created| created.index).or(basis);
                 }
-                Some(deployer.restore(&order, &backup, basis).await?)
+                Some(deployer.restore(&order, &backup, basis, &progress).await?)
             }
         };
         let now = self.group.view.borrow().clone();
         let change = done.as_ref().and_then(|done| done.result.as_ref().ok());
+        warnings.extend(lost_maintenance(&state, &now, path).map(Into::into));
+        warnings.extend(missing_quota(&now, path).filter(|_| self.tenant.is_none() && done.is_some()));
+        warnings.extend(unannounced_restore(&now, path).filter(|_| is_restore));
         let is_new_or_gone = is_new || now.mount(path).is_none();
         let tokens = tokens(&now, path).into_iter().filter(|_| is_new_or_gone && self.tenant.is_none());
         Ok(json!({
@@ -121,11 +132,18 @@ impl Plan<'_> {
                 let before = state.mount(path).filter(|before| before.restored == after.restored);
                 before.is_none_or(|before| before.restarts_maintenance(after.module.program.digest()))
             }),
-            "warnings": lost_maintenance(&state, &now, path).into_iter().collect::<Vec<_>>(),
+            "warnings": warnings,
             "tokens": tokens.map(|(name, _)| name).collect::<Vec<_>>(),
             "revoked_tokens": revoked,
             "limits_retained": state.retained.contains_key(path) || now.retained.contains_key(path),
         }))
+    }
+
+    /// How large a backup from a tenant's operator may be, with and without compression. None for the cluster's operators.
+    pub fn tenants_backup_bytes_max(&self, state: &State) -> Result<Option<u64>, String> {
+        let quota = self.limits(state, &[])?.store_bytes_max;
+        let others = BACKUP_BYTES_MAX.saturating_add(self.idempotency_limits(state, quota).bytes_max);
+        Ok(self.tenant.map(|_| if quota == 0 { u64::MAX } else { quota.saturating_mul(2).saturating_add(others) }))
     }
 
     /// Each module has its own quota, so a tenant may create a module only at its own path.
@@ -229,6 +247,34 @@ fn lost_maintenance(before: &State, after: &State, path: &str) -> Option<&'stati
         "this version was built with an SDK before 0.4.0, so it can't restore indexes that the replaced version has \
          changed or dropped; rebuild it with the current SDK and deploy it again",
     )
+}
+
+/// Warns about a module that can use up the memory of a cluster that it shares.
+fn missing_quota(state: &State, path: &str) -> Option<String> {
+    let has_none = state.mount(path)?.module.active.activation.limits.store_bytes_max == 0;
+    (has_none && state.mounts.len() > 1 && state.has(Feature::StoreQuotas)).then(|| {
+        format!(
+            "the module at {path} has no quota, so it can use up the memory that it shares with other modules; set one with \
+             `raftlet module deploy --at {path} --limit store_bytes_max=SIZE`"
+        )
+    })
+}
+
+/// Warns if the module at this path wasn't told that it was restored.
+fn unannounced_restore(state: &State, path: &str) -> Option<String> {
+    let (reason, remedy) = match state.mount(path)?.module.program.description().has_restore {
+        _ if !state.has(Feature::Lifecycle) => (
+            "the cluster is below feature level 4",
+            "run `raftlet cluster upgrade`, deploy the module's current version",
+        ),
+        false => ("it was built before 0.4.0", "deploy its current version"),
+        true => return None,
+    };
+    Some(format!(
+        "the module at {path} was not told about the restore, because {reason}. {}. To prevent that, {remedy}, and restore \
+         again",
+        crate::restore::COUNTERS_GO_BACK
+    ))
 }
 
 /// The names that a deployment accepts as limits.

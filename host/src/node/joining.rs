@@ -12,7 +12,7 @@ use raftlet_raft::{Bootstrap, Invitation, joining};
 use crate::backup::Source;
 use crate::restore::{Restore, Restored, ca_notice};
 
-fn is_member(config: &NodeConfig) -> bool {
+pub(super) fn is_member(config: &NodeConfig) -> bool {
     own_cluster(config).is_some()
 }
 
@@ -23,7 +23,7 @@ fn own_cluster(config: &NodeConfig) -> Option<u64> {
 /// Whether this start bootstraps a cluster, or resumes an interrupted bootstrap.
 pub fn bootstraps(config: &NodeConfig, is_restore: bool) -> bool {
     let has_begun = || matches!(Bootstrap::pending(&config.dir), Ok(Some(_)));
-    (config.bootstrap || is_restore) && !is_member(config) || has_begun()
+    (config.bootstrap || is_restore || !config.seeds.0.is_empty()) && !is_member(config) || has_begun()
 }
 
 /// Restores a backup into the data directory, unless the node is already a member of a cluster.
@@ -37,33 +37,58 @@ pub async fn restore(config: &NodeConfig, source: Source, reset_clock: bool) -> 
     }
     let shown = source.place.display().to_string();
     tracing::info!("restoring {shown}");
-    let NodeConfig { dir, module, founding, .. } = config.clone();
+    let NodeConfig { dir, module, founding, code_dir, .. } = config.clone();
     let (node, address) = (config.id.max(1), advertised(config)?);
-    let restore = Restore { source, dir, node, address, module, founding, reset_clock };
-    let Restored { backup, summary, next_steps, .. } = restore.run().await?;
+    let restore = Restore { source, dir, node, address, module, founding, reset_clock, code_dir };
+    let Restored { backup, summary, next_steps, warnings, .. } = restore.run().await?;
     tracing::info!(
         "restored {} up to entry {} from {}",
         raftlet_http::text::counted(summary.keys, "key"),
         summary.header.last.index,
         backup.display()
     );
-    tracing::warn!("{next_steps}");
+    warnings.iter().chain([&next_steps]).for_each(|warning| tracing::warn!("{warning}"));
     if config.security.tls_cert.is_none() {
         tracing::warn!("{}", ca_notice(&config.dir));
     }
     Ok(())
 }
 
+/// Rejects an `--id` that the cluster can't assign, before anything has changed. A new ID is above all earlier ones.
+fn check_id(config: &NodeConfig, invitation: &str) -> Result<(), ConfigError> {
+    let Ok(Invitation { members, replaces, .. }) = Invitation::read(invitation) else { return Ok(()) };
+    let taken = (members.len() as u64 + u64::from(replaces.is_some())).max(replaces.unwrap_or(0));
+    if (1..=taken).contains(&config.id) {
+        return Err(ConfigError(format!(
+            "a node that joins gets a new ID, so it can't be node {}; remove --id (RAFTLET_ID) and --peers, and start it \
+             again. The invitation is still valid",
+            config.id
+        )));
+    }
+    Ok(())
+}
+
+pub(super) async fn join(config: &NodeConfig, invitation: &str) -> anyhow::Result<()> {
+    let address = advertised(config)?;
+    tracing::info!("joining the cluster with the peer address {address}");
+    // Create the log first: a member without one is assumed to have lost it.
+    create_durably(&config.dir)?;
+    let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::within(config.settings.disk.quota_bytes))?;
+    log.close().await?;
+    joining::join(&config.dir, invitation, &address, &config.seeds.0).await.context("this node can't join the cluster")
+}
+
 /// Joins a cluster if `--join` requires it, and fills in the node's ID and peers.
 pub async fn complete(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
     if let Some(invitation) = config.join.as_ref().filter(|_| !is_member(&config)) {
-        let address = advertised(&config)?;
-        tracing::info!("joining the cluster with the peer address {address}");
-        // Create the log first: a member without one is assumed to have lost it.
-        create_durably(&config.dir)?;
-        let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::within(config.settings.disk.quota_bytes))?;
-        log.close().await?;
-        joining::join(&config.dir, invitation, &address).await.context("this node can't join the cluster")?;
+        check_id(&config, invitation)?;
+        join(&config, invitation).await?;
+        // The node is a member now, so it must run, or the cluster would be left with a dead one.
+        let assigned = Identity::read(&config.dir)?.node;
+        if ![0, assigned].contains(&config.id) || !config.peers.is_empty() && !config.peers.contains_key(&assigned) {
+            tracing::warn!("the cluster has assigned the ID {assigned}; remove --id and --peers before the next start");
+            (config.id, config.peers) = Default::default();
+        }
     }
     if is_member(&config) {
         // The same invitation may stay in the configuration after it was used.
@@ -106,7 +131,7 @@ pub async fn complete(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
     Ok(config)
 }
 
-fn advertised(config: &NodeConfig) -> Result<String, ConfigError> {
+pub(super) fn advertised(config: &NodeConfig) -> Result<String, ConfigError> {
     if let Some(address) = &config.advertise {
         let invalid = |_| ConfigError(format!("--advertise must be HOST:PORT, such as 10.0.0.1:9080, not {address:?}"));
         check_peer_address(config.id, address).map_err(invalid)?;

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use raftlet_group::Group;
 use raftlet_http::{
-    Admin, Api as _, Backup, CertificateMatch, Client, ClientCertificates, Consistency, DataError, DataRequest,
-    DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest, TOKEN_PREFIX, TokenRequest,
+    Admin, Api as _, Backup, BackupFile, CertificateMatch, Client, ClientCertificates, Consistency, DataError,
+    DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest, TOKEN_PREFIX, TokenRequest,
 };
 use raftlet_machine::{Header, Method, OPERATOR, Request};
 
@@ -23,7 +23,7 @@ use raftlet_program::{
 };
 use raftlet_raft::identity::random;
 use raftlet_raft::{MemberChange, secret};
-use raftlet_state::snapshot::write_module;
+use raftlet_state::snapshot::{BACKUP_BYTES_MAX, write_module};
 use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -168,6 +168,20 @@ impl Admin for Operator {
         Ok(done.to_string().into_bytes())
     }
 
+    fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String> {
+        let (config, state) = (&self.service.process.config, self.group.view.borrow().clone());
+        let plan = Plan { group: &self.group, quota_bytes: config.settings.disk.quota_bytes, path, tenant };
+        let by_level = if state.has(Feature::LargeRestores) { u64::MAX } else { BACKUP_BYTES_MAX };
+        let limits = [
+            (by_level, "run `raftlet cluster upgrade`, because larger ones need feature level 4"),
+            (plan.tenants_backup_bytes_max(&state)?.unwrap_or(u64::MAX), "it can't fit into the module's quota"),
+            (self.group.space.state().free_bytes / 2, "this node needs more free disk space to receive and log it"),
+        ];
+        let (bytes_max, remedy) = limits.into_iter().min().expect("there are three");
+        let file = tempfile::tempfile_in(&config.dir).map_err(|e| format!("this node can't store the backup: {e}"))?;
+        Ok(BackupFile { file, bytes_max, remedy })
+    }
+
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal> {
         let below = if path == ROOT { to.to_owned() } else { format!("{path}{to}") };
         // Without a module in the tenant's scope, the one above would take the tenant for one of its own operators.
@@ -236,6 +250,10 @@ impl Admin for Operator {
                 self.group.deployer.change_tokens(&TokenChange::RevokeInvitation(id, expires_ms)).await?;
                 return Ok(self.nodes().await);
             }
+            NodeChange::TransferLeadership(to) => {
+                members.transfer_leadership(to).await?;
+                return Ok(self.nodes().await);
+            }
             NodeChange::Remove(id) => MemberChange::Remove(id),
             NodeChange::Promote(id) => MemberChange::Promote(id),
             NodeChange::Demote(id) => MemberChange::Demote(id),
@@ -291,6 +309,18 @@ impl Admin for Operator {
                     self.group.view.borrow().check_level(level, "tokens with a certificate issuer are")?;
                 }
                 note = self.client_certificates.check(&certificate)?;
+                // Repeating a grant succeeds, so that scripts can run again.
+                let exists = || {
+                    self.group
+                        .view
+                        .borrow()
+                        .tokens
+                        .get(&certificate.credential())
+                        .is_some_and(|own| own.caller == caller)
+                };
+                if exists() && self.applied_now().await.is_ok() && exists() {
+                    return Ok(json!({ "token": null, "all": all, "note": note }).to_string().into_bytes());
+                }
                 TokenChange::create(certificate.credential(), caller)
             }
             TokenRequest::Create { caller, certificate: None } => {

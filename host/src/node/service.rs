@@ -20,7 +20,7 @@ use tokio::time::{timeout, timeout_at};
 
 use super::Process;
 use super::cluster::{Cluster, is_led};
-use super::then::{Place, UnderWay};
+use super::then::{Place, UnderWay, ends_feed};
 
 /// How long a linearizable read waits for the leader before a module that opted in may answer it without one.
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
@@ -245,11 +245,11 @@ impl Api for Service {
         {
             return Ok(followed);
         }
-        let place = (!stale).then(|| Place::of(&request));
+        let place = Place::of(&request);
         let followed = self.group.follow(client.address, request, stale, is_repeat).await?;
         // The host's own re-evaluations are stale reads. They must not trigger deferred writes, which would change the
-        // subscribed data again.
-        if let Some(place) = place {
+        // subscribed data again, unless the subscription ends.
+        if !stale || ends_feed(&followed.answer) {
             self.then(place, &followed.answer);
         }
         Ok(followed)

@@ -146,6 +146,6 @@ impl Api for Starting {
     }
 
     fn metrics(&self, _: Option<&Scope>) -> String {
-        "# TYPE raftlet_ready gauge\nraftlet_ready 0\n# EOF\n".into()
+        super::probes::NOT_READY.into()
     }
 }

@@ -173,7 +173,8 @@ impl Service {
         m.queue_bytes.set(self.group.batcher.queue_bytes() as u64);
         let values = |mount @ Mount { map, idempotency, .. }: &Mount| {
             let (lag, tasks) = (lag(&state, mount, raft.committed_index), mount.lag.map_or(0, |lag| lag.tasks));
-            [map.len(), map.bytes(), idempotency.keys(), idempotency.bytes(), lag, tasks as u64]
+            let quota = mount.module.active.activation.limits.store_bytes_max;
+            [map.len(), map.bytes(), quota, idempotency.keys(), idempotency.bytes(), lag, tasks as u64]
         };
         let of_modules = shown(&state, scope).map(|mount| (mount.path(), values(mount)));
         let log = self.group.log.metrics();

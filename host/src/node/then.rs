@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use raftlet_machine::{AGAIN, Header, Method, Request, THEN};
+use raftlet_machine::{AGAIN, FOLLOW, Header, Method, Request, THEN};
 use raftlet_program::{Answer, CommandReply, Feature, PREFIX};
 use raftlet_state::ROOT;
 
@@ -27,6 +27,12 @@ impl Place {
         let prefix = query.headers.last().filter(|header| header.name == PREFIX);
         Place { path: query.path.clone(), prefix: prefix.cloned() }
     }
+}
+
+/// Whether the response has an empty cursor.
+pub(super) fn ends_feed(answer: &Answer) -> bool {
+    let CommandReply::Module(reply) = &answer.reply else { return false };
+    reply.get().headers.iter().any(|header| header.name == FOLLOW && header.value.is_empty())
 }
 
 impl Service {

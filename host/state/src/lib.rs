@@ -46,6 +46,7 @@ pub use divergence::{crash_marker, digest, health, skips};
 pub use module::activation::{Activation, Active, Change, Deployed, ROOT, check_path};
 pub use module::data::{COMMAND_NUMBER_MAX, DataChange, DataOrder, Rejection, ScheduledChange};
 pub use module::deploy::REHEARSAL_OUTDATED;
+pub use module::lifecycle::{COMMANDS_SKIPPED, check_settings, command_number_after_restore};
 pub use module::maintenance::{Maintenance, Rehearsal};
 pub use module::mounts::Mounts;
 pub use module::reach::{Reach, ReachChange};

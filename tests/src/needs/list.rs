@@ -57,8 +57,10 @@ pub const PYTHON_GRPC: Prerequisite = debian(
 );
 pub const VALGRIND: Prerequisite = debian("Valgrind", "command -v valgrind", "valgrind");
 
+pub const ETCD_3_4: Prerequisite = conda_forge("etcd 3.4", r"etcd --version | grep 'Version: 3\.4\.'", "etcd=3.4");
 pub const GO: Prerequisite =
     conda_forge("Go 1.26 or later", r"go version | grep -E 'go1\.(2[6-9]|[3-9][0-9])'", "go-nocgo>=1.26");
+pub const HELM: Prerequisite = conda_forge("Helm", "command -v helm", "kubernetes-helm");
 pub const KUBERNETES: Prerequisite = conda_forge(
     "Kubernetes",
     "command -v kube-apiserver && command -v kube-controller-manager && command -v kubectl",
@@ -75,10 +77,12 @@ pub const NODE: Prerequisite = conda_forge(
 );
 pub const TRAEFIK: Prerequisite = conda_forge("Traefik", "command -v traefik", "traefik");
 
-pub const ALL: [Prerequisite; 17] = [
+pub const ALL: [Prerequisite; 19] = [
     CHROMIUM,
     CURL,
+    ETCD_3_4,
     GO,
+    HELM,
     IPROUTE,
     KUBERNETES,
     MDBOOK,

@@ -6,12 +6,6 @@ use super::*;
 
 const UNAUTHENTICATED: u8 = 16;
 
-impl Pki {
-    fn intermediate(&self, file: &str, issuer: &str) {
-        self.request(file, EC, &format!("-subj /CN=intermediate -CA {issuer}.pem -CAkey {issuer}.key"));
-    }
-}
-
 impl Node<'_> {
     fn create(&self, name: &str, options: &str) -> Finished {
         self.must(&format!("token create --name {name} --role write {options}"))

@@ -1,69 +1,19 @@
-//! TLS of the client and admin listeners with real nodes, checked with OpenSSL's implementation: protocol versions (`versions.rs`), and
-//! which client certificates match which token (`issuers.rs`).
+//! TLS of the client and admin listeners with real nodes, checked with OpenSSL's implementation: protocol versions (`versions.rs`),
+//! which client certificates match which token (`issuers.rs`), and how they select an etcd tenant and its user (`tenants.rs`).
 
 mod issuers;
+mod tenants;
 mod versions;
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
+use raftlet_tests::pki::{EC, Pki, text};
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::{Finished, Process, Signal, run};
 use raftlet_tests::{needs, paths, wait};
-
-const EC: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
-
-/// A directory with certificates and keys: `NAME.pem` and `NAME.key`.
-struct Pki(tempfile::TempDir);
-
-impl Pki {
-    /// With the CA `ca`, and the certificate `node` that it has issued for 127.0.0.1.
-    fn new() -> Pki {
-        needs::require(&[needs::OPENSSL, needs::CURL]);
-        let pki = Pki(tempfile::tempdir().expect("a directory"));
-        pki.root("ca");
-        pki.issue("node", "raftlet", "ca", EC);
-        pki
-    }
-
-    fn path(&self, file: &str) -> String {
-        self.0.path().join(file).to_str().expect("a plain path").to_owned()
-    }
-
-    fn request(&self, file: &str, key: &str, more: &str) {
-        let arguments = format!("req -x509 -days 1 -nodes -newkey {key} -keyout {file}.key -out {file}.pem {more}");
-        let made = self.command("openssl").args(arguments.split(' ')).output().expect("openssl starts");
-        assert!(made.status.success(), "{}", text(&made));
-    }
-
-    /// All root CAs have the same subject, as kubeadm's do.
-    fn root(&self, file: &str) {
-        self.request(file, EC, "-subj /CN=etcd-ca");
-    }
-
-    fn issue(&self, file: &str, name: &str, issuer: &str, key: &str) {
-        let extensions = "-addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
-        self.request(file, key, &format!("-subj /CN={name} -CA {issuer}.pem -CAkey {issuer}.key {extensions}"));
-    }
-
-    /// Writes these certificates into `FILE.pem`.
-    fn bundle(&self, file: &str, parts: &[&str]) {
-        let read = |part: &&str| fs::read_to_string(self.path(&format!("{part}.pem"))).expect("a certificate");
-        fs::write(self.path(&format!("{file}.pem")), parts.iter().map(read).collect::<String>()).expect("written");
-    }
-
-    fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
-        command.current_dir(self.0.path());
-        command
-    }
-}
-
-fn text(output: &Output) -> String {
-    String::from_utf8_lossy(&[&*output.stdout, &*output.stderr].concat()).into_owned()
-}
 
 /// A cluster of one node with the etcd module, which requires TLS and a credential.
 struct Node<'p> {

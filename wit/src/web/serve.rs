@@ -14,6 +14,7 @@
 /// | `limits = { fuel_per_command: 500_000_000 }` | [Resource limits](crate::guest::Machine::limits) to raise. | None |
 /// | `schema = 2` | The [version of the stored data](crate::guest::Machine::SCHEMA). | 1 |
 /// | `migrate = function` | [Converts data](crate::guest::Machine::migrate) from another schema version. | A change of schema is rejected |
+/// | `after_restore = function` | [Moves counters ahead](crate::guest::Machine::after_restore) after a restore. | Nothing is changed |
 ///
 /// ```
 /// use raftlet_machine::web::prelude::*;
@@ -32,43 +33,47 @@
 #[macro_export]
 macro_rules! serve {
     ($router:path $(, $($options:tt)*)?) => {
-        $crate::__serve! { $router, [] [] [] [] [] $($($options)*)? }
+        $crate::__serve! { $router, [] [] [] [] [] [] $($($options)*)? }
     };
 }
 
-/// Sorts the options of [`serve!`] into five slots (name, headers, limits, schema, migrate), then defines the module.
+/// Sorts the options of [`serve!`] into six slots (name, headers, limits, schema, migrate, after_restore), then defines the module.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __serve {
-    ($router:path, [] $h:tt $l:tt $s:tt $m:tt name = $name:literal $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, [$name] $h $l $s $m $($($rest)*)? }
+    ($router:path, [] $h:tt $l:tt $s:tt $m:tt $r:tt name = $name:literal $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, [$name] $h $l $s $m $r $($($rest)*)? }
     };
-    ($router:path, $n:tt [] $l:tt $s:tt $m:tt headers = [$($header:literal),* $(,)?] $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n [[$($header)*]] $l $s $m $($($rest)*)? }
+    ($router:path, $n:tt [] $l:tt $s:tt $m:tt $r:tt headers = [$($header:literal),* $(,)?] $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n [[$($header)*]] $l $s $m $r $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt [] $s:tt $m:tt limits = { $($limit:ident: $need:literal),* $(,)? } $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h [[$($limit $need)*]] $s $m $($($rest)*)? }
+    ($router:path, $n:tt $h:tt [] $s:tt $m:tt $r:tt limits = { $($limit:ident: $need:literal),* $(,)? } $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h [[$($limit $need)*]] $s $m $r $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt $l:tt [] $m:tt schema = $schema:literal $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h $l [$schema] $m $($($rest)*)? }
+    ($router:path, $n:tt $h:tt $l:tt [] $m:tt $r:tt schema = $schema:literal $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l [$schema] $m $r $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt [] migrate = $migrate:path $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h $l $s [$migrate] $($($rest)*)? }
+    ($router:path, $n:tt $h:tt $l:tt $s:tt [] $r:tt migrate = $migrate:path $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l $s [$migrate] $r $($($rest)*)? }
+    };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt [] after_restore = $restored:path $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l $s $m [$restored] $($($rest)*)? }
     };
 
-    ($router:path, [$set:tt] $h:tt $l:tt $s:tt $m:tt name $($rest:tt)*) => { $crate::__serve! { @repeated name } };
-    ($router:path, $n:tt [$set:tt] $l:tt $s:tt $m:tt headers $($rest:tt)*) => { $crate::__serve! { @repeated headers } };
-    ($router:path, $n:tt $h:tt [$set:tt] $s:tt $m:tt limits $($rest:tt)*) => { $crate::__serve! { @repeated limits } };
-    ($router:path, $n:tt $h:tt $l:tt [$set:tt] $m:tt schema $($rest:tt)*) => { $crate::__serve! { @repeated schema } };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt [$set:tt] migrate $($rest:tt)*) => { $crate::__serve! { @repeated migrate } };
+    ($router:path, [$set:tt] $h:tt $l:tt $s:tt $m:tt $r:tt name $($rest:tt)*) => { $crate::__serve! { @repeated name } };
+    ($router:path, $n:tt [$set:tt] $l:tt $s:tt $m:tt $r:tt headers $($rest:tt)*) => { $crate::__serve! { @repeated headers } };
+    ($router:path, $n:tt $h:tt [$set:tt] $s:tt $m:tt $r:tt limits $($rest:tt)*) => { $crate::__serve! { @repeated limits } };
+    ($router:path, $n:tt $h:tt $l:tt [$set:tt] $m:tt $r:tt schema $($rest:tt)*) => { $crate::__serve! { @repeated schema } };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt [$set:tt] $r:tt migrate $($rest:tt)*) => { $crate::__serve! { @repeated migrate } };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt [$set:tt] after_restore $($rest:tt)*) => { $crate::__serve! { @repeated after_restore } };
     (@repeated $option:ident) => {
         ::std::compile_error!(::std::concat!("serve!: the option `", ::std::stringify!($option), "` is given more than once"));
     };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt $option:tt $($rest:tt)*) => {
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt $r:tt $option:tt $($rest:tt)*) => {
         ::std::compile_error!(::std::concat!(
             "serve!: unknown or malformed option `", ::std::stringify!($option), "`; the options are ",
-            "`name = \"shop\"`, `headers = [\"cookie\"]`, `limits = { fuel_per_command: 500_000_000 }`, `schema = 2` ",
-            "and `migrate = function`"
+            "`name = \"shop\"`, `headers = [\"cookie\"]`, `limits = { fuel_per_command: 500_000_000 }`, `schema = 2`, ",
+            "`migrate = function` and `after_restore = function`"
         ));
     };
 
@@ -79,6 +84,7 @@ macro_rules! __serve {
         [$([$($limit:ident $need:literal)*])?]
         [$($schema:literal)?]
         [$($migrate:path)?]
+        [$($restored:path)?]
     ) => {
         /// The module that this crate exports.
         pub struct Service;
@@ -140,6 +146,14 @@ macro_rules! __serve {
                 store: &mut $crate::guest::Store,
             ) -> ::std::result::Result<::std::option::Option<::std::vec::Vec<u8>>, ::std::string::String> {
                 $migrate(from_schema, cursor, store)
+            })?
+
+            $(fn after_restore(
+                context: &$crate::guest::Context,
+                restore: &$crate::guest::Restore,
+                store: &mut $crate::guest::Store,
+            ) {
+                $restored(context, restore, store)
             })?
         }
 

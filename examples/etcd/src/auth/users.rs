@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message as _;
-use raftlet_machine::guest::{Context, KeyRange, Level, StoreView, log};
+use raftlet_machine::guest::{Context, KeyRange, Level, Store, StoreView, log};
 
 use super::{Caller, ROOT, load_role, load_user, password, token};
 use crate::answer::{Answer, Call};
@@ -22,6 +22,13 @@ type Plain = Result<pb::PlainResponse, Failure>;
 /// The auth revision, which increases with each change to users or roles. It is 1 in an empty store.
 pub fn revision(store: &StoreView) -> u64 {
     store.get(b"s").map_or(1, |state| u64::from_le_bytes(state[..8].try_into().expect("eight bytes")))
+}
+
+/// Increments the auth revision, at least to `floor`.
+pub fn raise_revision(store: &mut Store, floor: u64) {
+    let mut state = store.get(b"s").unwrap_or_else(|| vec![0; 8]);
+    state[..8].copy_from_slice(&floor.max(revision(store) + 1).to_le_bytes());
+    store.set(b"s", &state);
 }
 
 pub fn names(store: &StoreView, table: u8) -> Vec<String> {
@@ -83,9 +90,7 @@ impl Kv<'_> {
 
     /// Completes each call that changes users or roles.
     fn has_new_rules(&mut self) -> Plain {
-        let mut state = self.store.get(b"s").unwrap_or_else(|| vec![0; 8]);
-        state[..8].copy_from_slice(&(revision(self.store) + 1).to_le_bytes());
-        self.store.set(b"s", &state);
+        raise_revision(self.store, 0);
         Ok(self.plain())
     }
 

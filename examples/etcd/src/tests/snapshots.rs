@@ -118,11 +118,39 @@ fn compactions_wait_for_a_snapshot() {
     host.advance(Duration::from_secs(30));
     let file = go_on(&mut host, counted.clone()).unwrap();
     assert_eq!(bucket(&file, "key").len(), 20_003);
-    // One that begins now puts them off no further.
-    begin(&mut host);
-    host.advance(Duration::from_secs(60));
-    assert_eq!(host.store().count(&KeyRange::prefix(b"h")), 1, "then they go on");
+    host.advance(Duration::from_millis(1));
+    assert_eq!(versions(&host), 1, "they continue as soon as it has ended");
     assert!(go_on(&mut host, counted).unwrap_err().contains("took too long"));
+}
+
+fn versions(host: &Host) -> u64 {
+    host.store().count(&KeyRange::prefix(b"h"))
+}
+
+#[test]
+fn compactions_wait_for_all_snapshots_but_not_forever() {
+    let mut host = Host::default();
+    let revision = (0..5).map(|_| put(&mut host, "a", "x", 0)).max().unwrap();
+    let (first, _abandoned) = (begin(&mut host), begin(&mut host));
+    compact(&mut host, revision);
+    host.advance(Duration::from_secs(10));
+    go_on(&mut host, first).unwrap();
+    host.advance(Duration::from_secs(40));
+    assert_eq!(versions(&host), 5);
+    // One that begins now doesn't delay them further.
+    begin(&mut host);
+    host.advance(Duration::from_secs(11));
+    assert_eq!(versions(&host), 1);
+}
+
+#[test]
+fn a_snapshot_does_not_continue_across_a_restore() {
+    let mut host = Host::default();
+    put(&mut host, "a", "x", 0);
+    let backup = host.backup();
+    let begun = begin(&mut host);
+    host.restore(&backup);
+    assert!(go_on(&mut host, begun).unwrap_err().contains("was restored"));
 }
 
 #[test]

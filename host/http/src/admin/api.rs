@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, watch};
 
 use crate::client_certificate::CertificateMatch;
-use raftlet_program::{Answer, Caller, ChangeError, Refusal, Scope};
+use raftlet_program::{Answer, Caller, ChangeError, Refusal, RestoreProgress, Scope};
 
 /// A change to a module.
 #[derive(Debug, Clone)]
@@ -27,7 +27,16 @@ pub enum ModuleChange {
         backup: Bytes,
         /// See [`ModuleSpec::revoke_tokens`].
         revoke_tokens: bool,
+        progress: watch::Sender<RestoreProgress>,
     },
+}
+
+/// An empty, unnamed file for a backup that is being received.
+pub struct BackupFile {
+    pub file: std::fs::File,
+    pub bytes_max: u64,
+    /// What to do about a larger backup.
+    pub remedy: &'static str,
 }
 
 /// A module to deploy. Whatever isn't specified keeps its current value.
@@ -56,6 +65,8 @@ pub trait Admin: Send + Sync + 'static {
     async fn snapshot(&self, module: Option<&str>) -> Result<Backup, String>;
     /// Changes the module at `path`. `tenant` is the caller's scope, if the caller is a tenant's operator.
     async fn change(&self, path: &str, change: ModuleChange, tenant: Option<&Scope>) -> Result<Vec<u8>, ChangeError>;
+    /// Prepares to receive a backup for the module at `path`.
+    fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String>;
     /// Sends a POST for `to` to the module at `path`, with the header that marks it as an operator's.
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal>;
     /// Lists the modules, or only those in `scope`.
@@ -154,6 +165,8 @@ pub enum NodeChange {
     Remove(u64),
     Promote(u64),
     Demote(u64),
+    /// Makes this voter the leader, or else the most up-to-date other one.
+    TransferLeadership(Option<u64>),
     /// Rotates the cluster key.
     Rekey,
 }

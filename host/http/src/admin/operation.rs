@@ -72,6 +72,7 @@ pub(super) enum Operation {
     Restore {
         at: String,
         revoke_tokens: bool,
+        shows_progress: bool,
     },
     /// `to` is a path within the module.
     Ask {
@@ -146,9 +147,10 @@ const ROUTES: &[Route] = &[
     (("POST", "/_/modules/rollback?at=", JSON, "Roll back to the module's previous version"),
         |input| Ok(Operation::Rollback { at: input.target()?.at })),
     (("POST", "/_/modules/restore?at=&revoke_tokens=", JSON,
-        "Restore one module's data. The body is a backup of a module, up to 64 MiB. If no module is deployed at the \
-         path, the one in the backup is deployed first."),
-        |input| input.target().map(|Target { at, order, .. }| Operation::Restore { at, revoke_tokens: order.revoke_tokens })),
+        "Restore one module's data. The body is a backup of a module. If no module is deployed at the path, the one in \
+         the backup is deployed first. With `Accept: application/x-ndjson`, the response has lines with the `phase` and \
+         its `bytes` so far, and ends with a line that has `result` or `error`."),
+        restore),
     (("POST", "/_/modules/ask/{*path}?at=", BYTES,
         "Call a module as an operator. The module receives a POST with this body and the header `raftlet-operator`, \
          so that it can skip its own authentication. Returns the module's response."),
@@ -160,6 +162,9 @@ const ROUTES: &[Route] = &[
          (replication lag) and `answers` (whether the node is reachable)."),
         |_| Ok(Operation::ListNodes)),
     (("POST", "/_/nodes/rekey", JSON, "Rotate the cluster key. All members must be running."), |_| Ok(Operation::ChangeNodes(NodeChange::Rekey))),
+    (("POST", "/_/nodes/transfer-leadership?to=", JSON,
+        "Transfer leadership. The new leader is the voter `to`, or else the most up-to-date other voter."),
+        transfer_leadership),
     (("POST", "/_/nodes/invite?expires_in=&learner=&replace=", JSON,
         "Create an invitation. Returns a single-use join token for a new node in `invitation`."),
         invite),
@@ -463,6 +468,22 @@ fn invite(input: &Input<'_>) -> Result<Operation, Problem> {
     let valid = "expires_in=SECONDS, learner=true, replace=ID";
     input.each(None, take, |other| invalid_parameter(Problem::not_changed, other, valid))?;
     Ok(Operation::ChangeNodes(NodeChange::Invite { expires_in, is_learner, replaces }))
+}
+
+fn restore(input: &Input<'_>) -> Result<Operation, Problem> {
+    let Target { at, order, .. } = input.target()?;
+    let shows_progress = input.headers.get(hyper::header::ACCEPT).is_some_and(|accepted| accepted == NDJSON);
+    Ok(Operation::Restore { at, revoke_tokens: order.revoke_tokens, shows_progress })
+}
+
+fn transfer_leadership(input: &Input<'_>) -> Result<Operation, Problem> {
+    let mut to = None;
+    let take = |name: &str, id: &str| {
+        to = Some(id.parse().ok().filter(|_| name == "to")?);
+        Some(())
+    };
+    input.each(None, take, |other| invalid_parameter(Problem::not_changed, other, "to=ID"))?;
+    Ok(Operation::ChangeNodes(NodeChange::TransferLeadership(to)))
 }
 
 /// With `certificate_name` no token is created: the caller is whoever presents a certificate with this name, signed by `--client-ca`.

@@ -3,8 +3,8 @@
 use raftlet_program::ChangeError;
 
 use crate::{
-    Admin, Backup, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest,
-    TokenRequest,
+    Admin, Backup, BackupFile, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange,
+    ScheduleRequest, TokenRequest,
 };
 
 use super::*;
@@ -32,6 +32,10 @@ impl Admin for Snapshots {
         } else {
             Ok(format!("{path} {change:?}").into_bytes())
         }
+    }
+
+    fn backup_file(&self, _: &str, _: Option<&Scope>) -> Result<BackupFile, String> {
+        Ok(BackupFile { file: tempfile::tempfile().unwrap(), bytes_max: 10, remedy: "shrink it" })
     }
 
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, _: Option<&Scope>) -> Result<Answer, Refusal> {
@@ -172,6 +176,9 @@ async fn a_module_is_named_by_its_path_and_limits_by_their_names() {
         ("POST /_/nodes/invite", 200, "Invite { expires_in: 3600s, is_learner: false, replaces: None }"),
         ("POST /_/nodes/invite?replace=3&learner=true&expires_in=5", 200, "5s, is_learner: true, replaces: Some(3)"),
         ("POST /_/nodes/invite?vote=1", 409, "vote=1"),
+        ("POST /_/nodes/transfer-leadership", 200, "TransferLeadership(None)"),
+        ("POST /_/nodes/transfer-leadership?to=2", 200, "TransferLeadership(Some(2))"),
+        ("POST /_/nodes/transfer-leadership?from=2", 409, "to=ID"),
         ("POST /_/nodes/3/promote", 200, "Promote(3)"),
         ("DELETE /_/nodes/9", 409, "it votes"),
         ("DELETE /_/nodes/x", 404, "/_/nodes/x"),

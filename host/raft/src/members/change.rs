@@ -36,7 +36,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// A member that hasn't responded for this long (ten default heartbeats) is considered down.
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
 /// A learner can be promoted when it lags by fewer entries than this.
-const BEHIND_MAX: u64 = 1000;
+pub(super) const BEHIND_MAX: u64 = 1000;
 /// Timeout for each request that is made to list the members.
 const LIST_TIMEOUT: Duration = Duration::from_millis(200);
 const REVOKED: &str = "this invitation has been revoked; create a new one with `raftlet node invite`";
@@ -76,6 +76,12 @@ pub struct Listed {
     pub answers: Option<bool>,
 }
 
+impl Listed {
+    pub fn is_voter(&self) -> bool {
+        matches!(&*self.state, "leader" | "voter")
+    }
+}
+
 /// Why a membership change was not made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotChanged {
@@ -88,11 +94,11 @@ pub enum NotChanged {
 }
 
 pub struct Members {
-    raft: Raft,
-    calls: Calls,
+    pub(super) raft: Raft,
+    pub(super) calls: Calls,
     rekeying: Rekeying,
-    leadership: Leadership,
-    leader: watch::Receiver<Option<Leader>>,
+    pub(super) leadership: Leadership,
+    pub(super) leader: watch::Receiver<Option<Leader>>,
     view: View,
     dir: PathBuf,
 }

@@ -63,12 +63,20 @@ pub(crate) fn remember(dir: &Path, members: &BTreeMap<NodeId, String>) -> io::Re
     write_checked(dir, MEMBERS, members)
 }
 
-/// Joins the cluster and initializes the data directory. Retries until a member admits or rejects the node.
+/// Whether an attempt to join has begun in this directory, and hasn't succeeded.
+pub fn has_begun(dir: &Path) -> bool {
+    dir.join(PENDING_IDENTITY).exists()
+}
+
+/// Joins the cluster and initializes the data directory. Retries until a member admits or rejects the node. If there are
+/// `seeds`, only those members are contacted.
 ///
 /// # Errors
 /// The invitation is invalid or was rejected, or the directory can't be written.
-pub async fn join(dir: &Path, invitation: &str, address: &str) -> anyhow::Result<()> {
-    let Invitation { cluster, members, authority, .. } = Invitation::read(invitation).map_err(anyhow::Error::msg)?;
+pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String]) -> anyhow::Result<()> {
+    let Invitation { cluster, mut members, authority, .. } =
+        Invitation::read(invitation).map_err(anyhow::Error::msg)?;
+    members.retain(|member| seeds.is_empty() || seeds.contains(member));
     create_durably(dir)?;
     let identity = match read_checked(dir, PENDING_IDENTITY)? {
         Some(identity) => identity,

@@ -10,3 +10,5 @@ pub mod newcomer;
 pub mod rekey;
 mod replacement;
 pub mod secret;
+pub mod seed;
+mod transfer;

@@ -114,14 +114,15 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
         let address = format!("127.0.0.1:{}", ports[0].peer);
         let source = key.of(backup);
         let (dir, module, founding) = (cluster_dir.node(1), module.clone(), founding.clone());
-        let restore = Restore { source, dir, node: 1, address, module, founding, reset_clock };
-        let Restored { backup, summary, next_steps, .. } = restore.run().await?;
+        let restore = Restore { source, dir, node: 1, address, module, founding, reset_clock, code_dir: None };
+        let Restored { backup, summary, next_steps, warnings, .. } = restore.run().await?;
         say(format_args!(
             "Restored {} up to entry {} from {}",
             counted(summary.keys, "key"),
             summary.header.last.index,
             backup.display()
         ));
+        warnings.iter().for_each(|warning| crate::cli::out::complain(format_args!("warning: {warning}")));
         say(ca_notice(&cluster_dir.node(1)));
         say(next_steps);
     }

@@ -1,7 +1,7 @@
 //! `raftlet etcd mirror`: replays each revision of a running etcd into a module, until the cutover. The module stores
 //! the progress, so the command can be interrupted and resumed.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
@@ -9,20 +9,21 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use prost::Message as _;
 use raftlet_etcd::grpc::Messages;
-use raftlet_etcd::messages::{
-    AuthStatus, Change, Event, Import, Lease, Leases, RangeRequest, RangeResponse, Step, WatchResponse,
-};
-use raftlet_etcd::snapshot::Snapshot;
+use raftlet_etcd::messages::{Change, Event, Import, WatchResponse};
 use tokio::time::{sleep, timeout};
 
-use super::source::{ALL, Source, SourceArgs};
+use super::check::{
+    WrongSource, check_data, check_module, check_quota, check_same_source, check_source, check_unchanged,
+};
+use super::source::{Source, SourceArgs};
 use super::target::{StoreFull, Target};
 use super::{ImportBatch, ModuleArgs, PROGRESS_INTERVAL, copy, shown};
-use crate::cli::out::{counted, say};
+use crate::cli::hints::Rejected;
+use crate::cli::out::{complain, say};
 
 /// Continuously copy a running etcd into an empty etcd module, for a live migration
 ///
-/// The module rejects client requests until the cutover. You can interrupt the command at any time; it resumes where it
+/// It begins with the checks of `raftlet etcd check`. The module rejects client requests until the cutover. You can interrupt the command at any time; it resumes where it
 /// stopped. To cut over, stop all writers to the source cluster and run the command again with --cutover.
 #[derive(Args, Debug)]
 #[command(
@@ -35,6 +36,10 @@ pub struct MirrorArgs {
     /// writers to the source cluster first
     #[arg(long, alias = "switch")]
     pub cutover: bool,
+    /// With --cutover, how long the source must have had no writes. The default covers Kubernetes and Patroni, which write
+    /// every 10 s
+    #[arg(long, value_name = "TIME", default_value = "11s", value_parser = humantime::parse_duration)]
+    pub quiet_period: Duration,
     #[command(flatten)]
     pub module: ModuleArgs,
 }
@@ -43,44 +48,30 @@ pub struct MirrorArgs {
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Delay between attempts to reconnect to the source.
 const RETRY: Duration = Duration::from_secs(2);
-/// Cutover attempts. Expiring leases create revisions even after all writers have stopped.
-const ATTEMPTS: u32 = 5;
-const PAGE: i64 = 10_000;
+/// How long the source may take to send the events of a revision that it has.
+const SENT_WITHIN: Duration = Duration::from_millis(500);
 
 impl MirrorArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let MirrorArgs { source: from, cutover, module } = self;
-        let at = module.at.clone();
-        let mut source = from.connect().await?;
-        let mut mirror =
-            Mirror { target: Target::new(module), revision: 0, known: HashSet::new(), events_stream: None };
-        mirror.begin(&source).await?;
-        if cutover {
-            return mirror.cut_over(&source, &from, &at).await;
-        }
-        say(format_args!("Mirroring {} into the module at {at}, from revision {}.", from.url, mirror.revision));
-        say("To cut over, stop all writers to the source cluster and run this command again with --cutover.");
-        loop {
-            let Err(why) = mirror.replicate(&source).await;
-            if why.is::<Opened>() || why.is::<StoreFull>() {
-                return Err(why);
-            }
-            say(format_args!("{}: {why:#}; retrying", from.url));
-            mirror.events_stream = None;
-            source = loop {
-                sleep(RETRY).await;
-                if let Ok(source) = from.connect().await {
-                    break source;
-                }
-            };
-        }
+        let MirrorArgs { source: from, cutover, quiet_period, module } = self;
+        let source = from.connect().await?;
+        let target = Target::new(module);
+        let mut mirror = Mirror { target, revision: 0, compacted: 0, known: HashSet::new(), events_stream: None };
+        let done = async {
+            mirror.begin(&source).await?;
+            if cutover { mirror.cut_over(&source, quiet_period).await } else { mirror.follow(source, &from).await }
+        };
+        let done = done.await;
+        mirror.target.with_way_out(done)
     }
 }
 
-struct Mirror {
-    target: Target,
+pub(super) struct Mirror {
+    pub target: Target,
     /// The latest revision that the module has, at least in part.
-    revision: i64,
+    pub revision: i64,
+    /// How far the module has followed the source's compactions.
+    compacted: i64,
     /// Leases that have been sent to the module.
     known: HashSet<i64>,
     /// The watch stream from the source.
@@ -93,67 +84,138 @@ struct Mirror {
 struct Opened;
 
 impl Mirror {
-    /// Resumes at the module's revision, or starts with a snapshot of the source.
+    /// Runs the preflight checks. Then resumes at the module's revision, or starts with a snapshot of the source.
     async fn begin(&mut self, source: &Source) -> anyhow::Result<()> {
+        check_source(source).await?;
         let taken = self.target.take(&Import::default()).await?;
-        if taken.importing && taken.revision > 1 {
-            self.revision = taken.revision;
-            return Ok(());
+        if let Err(error) = check_module(&mut self.target).await {
+            ensure!(taken.opened > 0, error);
+            let since = check_unchanged(source, &taken, self.target.at()).await;
+            bail!("{error:#}\n{}", since.unwrap_or_else(|why| format!("{why:#}")));
         }
-        self.copy(source).await
+        if !taken.importing || taken.revision <= 1 {
+            return self.copy(source).await;
+        }
+        check_same_source(source, &mut self.target).await?;
+        self.revision = taken.revision;
+        self.target.status().await.map_or(Ok(()), |module| check_quota(&module, module.bytes))
     }
 
     async fn copy(&mut self, source: &Source) -> anyhow::Result<()> {
         say("Copying a snapshot of the source cluster.");
-        let file = source.snapshot().await.context("can't download the source's snapshot")?;
-        let found = copy(&file, &mut self.target).await?;
+        let (id, snapshot) = (source.header().await?.cluster_id, source.snapshot().await?);
+        let found = snapshot.found;
+        check_data(&found, &self.target).await?;
+        self.known.clear();
+        copy(snapshot, id, &mut self.target).await?;
         say(format_args!("The module has {}.", shown(&found)));
-        self.revision = found.revision;
-        self.events_stream = None;
+        (self.revision, self.compacted, self.events_stream) = (found.revision, found.compacted, None);
         Ok(())
+    }
+
+    /// Mirrors, and reconnects, until an error occurs that a retry can't fix.
+    async fn follow(&mut self, mut source: Source, from: &SourceArgs) -> anyhow::Result<()> {
+        say(format_args!(
+            "Mirroring {} into the module at {}, from revision {}.",
+            from.url,
+            self.target.at(),
+            self.revision
+        ));
+        say("To cut over, stop all writers to the source cluster and run this command again with --cutover.");
+        loop {
+            let Err(why) = self.replicate(&source).await;
+            if why.is::<Opened>() || why.is::<StoreFull>() || why.is::<WrongSource>() || why.is::<Rejected>() {
+                return Err(why);
+            }
+            say(format_args!("{}: {why:#}; retrying", from.url));
+            source = loop {
+                sleep(RETRY).await;
+                if let Ok(source) = from.connect().await {
+                    break source;
+                }
+            };
+        }
     }
 
     /// Mirrors until an error occurs.
     async fn replicate(&mut self, source: &Source) -> anyhow::Result<Infallible> {
-        let mut reported = (Instant::now(), self.revision);
+        // After an error, the module may have less than was sent, and another etcd may be at the address.
+        let taken = self.target.take(&Import::default()).await?;
+        ensure!(taken.importing, Opened);
+        check_same_source(source, &mut self.target).await?;
+        (self.revision, self.events_stream) = (taken.revision, None);
+        self.known.clear();
+        if self.revision == 0 {
+            self.copy(source).await?;
+        }
+        let (mut reported, mut was_full) = ((Instant::now(), self.revision), false);
         loop {
+            self.step(source, PROGRESS_INTERVAL).await?;
+            if reported.0.elapsed() < PROGRESS_INTERVAL {
+                continue;
+            }
             // Doubles as a health check of an idle source.
             let newest = source.revision().await?;
-            if reported.0.elapsed() > PROGRESS_INTERVAL && reported.1 != self.revision {
+            if reported.1 != self.revision {
                 say(format_args!("revision {}, {} behind", self.revision, newest - self.revision));
-                reported = (Instant::now(), self.revision);
             }
-            self.step(source).await?;
+            reported = (Instant::now(), self.revision);
+            self.follow_compaction(source).await?;
+            let full = self.target.status().await.and_then(|module| check_quota(&module, module.bytes).err());
+            full.iter().filter(|_| !was_full).for_each(|why| complain(format_args!("warning: {why}")));
+            was_full = full.is_some();
         }
     }
 
-    /// Waits a bounded time for new revisions and sends them to the module.
-    async fn step(&mut self, source: &Source) -> anyhow::Result<()> {
+    /// Compacts the module as far as the source is compacted.
+    pub(super) async fn follow_compaction(&mut self, source: &Source) -> anyhow::Result<()> {
+        // Not beyond the module's revision: it accepts gaps up to the compacted one.
+        let compacted = source.compacted_since(self.compacted).await?.min(self.revision);
+        if compacted > self.compacted {
+            self.send(&Import { compacted, ..Import::default() }).await?;
+            self.compacted = compacted;
+        }
+        Ok(())
+    }
+
+    /// Copies all revisions that the source has now.
+    pub(super) async fn catch_up(&mut self, source: &Source) -> anyhow::Result<()> {
+        let revision = source.revision().await?;
+        // A new watch begins with the module's last revision, of which it may have only a part.
+        while self.events_stream.is_none() || self.revision < revision {
+            let before = self.revision;
+            let within = if before < revision { PROGRESS_INTERVAL } else { SENT_WITHIN };
+            if !self.step(source, within).await? && before < revision {
+                // Fails if the connection is dead.
+                source.revision().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits at most this long for new revisions, and sends them to the module. Returns whether there were any.
+    async fn step(&mut self, source: &Source, within: Duration) -> anyhow::Result<bool> {
         if self.events_stream.is_none() {
-            self.events_stream = Some(source.watch(self.revision).await?);
+            self.events_stream = Some(source.watch(self.revision, false).await?);
         }
         let events_stream = self.events_stream.as_mut().expect("it was just there");
         let mut changes = Changes::default();
-        let Ok(first) = timeout(PROGRESS_INTERVAL, events_stream.next()).await else { return Ok(()) };
-        let mut next = Some(first?.context("the source closed the watch")?);
-        while let Some(message) = next.take() {
-            let response = WatchResponse::decode(message)?;
+        while !changes.is_many() {
+            let within = if changes.all.is_empty() { within } else { BATCH_DELAY };
+            let Ok(message) = timeout(within, events_stream.next()).await else { break };
+            let response = WatchResponse::decode(message?.context("the source closed the watch")?)?;
             if response.canceled {
                 self.events_stream = None;
                 ensure!(response.compact_revision > 0, "the source cancelled the watch: {}", response.cancel_reason);
                 say("The source cluster has compacted revisions that the module still needs.");
-                return self.copy(source).await;
+                return self.copy(source).await.map(|()| true);
             }
             changes.add(response.events);
-            if changes.is_many() {
-                break;
-            }
-            next = match timeout(BATCH_DELAY, events_stream.next()).await {
-                Ok(message) => message?,
-                Err(_) => None,
-            };
         }
-        self.take(source, changes.all).await
+        if changes.all.is_empty() {
+            return Ok(false);
+        }
+        self.take(source, changes.all).await.map(|()| true)
     }
 
     async fn take(&mut self, source: &Source, changes: Vec<Change>) -> anyhow::Result<()> {
@@ -170,86 +232,10 @@ impl Mirror {
         self.send(&piece.take()).await
     }
 
-    async fn send(&mut self, import: &Import) -> anyhow::Result<()> {
+    pub(super) async fn send(&mut self, import: &Import) -> anyhow::Result<()> {
         let taken = self.target.take(import).await?;
         ensure!(taken.importing, Opened);
         Ok(())
-    }
-
-    async fn cut_over(mut self, source: &Source, from: &SourceArgs, at: &str) -> anyhow::Result<()> {
-        let started = Instant::now();
-        let url = &from.url;
-        for _ in 0..ATTEMPTS {
-            let revision = source.revision().await?;
-            while self.revision < revision {
-                self.step(source).await?;
-            }
-            self.sync_leases(source).await?;
-            self.sync_users(source).await?;
-            let keys = counted(self.compare(source, revision).await? as u64, "key");
-            if source.revision().await? > revision {
-                continue;
-            }
-            self.target.take(&Import::of(Step::Open)).await?;
-            let seconds = started.elapsed().as_secs_f64();
-            say(format_args!("Both have the same {keys} at revision {revision}. Clients of {url} can now use the"));
-            say(format_args!("module at {at}. The cutover took {seconds:.1} s."));
-            return Ok(());
-        }
-        bail!(
-            "{url} is still receiving writes; stop all writers and run --cutover again. The module remains closed to \
-             clients"
-        );
-    }
-
-    /// Synchronizes the set of leases. A lease without keys appears in no revision.
-    async fn sync_leases(&mut self, source: &Source) -> anyhow::Result<()> {
-        let there: BTreeSet<i64> = source.leases().await?.into_iter().collect();
-        let Leases { leases } = self.target.ask("/etcdserverpb.Lease/LeaseLeases", &()).await?;
-        let here: BTreeSet<i64> = leases.into_iter().map(|lease| lease.id).collect();
-        let mut leases: Vec<Lease> = here.difference(&there).map(|id| Lease { id: *id, ttl: 0 }).collect();
-        for id in there.difference(&here) {
-            leases.push(source.lease(*id).await?);
-        }
-        self.send(&Import { leases, ..Import::default() }).await
-    }
-
-    /// Synchronizes users and roles. Password hashes are available only from a snapshot.
-    async fn sync_users(&mut self, source: &Source) -> anyhow::Result<()> {
-        let here: AuthStatus = self.target.ask("/etcdserverpb.Auth/AuthStatus", &()).await?;
-        if source.auth().await? == here {
-            return Ok(());
-        }
-        let file = source.snapshot().await.context("can't download the source's snapshot")?;
-        let auth = tokio::task::spawn_blocking(move || Snapshot::open(&file)?.auth()).await??;
-        self.send(&Import { auth: Some(auth), ..Import::default() }).await
-    }
-
-    /// Compares the keys on both sides and returns their number. Revisions are preserved, so equal revisions imply
-    /// equal values.
-    async fn compare(&mut self, source: &Source, revision: i64) -> anyhow::Result<usize> {
-        let there = source.keys(revision).await?.kvs;
-        let mut here = Vec::with_capacity(there.len());
-        let mut page = RangeRequest { key: ALL.into(), range_end: ALL.into(), revision, keys_only: true, limit: PAGE };
-        loop {
-            let RangeResponse { kvs, more, .. } = self.target.ask("/etcdserverpb.KV/Range", &page).await?;
-            here.extend(kvs);
-            let Some(last) = here.last().filter(|_| more) else { break };
-            page.key = [&last.key[..], &[0]].concat();
-        }
-        if let Some((there, _)) = there.iter().zip(&here).find(|(there, here)| there != here) {
-            bail!(
-                "key {:?} differs from the source; empty the module with `raftlet etcd cancel` and start again",
-                there.key.escape_ascii().to_string()
-            );
-        }
-        let (there, here) = (there.len(), here.len());
-        ensure!(
-            there == here,
-            "the source has {}, but the module has {here}; run `raftlet etcd cancel` and start again",
-            counted(there as u64, "key")
-        );
-        Ok(here)
     }
 }
 
@@ -262,7 +248,7 @@ struct Changes {
 
 impl Changes {
     fn add(&mut self, events: Vec<Event>) {
-        for Event { kind, kv } in events {
+        for Event { kind, kv, .. } in events {
             let kv = kv.unwrap_or_default();
             self.bytes += kv.encoded_len();
             let before = self.all.last().filter(|before| before.kv.mod_revision == kv.mod_revision);

@@ -1,4 +1,4 @@
-//! A gRPC client for the source cluster of `raftlet etcd mirror`.
+//! A gRPC client for the source cluster of a live migration.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -11,17 +11,35 @@ use prost::Message;
 use raftlet_client::Url;
 use raftlet_etcd::grpc::{Channel, Messages, Refused, tls};
 use raftlet_etcd::messages::{
-    AuthStatus, Lease, LeaseId, LeaseTime, Leases, Login, RangeRequest, RangeResponse, SnapshotPart, Token,
-    WatchCreate, WatchRequest,
+    AuthStatus, Header, Lease, LeaseId, LeaseTime, Leases, Login, Names, RangeRequest, RangeResponse, SnapshotPart,
+    Status, Token, WatchCreate, WatchRequest, WatchResponse,
 };
-use tempfile::TempPath;
+use raftlet_etcd::snapshot::Snapshot;
+use tokio::time::timeout;
+
+use crate::backup::{TempFile, temp_dir, write_error};
+use crate::cli::progress::Progress;
 
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
-/// The gRPC status code for an unknown method.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// gRPC status codes: for a compacted or future revision, and for an unknown method.
+const OUT_OF_RANGE: u16 = 11;
 const UNIMPLEMENTED: u16 = 12;
 
+/// Methods that are called on both sides.
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
+pub const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
+pub const USERS: &str = "/etcdserverpb.Auth/UserList";
+pub const ROLES: &str = "/etcdserverpb.Auth/RoleList";
+pub const AUTH_STATUS: &str = "/etcdserverpb.Auth/AuthStatus";
+
 /// All keys, in a request's `key` and `range_end`.
-pub const ALL: [u8; 1] = [0];
+const ALL: [u8; 1] = [0];
+
+/// A request for all keys at this revision, or at the latest if it is 0.
+pub fn all_keys(revision: i64) -> RangeRequest {
+    RangeRequest { key: ALL.into(), range_end: ALL.into(), revision, ..RangeRequest::default() }
+}
 
 #[derive(Args, Debug)]
 pub struct SourceArgs {
@@ -46,6 +64,7 @@ pub struct SourceArgs {
 }
 
 pub struct Source {
+    pub url: Url,
     channel: Channel,
 }
 
@@ -68,84 +87,145 @@ impl SourceArgs {
                 false => error,
             }
         })?;
-        let source = Source { channel };
+        let source = Source { url: self.url.clone(), channel };
         // Without TLS, only a call reveals that the server expects it. Any gRPC status shows that it doesn't.
         if tls.is_none()
             && let Err(error) = source.revision().await
             && matches!(error.downcast_ref(), Some(Refused { code: None, .. }))
         {
-            bail!("{}: {error}\nif the source cluster uses TLS, pass https://{address} and --cacert", self.url);
+            bail!(
+                "{}: {error}\nif the source cluster uses TLS, pass https://{address} and --cacert. The URL must \
+                   have etcd's client port, usually 2379",
+                self.url
+            );
         }
         let (Some(name), Some(password)) = (&self.user, read(&self.password_file)?) else { return Ok(source) };
         let password = String::from_utf8(password)?.trim_end_matches(['\r', '\n']).to_owned();
         let login = Login { name: name.clone(), password };
         let Token { token } = source.call("/etcdserverpb.Auth/Authenticate", &login).await?;
-        Ok(Source { channel: source.channel.with_token(&token)? })
+        Ok(Source { channel: source.channel.with_token(&token)?, ..source })
     }
 }
 
 impl Source {
     async fn call<M: Message + Default>(&self, method: &'static str, message: &impl Message) -> anyhow::Result<M> {
-        let answer = self.channel.call(method, &message.encode_to_vec()).await?;
-        M::decode(answer).with_context(|| format!("invalid response to {method}"))
+        let answer = timeout(ANSWER_WITHIN, self.channel.call(method, &message.encode_to_vec())).await;
+        let answer = answer.with_context(|| format!("no response to {method} within {ANSWER_WITHIN:?}"))?;
+        M::decode(answer.map_err(explain)?).with_context(|| format!("invalid response to {method}"))
     }
 
-    /// The current revision.
+    pub async fn status(&self) -> anyhow::Result<Status> {
+        self.call("/etcdserverpb.Maintenance/Status", &()).await
+    }
+
+    /// The cluster's ID and its current revision, by a linearizable read.
+    pub async fn header(&self) -> anyhow::Result<Header> {
+        let RangeResponse { header, .. } = self.call(RANGE, &one_key(0)).await?;
+        header.context("the response has no header")
+    }
+
     pub async fn revision(&self) -> anyhow::Result<i64> {
-        let one = RangeRequest { key: ALL.into(), limit: 1, keys_only: true, ..RangeRequest::default() };
-        let RangeResponse { header, .. } = self.call("/etcdserverpb.KV/Range", &one).await?;
-        Ok(header.unwrap_or_default().revision)
+        Ok(self.header().await?.revision)
     }
 
-    /// All keys as they are at this revision, without their values.
-    pub async fn keys(&self, revision: i64) -> anyhow::Result<RangeResponse> {
-        let all = RangeRequest { key: ALL.into(), range_end: ALL.into(), revision, keys_only: true, limit: 0 };
-        self.call("/etcdserverpb.KV/Range", &all).await
+    /// Returns None if the revision is compacted.
+    pub async fn range(&self, request: &RangeRequest) -> anyhow::Result<Option<RangeResponse>> {
+        unless(OUT_OF_RANGE, self.call(RANGE, request).await)
+    }
+
+    /// The compacted revision, if it is later than `known`, and otherwise that.
+    pub async fn compacted_since(&self, known: i64) -> anyhow::Result<i64> {
+        if self.range(&one_key(known.max(1))).await?.is_some() {
+            return Ok(known);
+        }
+        // Only the cancellation of a watch names it.
+        let mut responses = self.watch(1, false).await?;
+        while let Some(response) = timeout(ANSWER_WITHIN, responses.next()).await?? {
+            let WatchResponse { canceled, compact_revision, events, .. } = WatchResponse::decode(response)?;
+            if canceled || !events.is_empty() {
+                return Ok(compact_revision.max(known));
+            }
+        }
+        bail!("the source closed the watch")
     }
 
     /// All changes from this revision on.
-    pub async fn watch(&self, start_revision: i64) -> anyhow::Result<Messages> {
-        let create = WatchCreate { key: ALL.into(), range_end: ALL.into(), start_revision };
+    pub async fn watch(&self, start_revision: i64, prev_kv: bool) -> anyhow::Result<Messages> {
+        let create = WatchCreate { key: ALL.into(), range_end: ALL.into(), start_revision, prev_kv };
         let message = WatchRequest { create: Some(create) }.encode_to_vec();
-        Ok(self.channel.stream("/etcdserverpb.Watch/Watch", &message).await?)
+        timeout(ANSWER_WITHIN, self.channel.stream("/etcdserverpb.Watch/Watch", &message)).await?.map_err(explain)
     }
 
     pub async fn leases(&self) -> anyhow::Result<Vec<i64>> {
-        let Leases { leases } = self.call("/etcdserverpb.Lease/LeaseLeases", &()).await?;
+        let Leases { leases } = self.call(LEASES, &()).await?;
         Ok(leases.into_iter().map(|lease| lease.id).collect())
+    }
+
+    /// `granted` is 0 if the lease has ended.
+    pub async fn lease_time(&self, id: i64) -> anyhow::Result<LeaseTime> {
+        self.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseId { id }).await
     }
 
     /// Returns the lease with its granted TTL. A lease that has just expired gets a short TTL, because the deletion of
     /// its keys is still to be mirrored.
     pub async fn lease(&self, id: i64) -> anyhow::Result<Lease> {
         const ENDED: i64 = 60;
-        let LeaseTime { granted, .. } = self.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseId { id }).await?;
+        let LeaseTime { granted, .. } = self.lease_time(id).await?;
         Ok(Lease { id, ttl: if granted > 0 { granted } else { ENDED } })
     }
 
-    pub async fn auth(&self) -> anyhow::Result<AuthStatus> {
-        self.call("/etcdserverpb.Auth/AuthStatus", &()).await.map_err(|error| match error.downcast_ref() {
-            Some(Refused { code: Some(UNIMPLEMENTED), .. }) => error.context(
-                "--cutover needs etcd 3.5 or later; upgrade the source cluster, or stop its writers and use \
-                 `raftlet etcd import` with a snapshot",
-            ),
-            _ => error,
-        })
+    /// Returns None for etcd 3.4, which lacks this call.
+    pub async fn auth(&self) -> anyhow::Result<Option<AuthStatus>> {
+        unless(UNIMPLEMENTED, self.call(AUTH_STATUS, &()).await)
     }
 
-    /// Downloads a snapshot to a temporary file.
-    pub async fn snapshot(&self) -> anyhow::Result<TempPath> {
-        let (mut file, path) = tempfile::NamedTempFile::new()?.into_parts();
-        let mut parts = self.channel.stream("/etcdserverpb.Maintenance/Snapshot", &[]).await?;
-        let mut bytes = 0;
-        while let Some(part) = parts.next().await? {
-            let SnapshotPart { blob, .. } = SnapshotPart::decode(part)?;
-            bytes += blob.len();
-            file.write_all(&blob).with_context(|| format!("can't write {}", path.display()))?;
-        }
-        ensure!(bytes > 0, "the snapshot is empty");
-        Ok(path)
+    /// Whether there are users or roles. With authentication, this needs the root role, as a snapshot does.
+    pub async fn has_users(&self) -> anyhow::Result<bool> {
+        let (users, roles): (Names, Names) = (self.call(USERS, &()).await?, self.call(ROLES, &()).await?);
+        Ok(!users.names.is_empty() || !roles.names.is_empty())
     }
+
+    /// Downloads a snapshot to a temporary file, and validates it.
+    pub async fn snapshot(&self) -> anyhow::Result<Snapshot> {
+        let made = TempFile::anonymous(&temp_dir()).map_err(write_error(&temp_dir()))?;
+        let download = async {
+            let mut parts = self.channel.stream("/etcdserverpb.Maintenance/Snapshot", &[]).await.map_err(explain)?;
+            let (progress, mut bytes) = (Progress::new(), 0);
+            while let Some(part) = timeout(ANSWER_WITHIN, parts.next()).await?.map_err(explain)? {
+                let SnapshotPart { blob, remaining_bytes } = SnapshotPart::decode(part)?;
+                bytes += blob.len() as u64;
+                progress.show("downloading the snapshot", Some((bytes, bytes + remaining_bytes)));
+                made.file().write_all(&blob).map_err(write_error(&made.directory))?;
+            }
+            ensure!(bytes > 0, "the snapshot is empty");
+            super::open(&made.path()).await
+        };
+        download.await.context("can't download the source's snapshot")
+    }
+}
+
+fn one_key(revision: i64) -> RangeRequest {
+    RangeRequest { key: ALL.into(), revision, count_only: true, ..RangeRequest::default() }
+}
+
+/// Turns an error with this gRPC status code into None.
+fn unless<T>(code: u16, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if error.downcast_ref().is_some_and(|refused: &Refused| refused.code == Some(code)) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Adds the remedy to etcd's errors about authentication.
+fn explain(refused: Refused) -> anyhow::Error {
+    let remedy = match &*refused.detail {
+        "etcdserver: user name is empty" | "etcdserver: user name not found" | "etcdserver: permission denied" => {
+            "; pass an etcd user with the root role, with --user and --password-file"
+        }
+        "etcdserver: authentication is not enabled" => "; leave out --user",
+        _ => "",
+    };
+    Refused { detail: format!("{}{remedy}", refused.detail), ..refused }.into()
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use hyper::{Request, StatusCode};
 use prost::Message;
 use raftlet_client::http::{Connection, Response};
 use raftlet_etcd::messages::{Import, Taken};
+use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
 use raftlet_machine::problems::ProblemType;
 use serde_json::Value;
@@ -16,11 +17,14 @@ use tokio::time::{sleep, timeout};
 
 use super::ModuleArgs;
 use crate::cli::hints::{Name, Rejected};
+use crate::cli::out::complain;
 
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// How long to retry. Longer than an election or the restart of a node.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Retries are reported after this time.
+const SILENT_FOR: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(500);
 /// The method that receives imported data.
 const IMPORT: &str = "/raftlet.Import/Take";
@@ -40,16 +44,50 @@ pub struct Target {
     connection: Option<Connection>,
     /// Whether a node has ever responded. If not, errors are returned without retrying.
     is_known: bool,
+    /// Whether the module is closed to clients, as far as is known.
+    is_importing: bool,
 }
 
 impl Target {
     pub fn new(module: ModuleArgs) -> Target {
-        Target { module, connection: None, is_known: false }
+        Target { module, connection: None, is_known: false, is_importing: false }
+    }
+
+    pub fn at(&self) -> &str {
+        &self.module.at
+    }
+
+    /// Returns None if no node reports it at once.
+    pub async fn status(&self) -> Option<ModuleStatus> {
+        self.module.node.module_at(self.at()).await
+    }
+
+    /// Adds to an error that the module stays closed, if it does.
+    pub fn with_way_out<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        let at = self.at();
+        result.map_err(|error| match self.is_importing {
+            true => anyhow!(
+                "{error:#}\nthe module at {at} remains closed to clients; run the command again when the cause is fixed, or empty \
+                 and reopen the module with `raftlet etcd cancel --at {at}`"
+            ),
+            false => error,
+        })
+    }
+
+    /// The module's own text advises deleting its keys, which may be those of a finished migration.
+    pub fn not_empty(&self) -> anyhow::Error {
+        anyhow!(
+            "the module at {} already has data and is open to clients; nothing was changed\n\
+             if an earlier import or cutover has succeeded, the migration is complete\n\
+             otherwise create an empty module with `raftlet module deploy etcd --at PATH`, and select it with --at",
+            self.at()
+        )
     }
 
     pub async fn take(&mut self, import: &Import) -> anyhow::Result<Taken> {
         loop {
             let taken: Taken = self.ask(IMPORT, import).await?;
+            self.is_importing = taken.importing;
             if !taken.again {
                 return Ok(taken);
             }
@@ -59,6 +97,7 @@ impl Target {
     /// Calls a gRPC method of the module, such as `/etcdserverpb.KV/Range`.
     pub async fn ask<M: Message + Default>(&mut self, method: &str, message: &impl Message) -> anyhow::Result<M> {
         let (body, started) = (Bytes::from(message.encode_to_vec()), Instant::now());
+        let mut has_complained = false;
         loop {
             let why = match self.exchange(method, body.clone()).await {
                 Ok(answer) if answer.status == 200 => {
@@ -78,6 +117,10 @@ impl Target {
             if !self.is_known || started.elapsed() > RETRY_TIMEOUT {
                 return Err(why);
             }
+            if !has_complained && started.elapsed() > SILENT_FOR {
+                has_complained = true;
+                complain(format_args!("the module at {}: {why:#}; retrying for up to {RETRY_TIMEOUT:?}", self.at()));
+            }
             sleep(RETRY).await;
         }
     }
@@ -96,13 +139,8 @@ impl Target {
             );
         }
         let reason = reason(answer);
-        // The module's own text advises deleting its keys, which may be those of a finished migration.
         if reason.contains(NOT_EMPTY) {
-            bail!(
-                "the module at {at} already has data and is open to clients; nothing was changed\n\
-                 if an earlier import or cutover has succeeded, the migration is complete\n\
-                 otherwise create an empty module with `raftlet module deploy etcd --at PATH`, and select it with --at"
-            );
+            return Err(self.not_empty());
         }
         let error = Rejected { status: answer.status, message: format!("the module at {at}: {}", reason.trim_end()) };
         node.with_valid_names(Name::Module(at), Err(error.into())).await

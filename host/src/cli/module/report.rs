@@ -5,11 +5,12 @@ use indicatif::HumanBytes;
 use raftlet_http::{MaintenanceStatus, ModuleStatus};
 use serde_json::Value;
 
-use crate::cli::out::{counted, say};
+use crate::cli::out::{complain, counted, say};
 
 /// Prints the admin API's response to a module change.
 pub fn print_change(done: &Value) -> anyhow::Result<()> {
     let module: Option<ModuleStatus> = serde_json::from_value(done["module"].clone())?;
+    texts(&done["warnings"]).for_each(|warning| complain(format_args!("warning: {warning}")));
     let Some(change) = done["change"].as_str() else {
         let module = module.context("the response names no module")?;
         say(format_args!(
@@ -28,7 +29,6 @@ pub fn print_change(done: &Value) -> anyhow::Result<()> {
         changes.for_each(|change| say(format_args!("  {change}")));
         maintenance(module).iter().for_each(say);
     }
-    texts(&done["warnings"]).for_each(|warning| say(format_args!("warning: {warning}")));
     if let Some(ModuleStatus { bytes, limits, .. }) = &module
         && (1..*bytes).contains(&limits.store_bytes_max)
     {

@@ -1,7 +1,7 @@
 //! `raftlet snapshot save`: downloads a backup from a node, once or periodically, verifies it, optionally encrypts it,
 //! and stores it through `host/src/backup.rs`.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use clap::Args;
 use http_body_util::Full;
 use hyper::Response;
 use hyper::body::{Body as _, Incoming};
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::{HumanBytes, ProgressBar};
 
 use super::describe;
 use crate::backup::encryption::RECIPIENTS_MAX;
@@ -20,6 +20,7 @@ use crate::backup::{self, BackupDir, Name, Position, TempFile, encryption, write
 use crate::cli::hints;
 use crate::cli::local::AdminArgs;
 use crate::cli::out::{complain, event, say};
+use crate::cli::progress::Progress;
 use crate::cli::signals::EndSignals;
 use raftlet_client::Url;
 use raftlet_raft::identity::random;
@@ -38,7 +39,7 @@ const LOOK: Duration = Duration::from_secs(10);
 /// it is complete and verified.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  raftlet snapshot save monday.snapshot\n  raftlet snapshot save monday.snapshot --admin 127.0.0.1:7080\n  raftlet snapshot save team-a.snapshot --at /team-a\n  raftlet snapshot save s3://backups/raftlet --every 1h --keep 24\n\nFor S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, for temporary credentials, AWS_SESSION_TOKEN. Set AWS_REGION for Amazon S3, or AWS_ENDPOINT_URL for another provider (`https://BUCKET.HOST` if it requires virtual-hosted-style requests). AWS_CA_BUNDLE names a file with CA certificates for the endpoint."
+    after_help = "Examples:\n  raftlet snapshot save monday.snapshot\n  raftlet snapshot save monday.snapshot --admin 127.0.0.1:7080\n  raftlet snapshot save team-a.snapshot --at /team-a\n  raftlet snapshot save s3://backups/raftlet --every 1h --keep 24\n  raftlet snapshot save s3://backups/raftlet --every 1h --keep 24 --at /team-a\n\nFor S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, for temporary credentials, AWS_SESSION_TOKEN. Set AWS_REGION for Amazon S3, or AWS_ENDPOINT_URL for another provider (`https://BUCKET.HOST` if it requires virtual-hosted-style requests). AWS_CA_BUNDLE names a file with CA certificates for the endpoint."
 )]
 pub struct SaveArgs {
     /// File to write. With --every or --keep, a directory; or `s3://BUCKET/PREFIX`. In those cases each backup is named
@@ -46,7 +47,8 @@ pub struct SaveArgs {
     pub file: PathBuf,
     #[command(flatten)]
     pub node: AdminArgs,
-    /// Back up only the module at this path, for `raftlet module restore`. FILE must be a local file
+    /// Back up only the module at this path, for `raftlet module restore`. In a directory or S3 prefix, its backups are
+    /// below `modules/PATH`
     #[arg(long, value_name = "PATH")]
     pub at: Option<String>,
     /// Overwrite FILE if it exists
@@ -85,10 +87,6 @@ impl SaveArgs {
             self.recipients.len()
         );
         let is_directory = backup::is_remote(&self.file) || self.every.is_some() || self.keep.is_some();
-        ensure!(
-            !is_directory || self.at.is_none(),
-            "--at saves to a local file; it can't be combined with --every, --keep or S3"
-        );
         if is_directory { self.to_directory().await } else { self.to_file().await }
     }
 
@@ -120,7 +118,7 @@ impl SaveArgs {
             );
         }
         let mut signals = EndSignals::new()?;
-        let mut directory = BackupDir::at(&self.file)?;
+        let mut directory = BackupDir::of(&self.file, self.at.as_deref())?;
         let mut due = SystemTime::now();
         let mut pause = RETRY_FIRST;
         let mut cluster = None;
@@ -170,6 +168,11 @@ impl SaveArgs {
 
     /// Saves one backup, then deletes old ones as `--keep` requires.
     async fn save(&self, directory: &mut BackupDir) -> anyhow::Result<Saved> {
+        // The given directory must exist, because a missing one may be a volume that isn't mounted.
+        if let Some(at) = self.at.as_deref().filter(|_| self.file.is_dir()) {
+            let own = backup::module_place(&self.file, at)?;
+            raftlet_disk::create_durably(&own).map_err(write_error(&own))?;
+        }
         // Fail before the node does the work of building a snapshot.
         directory.check().await?;
         let began = SystemTime::now();
@@ -242,20 +245,16 @@ async fn until(due: SystemTime, longest: Duration) {
 /// Downloads a snapshot into `made` and verifies it.
 async fn fetch(node: &AdminArgs, admin: &Url, target: &str, made: &TempFile) -> anyhow::Result<Summary> {
     let (mut out, directory) = (made.file(), made.directory.display());
-    let bar = ProgressBar::hidden();
-    if io::stderr().is_terminal() {
-        bar.set_draw_target(indicatif::ProgressDrawTarget::stderr());
-        let template = "saving {bar:30} {bytes} of {total_bytes} ({bytes_per_sec}, {eta} left)";
-        bar.set_style(ProgressStyle::with_template(template).expect("a constant template"));
-    }
-    let head = |response: &Response<Incoming>| bar.set_length(response.body().size_hint().exact().unwrap_or(0));
+    let (progress, total, mut bytes) = (Progress::new(), std::cell::Cell::new(0), 0);
+    let head = |response: &Response<Incoming>| total.set(response.body().size_hint().exact().unwrap_or(0));
     let take = |piece: &[u8]| {
-        bar.inc(piece.len() as u64);
+        bytes += piece.len() as u64;
+        progress.show("saving", Some((bytes, total.get())));
         out.write_all(piece).map_err(|e| format!("can't write into {directory}: {e}"))
     };
     let request = hyper::Request::get(target).body(Full::default())?;
     let fetched = exchange(admin, request, ANSWER_WITHIN, head, take).await;
-    bar.finish_and_clear();
+    drop(progress);
     let error = match fetched {
         Ok(()) => return verify(&made.path()).context("the downloaded snapshot is invalid"),
         Err(Failure::Refused { status, body, .. }) => node.rejection(status.as_u16(), &body).await.context(status),

@@ -10,7 +10,7 @@ use raftlet_entry::Entry;
 use raftlet_machine::record_keys::RECORD;
 use raftlet_metrics::Metrics;
 use raftlet_program::schedule::{MAINTENANCE, TRACKING};
-use raftlet_program::{Compiler, LocalFault};
+use raftlet_program::{Compiler, LocalFault, Notice};
 
 use super::Response;
 use super::router::{Routed, route};
@@ -114,8 +114,15 @@ impl Replica {
     }
 
     /// Restores a backup at an existing module without an entry. The inner error is a rejection.
-    pub fn try_restore(&mut self, order: &RestoreOrder, backup: &[u8]) -> Result<Result<Change, String>, LocalFault> {
-        self.with_mount(&order.path, |mount, now, effects| mount.restore(now, order, backup, effects))
+    pub fn try_restore(&mut self, order: &RestoreOrder, backup: &Bytes) -> Result<Result<Change, String>, LocalFault> {
+        self.with_mount(&order.path, |mount, now, effects| {
+            mount.restore(now, order, std::slice::from_ref(backup), effects)
+        })
+    }
+
+    /// Tells the module at this path, without an entry, that its cluster was restored. The inner error is the module's.
+    pub fn notify_restored(&mut self, path: &str) -> Result<Result<(), String>, LocalFault> {
+        self.with_mount(path, |mount, now, effects| mount.notify(now, Notice::Restored { live: &[] }, effects))
     }
 
     /// Changes the data of an existing module without an entry.

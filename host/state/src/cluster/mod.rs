@@ -14,7 +14,7 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{Entry, FIRST_LEVEL, LogId, NodeId, Proposal, StoredMembership};
-use raftlet_program::Secrets;
+use raftlet_program::{Feature, Secrets};
 use serde::{Deserialize, Serialize};
 
 use crate::{Changes, ClusterSecret, RetainedLimits, Tokens, Uploads};
@@ -126,6 +126,9 @@ impl ClusterState {
             }
             EntryPayload::Normal(proposal) => {
                 self.set_clock(log_id.leader_id.term, proposal.header.time_ms);
+                if self.has(Feature::LargeRestores) {
+                    self.uploads.expire_large(self.time_ms);
+                }
                 self.leader_settled = self.leader_settled.max(proposal.header.digest_index);
                 Some(proposal)
             }

@@ -1,5 +1,5 @@
 //! Unfinished uploads of modules and backups, which arrive through the log in chunks. Several can be in progress at
-//! once. They are replicated state, and an abandoned one expires after an hour by the replicated clock.
+//! once. They are replicated state, and an abandoned one expires by the replicated clock.
 
 use std::sync::Arc;
 
@@ -7,12 +7,17 @@ use bytes::Bytes;
 use raftlet_entry::BatchId;
 use raftlet_program::Feature;
 
+use crate::snapshot::BACKUP_BYTES_MAX;
+
 /// The size of a chunk. Each chunk is one log entry.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 /// An upload expires when it has received no chunk for this long.
 const KEPT_MS: u64 = 3_600_000;
-/// A new upload evicts the oldest ones while the others have more bytes than this, from `Feature::ManyUploads`.
+/// The same for a large backup (`Feature::LargeRestores`), which is used as soon as it is complete.
+const LARGE_KEPT_MS: u64 = 120_000;
+/// A new upload evicts the oldest ones while the others have more bytes than this, from `Feature::ManyUploads`. Large
+/// backups don't count.
 const BYTES_MAX: usize = 512 << 20;
 
 /// Oldest first.
@@ -34,6 +39,10 @@ pub struct Upload {
 impl Upload {
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
+    }
+
+    fn is_large(&self) -> bool {
+        self.bytes() as u64 > BACKUP_BYTES_MAX
     }
 }
 
@@ -59,14 +68,29 @@ impl Uploads {
             (upload.next_sequence, upload.time_ms) = (id.sequence + 1, now_ms);
             return;
         }
-        let is_too_large = |all: &[Arc<Upload>]| all.iter().map(|upload| upload.bytes()).sum::<usize>() > BYTES_MAX;
+        let small = |upload: &&Arc<Upload>| !upload.is_large();
+        let is_too_large =
+            |all: &[Arc<Upload>]| all.iter().filter(small).map(|upload| upload.bytes()).sum::<usize>() > BYTES_MAX;
         while self.0.len() >= Uploads::capacity(level)
             || Feature::ManyUploads.is_enabled_at(level) && is_too_large(&self.0)
         {
-            self.0.remove(0);
+            let spares_large = Feature::LargeRestores.is_enabled_at(level);
+            let oldest = self.0.iter().position(|upload| !(spares_large && upload.is_large()));
+            self.0.remove(oldest.unwrap_or(0));
         }
         let upload = Upload { first: id, next_sequence: id.sequence + 1, time_ms: now_ms, chunks: vec![chunk.clone()] };
         self.0.push(Arc::new(upload));
+    }
+
+    /// Frees the memory of large backups whose restore was abandoned.
+    pub(crate) fn expire_large(&mut self, now_ms: u64) {
+        self.0.retain(|upload| upload.time_ms.saturating_add(LARGE_KEPT_MS) > now_ms || !upload.is_large());
+    }
+
+    /// How many chunks have arrived of the upload that began with the entry `first`.
+    pub fn arrived(&self, first: BatchId) -> usize {
+        let upload = self.0.iter().find(|upload| upload.first == first);
+        upload.map_or(0, |upload| (upload.next_sequence - first.sequence) as usize)
     }
 
     /// Returns the chunks, if the entry `id` directly follows an upload's last chunk.
@@ -112,6 +136,17 @@ mod tests {
         assert_eq!(uploads.0.len(), 2, "a chunk is missing");
         add(&mut uploads, id(2, 0), "a", KEPT_MS + 1_000);
         assert!(uploads.whole(id(1, 1)).is_none() && uploads.whole(id(2, 1)).is_some());
+    }
+
+    #[test]
+    fn a_large_backup_is_kept_as_long_as_it_grows() {
+        let (mut uploads, chunk) = (Uploads::default(), Bytes::from(vec![0; 1 << 20]));
+        (0..1_000).for_each(|sequence| uploads.add(id(0, sequence), &chunk, 0, 4));
+        (1..100).for_each(|boot| uploads.add(id(boot, 0), &chunk, 0, 4));
+        uploads.expire_large(LARGE_KEPT_MS - 1);
+        assert_eq!(uploads.arrived(id(0, 0)), 1_000);
+        uploads.expire_large(LARGE_KEPT_MS);
+        assert_eq!([0, 99].map(|boot| uploads.arrived(id(boot, 0))), [0, 1]);
     }
 
     #[test]

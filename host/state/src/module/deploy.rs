@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_program::{
-    Applied, BatchReplies, Cause, CommandStore, Compiler, Context, Description, Feature, Limits, LocalFault, Program,
-    QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
+    Applied, BatchReplies, Cause, CommandStore, Compiler, Context, Description, Feature, Limits, LocalFault, Notice,
+    Program, QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
 };
 
 use super::maintenance::Rehearsal;
@@ -98,6 +98,11 @@ impl Mount {
         } else {
             self.module = Arc::new(new);
             self.start_maintenance(now, (Cause::Deployment, rehearsal), effects)?;
+            if now.has(Feature::Lifecycle)
+                && let Err(why) = self.notify(now, Notice::Created, effects)?
+            {
+                tracing::warn!(target: "module", "the module's function `create` has failed: {why}");
+            }
         }
         if rehearsal.tracked_since.is_some() {
             self.stop_tracking(now, effects);

@@ -207,7 +207,7 @@ impl Mount {
 }
 
 /// How far maintenance may exceed the store's quota.
-const RESERVE_BYTES: u64 = 64 << 10;
+pub(super) const RESERVE_BYTES: u64 = 64 << 10;
 
 fn bounded(progress: Progress) -> Result<Progress, String> {
     let Progress { cursor, is_done, changes, warnings } = progress;

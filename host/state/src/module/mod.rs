@@ -4,6 +4,7 @@
 pub(crate) mod activation;
 pub(crate) mod data;
 pub(crate) mod deploy;
+pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
 pub(crate) mod mounts;
 mod prefix;

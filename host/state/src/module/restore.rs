@@ -1,5 +1,5 @@
 //! Replaces one module's data with that of a backup, in a running cluster. The module's code, limits and settings stay,
-//! and its command numbers never go back.
+//! and its command numbers never go back. `lifecycle.rs` tells the module about it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,11 +8,12 @@ use crate::Change;
 use crate::EntryContext;
 use crate::digest::Link;
 use crate::idempotency::IdempotencyTable;
+use crate::module::lifecycle::command_number_after_restore;
 use crate::module::maintenance::Rehearsal;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
-use raftlet_program::{Cause, Feature, LocalFault};
+use raftlet_program::{Cause, Feature, LocalFault, Notice};
 
 /// The payload of [`raftlet_entry::Kind::RestoreModule`]. The backup is uploaded in chunks before this entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +62,7 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         order: &RestoreOrder,
-        backup: &[u8],
+        backup: &[Bytes],
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
         let about = self.module.program.description();
@@ -72,7 +73,8 @@ impl Mount {
                 order.name, about.name
             )));
         }
-        let mut loaded = match read_module(backup, now.level) {
+        // The proposer has checked the size.
+        let mut loaded = match read_module(backup, now.level, u64::MAX) {
             Ok(loaded) => loaded,
             Err(why) => return Ok(Err(why)),
         };
@@ -101,18 +103,24 @@ impl Mount {
             return Ok(Err(why));
         }
         let migration = head.migration.or_else(|| (order.schema != schema).then(|| Migration::from(order.schema)));
+        let first_command = match now.has(Feature::Lifecycle) {
+            true => command_number_after_restore(head.first_command, now.time_ms).max(self.first_command + 1),
+            false => self.first_command.max(head.first_command),
+        };
         let mut restored = Mount {
             map,
             idempotency,
             migration,
-            first_command: self.first_command.max(head.first_command),
+            first_command,
             // Makes this module's subscribers run their queries again.
             restored: now.log_id.index,
             // With the old key, login sessions that have ended since the backup would be valid again.
             taken: if now.has(Feature::RestoreRekeys) { now.log_id.index } else { self.taken },
             ..self.clone()
         };
-        effects.links.push(Link::Digest(blake3::hash(backup).into()));
+        let mut hash = blake3::Hasher::new();
+        backup.iter().for_each(|chunk| _ = hash.update(chunk));
+        effects.links.push(Link::Digest(hash.finalize().into()));
         restored.start_maintenance(now, (Cause::Restore, &Rehearsal::read(&order.rehearsal)), effects)?;
         let mut keys_migrated = 0;
         if restored.migration.is_some() {
@@ -122,6 +130,15 @@ impl Mount {
                     effects.wrote(now, self.path(), writes);
                 }
                 Err(why) => return Ok(Err(format!("its migration from schema {} failed: {why}", order.schema))),
+            }
+        }
+        if now.has(Feature::Lifecycle) {
+            let live = self.before_restore(now)?;
+            if let Err(why) = restored.notify(now, Notice::Restored { live: &live }, effects)? {
+                return Ok(Err(format!(
+                    "the module failed when it was told about the restore: {why}. Nothing has changed; deploy a corrected \
+                     version, and restore again"
+                )));
             }
         }
         *self = restored;

@@ -224,7 +224,7 @@ impl Mount {
             },
             Task::TrackWrites { for_ms } => Ok(self.track_writes(now, *for_ms, effects)),
             Task::Deploy(deployment) => self.deploy(now, deployment, tools, effects)?,
-            Task::Restore(order, backup) => self.restore(now, order, &backup.concat(), effects)?,
+            Task::Restore(order, backup) => self.restore(now, order, backup, effects)?,
             Task::Reschedule(place) => self.reschedule(now, *place, false, effects),
             Task::DropFailed(place) => self.reschedule(now, *place, true, effects),
             Task::Remove { .. } => {

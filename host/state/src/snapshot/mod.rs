@@ -56,7 +56,7 @@ use read::ReadError;
 
 pub use dir::{Gap, Incoming, Snapshots};
 pub use load::Loaded;
-pub use module_backup::{read_module, write_module};
+pub use module_backup::{BACKUP_BYTES_MAX, read_module, write_module};
 pub use parts::{Content, Part};
 pub use restore::restore;
 pub use space::HasSpace;
@@ -369,16 +369,47 @@ pub fn upgrade(
     compiler: Arc<dyn Compiler>,
     module: Bytes,
 ) -> Result<Result<Summary, String>, SnapshotError> {
-    let local = |fault: LocalFault| SnapshotError::Io { path: path.into(), error: io::Error::other(fault.to_string()) };
-    let state = restore(&*compiler, load(path)?, &crate::Mounts::default()).map_err(local)?;
-    let state = match Replica::of(state, compiler, Default::default()).upgrade(module).map_err(local)? {
-        Ok(state) => state,
-        Err(why) => return Ok(Err(why)),
-    };
-    let header = Header::of(&state).expect("a snapshot has entries");
-    file::write_file(path, |out| write::write_state(out, header, &state).map_err(ReadError::Io))
-        .map(Ok)
-        .map_err(|e| e.at(path))
+    let state = restore(&*compiler, load(path)?, &crate::Mounts::default()).map_err(local(path))?;
+    match Replica::of(state, compiler, Default::default()).upgrade(module).map_err(local(path))? {
+        Ok(state) => replace(path, &state).map(Ok),
+        Err(why) => Ok(Err(why)),
+    }
+}
+
+/// The result of [`notify_restored`].
+pub struct Notified {
+    /// Of the changed file. None if it is unchanged.
+    pub summary: Option<Summary>,
+    /// The paths of the modules that can't be told, and the errors of those that have failed.
+    pub unaware: Vec<(String, Option<String>)>,
+}
+
+/// Tells the modules in a snapshot file that their cluster was restored. Loads the whole state into memory.
+pub fn notify_restored(path: &Path, compiler: Arc<dyn Compiler>) -> Result<Notified, SnapshotError> {
+    let loaded = load(path)?;
+    let paths: Vec<String> = loaded.header.mounts.iter().map(|mount| mount.activation.path.clone()).collect();
+    if !loaded.code.values().any(|code| compiler.declared(code).has_restore) {
+        return Ok(Notified { summary: None, unaware: paths.into_iter().map(|at| (at, None)).collect() });
+    }
+    let state = restore(&*compiler, loaded, &crate::Mounts::default()).map_err(local(path))?;
+    let (mut replica, mut unaware) = (Replica::of(state, compiler, Default::default()), Vec::new());
+    for at in paths {
+        if replica.state.mount(&at).is_some_and(|mount| !mount.module.program.description().has_restore) {
+            unaware.push((at, None));
+        } else if let Err(why) = replica.notify_restored(&at).map_err(local(path))? {
+            unaware.push((at, Some(why)));
+        }
+    }
+    Ok(Notified { summary: Some(replace(path, &replica.state())?), unaware })
+}
+
+fn local(path: &Path) -> impl Fn(LocalFault) -> SnapshotError {
+    move |fault| SnapshotError::Io { path: path.into(), error: io::Error::other(fault.to_string()) }
+}
+
+fn replace(path: &Path, state: &ConsistentState) -> Result<Summary, SnapshotError> {
+    let header = Header::of(state).expect("a snapshot has entries");
+    file::write_file(path, |out| write::write_state(out, header, state).map_err(ReadError::Io)).map_err(|e| e.at(path))
 }
 
 fn random_id() -> u32 {

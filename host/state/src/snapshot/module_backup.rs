@@ -1,7 +1,7 @@
 //! Single-module backups. Such a backup is an ordinary snapshot with one module and without cluster-wide data, so the
 //! same code reads both, and a tenant's backup reveals nothing about other tenants.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use super::read::{Reader, Sink};
@@ -14,7 +14,9 @@ use crate::{COMMAND_NUMBER_MAX, ClusterState, ConsistentState, Mount, State, ide
 use raftlet_machine::limits::{KEY_BYTES_MAX, REPLIES_BYTES_MAX, VALUE_BYTES_MAX};
 use raftlet_program::{Feature, schedule};
 
-/// Maximum decompressed size of a backup's content.
+/// Maximum size of a backup below feature level 4.
+pub const BACKUP_BYTES_MAX: u64 = 64 << 20;
+/// Maximum decompressed size of a backup's content below feature level 4.
 const CONTENT_BYTES_MAX: u64 = 1 << 30;
 /// The limit of 0.3.0. All nodes must accept the same backups.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
@@ -39,21 +41,23 @@ pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option
     Some(write::write_state(out, header, &alone).map(|(_, summary)| summary.file_bytes))
 }
 
-/// Reads and validates a module backup. It is untrusted: it comes from a client, or from the log of a cluster at this
-/// feature level.
+/// Reads and validates a module backup, which is in these chunks. It is untrusted: it comes from a client, or from the
+/// log of a cluster at this feature level. From level 4, its decompressed content may have `content_bytes_max`.
 ///
 /// # Errors
 /// The backup is invalid. The decision is the same on all nodes.
-pub fn read_module(bytes: &[u8], level: u32) -> Result<Loaded, String> {
+pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u64) -> Result<Loaded, String> {
+    let start: Vec<u8> = chunks.iter().flat_map(AsRef::as_ref).take(MAGIC.len() + 8).copied().collect();
     let number =
-        |at: usize| bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |number| u32::from_le_bytes(*number));
+        |at: usize| start.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |number| u32::from_le_bytes(*number));
     let (version, header_bytes) = (number(MAGIC.len()), number(MAGIC.len() + 4));
     let damaged = "this file is not a module backup, or it is damaged or too large";
     if header_bytes > HEADER_BYTES_MAX {
         return Err(damaged.into());
     }
-    let mut sink = Bounded { loading: load::Loading::default(), left: CONTENT_BYTES_MAX };
-    let read = Reader::open(bytes).and_then(|reader| reader.walk(&mut sink));
+    let left = if Feature::LargeRestores.is_enabled_at(level) { content_bytes_max } else { CONTENT_BYTES_MAX };
+    let mut sink = Bounded { loading: load::Loading::default(), left };
+    let read = Reader::open(Chunks { current: &[], rest: chunks.iter() }).and_then(|reader| reader.walk(&mut sink));
     let loaded = sink.loading.finish(read.map_err(|_| damaged)?);
     let [head] = &loaded.header.mounts[..] else {
         return Err(
@@ -76,6 +80,22 @@ pub fn read_module(bytes: &[u8], level: u32) -> Result<Loaded, String> {
         && head.first_command < COMMAND_NUMBER_MAX
         && loaded.stores.iter().all(|(map, _)| schedule::is_sound(map, level));
     if is_sound { Ok(loaded) } else { Err("the backup has invalid content that no Raftlet cluster writes".into()) }
+}
+
+/// Reads chunks as one stream, without joining them.
+struct Chunks<'a, C> {
+    current: &'a [u8],
+    rest: std::slice::Iter<'a, C>,
+}
+
+impl<C: AsRef<[u8]>> Read for Chunks<'_, C> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.is_empty() {
+            let Some(next) = self.rest.next() else { return Ok(0) };
+            self.current = next.as_ref();
+        }
+        self.current.read(buffer)
+    }
 }
 
 /// Limits the decompressed size, which can be many times that of the file.
@@ -120,6 +140,10 @@ mod tests {
     use crate::map::Entry;
     use crate::testing::{at_level, mount};
 
+    fn read_in_chunks(bytes: &[u8], level: u32) -> Result<Loaded, String> {
+        read_module(&Vec::from_iter(bytes.chunks(7)), level, u64::MAX)
+    }
+
     fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<Loaded, String> {
         let mut map = Map::new();
         for (key, value) in entries {
@@ -129,7 +153,7 @@ mod tests {
         let state = State { mounts: [one, mount("/b", Map::new())].into(), ..at_level(3, &[]) };
         let mut bytes = Vec::new();
         write_module(&state, "/a", &mut bytes).unwrap().unwrap();
-        read_module(&bytes, 3)
+        read_in_chunks(&bytes, 3)
     }
 
     #[test]
@@ -140,7 +164,7 @@ mod tests {
             let state = State { mounts: [one].into(), ..at_level(level, &[]) };
             let mut bytes = Vec::new();
             write_module(&state, "/a", &mut bytes).unwrap().unwrap();
-            read_module(&bytes, cluster_level).is_ok()
+            read_in_chunks(&bytes, cluster_level).is_ok()
         };
         assert_eq!(
             [read(3, 3, 1 << 19), read(3, 3, 1 << 20), read(4, 4, 0), read(4, 3, 0)],
@@ -154,8 +178,8 @@ mod tests {
             let map = Map::from_iter([Entry::new(&vec![b'k'; key], &vec![7; value])]);
             let (state, mut bytes) = (State { mounts: [mount("/a", map)].into(), ..at_level(3, &[]) }, Vec::new());
             write_module(&state, "/a", &mut bytes).unwrap().unwrap();
-            assert_eq!(read_module(&bytes, 4).unwrap().stores[0].0.bytes(), (key + value) as u64);
-            assert!(read_module(&bytes, 3).is_err(), "release 0.3.0 rejects it");
+            assert_eq!(read_in_chunks(&bytes, 4).unwrap().stores[0].0.bytes(), (key + value) as u64);
+            assert!(read_in_chunks(&bytes, 3).is_err(), "release 0.3.0 rejects it");
         }
     }
 
@@ -166,6 +190,6 @@ mod tests {
         let reserved = [&schedule::RESERVED[..], &[1], &[0; 16]].concat();
         assert!(backup(&[(&reserved, b"no request")], 5).is_err());
         assert!(backup(&[], u64::MAX).is_err());
-        assert!(read_module(b"raftletS", 3).is_err());
+        assert!(read_in_chunks(b"raftletS", 3).is_err());
     }
 }

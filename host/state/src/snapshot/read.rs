@@ -12,7 +12,7 @@ use crate::digest::Content;
 
 /// The size of the fixed prefix before the header.
 const START_BYTES: usize = 20;
-/// Maximum size of a module, and of all unfinished uploads together.
+/// Maximum size of a module.
 const MODULE_BYTES_MAX: u64 = 1 << 30;
 /// Operators can raise the limits on keys, values and responses, but each has been in a module's memory.
 const RECORD_BYTES_MAX: usize = MEMORY_BYTES_CAP as usize + (1 << 20);
@@ -260,7 +260,6 @@ impl Sections {
             }
             Section::Pieces => {
                 self.pieces_bytes += data.len() as u64;
-                check_module_bytes(self.pieces_bytes)?;
                 sink.pieces(data).map_err(ReadError::Io)
             }
             Section::Map | Section::Idempotency => self.records(data, sink),

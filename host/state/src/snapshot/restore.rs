@@ -51,11 +51,11 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &Mounts) -> Resu
         };
         mounts.push(Arc::new(mount));
     }
-    let mut pieces = &pieces[..];
+    let mut pieces = Bytes::from(pieces);
     let upload = |head: PiecesHead| {
         let PiecesHead { first, next_sequence, time_ms, bytes } = head;
-        let bytes = pieces.split_off(..bytes as usize).expect("their sum was checked");
-        Arc::new(Upload { first, next_sequence, time_ms, chunks: vec![Bytes::copy_from_slice(bytes)] })
+        // The reader has checked the sum of their sizes.
+        Arc::new(Upload { first, next_sequence, time_ms, chunks: vec![pieces.split_to(bytes as usize)] })
     };
     let uploads = Uploads(header.uploads.into_iter().map(upload).collect());
     let cluster = ClusterState {

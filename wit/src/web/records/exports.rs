@@ -1,10 +1,11 @@
 //! The optional exports `maintenance` and `tables`, in the canonical ABI. The host adds their types to the module, and hosts
-//! before 0.4.0 ignore them. Nothing is freed, because each call has an instance of its own.
+//! before 0.4.0 ignore them.
 
 use std::cell::RefCell;
 
 use super::table::Table;
 use super::verify::{self, Budget, Cursor, Unindexable};
+use crate::guest::abi::List;
 use crate::guest::{Level, Store, log};
 
 /// `cause.recheck`
@@ -12,13 +13,6 @@ const RECHECK: u32 = 2;
 
 thread_local! {
     static CURRENT_RECORD: RefCell<Option<(&'static Table, Vec<u8>)>> = const { RefCell::new(None) };
-}
-
-/// `list<T>`, or `string` for bytes.
-#[repr(C)]
-struct List<T> {
-    first: *const T,
-    count: usize,
 }
 
 #[repr(C)]
@@ -46,18 +40,6 @@ struct Change {
 struct Rejection {
     position: u32,
     reason: List<u8>,
-}
-
-impl<T> List<T> {
-    fn new(items: Vec<T>) -> Self {
-        let items = items.leak();
-        List { first: items.as_ptr(), count: items.len() }
-    }
-
-    fn items(&self) -> &[T] {
-        // SAFETY: the host or `new` has allocated and initialized the items, and nothing frees them.
-        unsafe { std::slice::from_raw_parts(self.first, self.count) }
-    }
 }
 
 /// Names the record in the message of a panic that follows, for example in the module's `indexes()`.

@@ -13,7 +13,9 @@ pub mod guest {
     use std::ops::Deref;
 
     pub use super::test_host::TestHost;
-    pub use machine::guest::{Context, Entry, KeyRange, Route, percent_decode, percent_decode_into, percent_encode};
+    pub use machine::guest::{
+        Context, Entry, KeyRange, Restore, Route, percent_decode, percent_decode_into, percent_encode,
+    };
     use machine::{ArchivedBatch, ArchivedRequest, Replies, Reply, Request};
 
     /// The commands of a batch and what they were answered.
@@ -119,6 +121,7 @@ pub mod guest {
         fn routes() -> &'static [Route];
         fn apply(context: &Context, request: &ArchivedRequest, store: &mut Store) -> Reply;
         fn finish(done: &Done<'_>, store: &mut Store);
+        fn after_restore(context: &Context, restore: &Restore, store: &mut Store);
         fn query(context: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply;
     }
 

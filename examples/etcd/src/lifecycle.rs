@@ -1,0 +1,52 @@
+//! A new instance, and a restored one.
+//!
+//! After a restore, clients still hold revisions of writes that are gone. So the revision moves beyond all that can have been
+//! issued, and everything before it counts as compacted, as after `etcdutl snapshot restore --bump-revision
+//! --mark-compacted`. Watches end with the error that makes their clients list the keys again.
+
+use raftlet_machine::guest::{Context, Restore, Store, StoreView};
+
+use crate::auth::{Caller, users};
+use crate::history::Meta;
+use crate::holds::Holds;
+use crate::proto::pb;
+use crate::write::Kv;
+
+/// How far the revision moves if the clock doesn't bound it, because the clock was set back.
+const REVISIONS_SKIPPED: i64 = 1 << 40;
+
+/// Gives the instance an ID of its own.
+pub fn create(ctx: &Context, store: &mut Store) {
+    Meta { cluster_id: u64::from_le_bytes(ctx.random()), ..Meta::shared(store) }.share();
+    Meta::write_down(store);
+}
+
+/// The revision and the ID of the instance whose data is about to be replaced.
+pub fn before_restore(store: &StoreView) -> Vec<u8> {
+    let Meta { revision, cluster_id, .. } = Meta::load(store);
+    [revision.to_le_bytes(), cluster_id.to_le_bytes()].concat()
+}
+
+pub fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
+    let mut kv = Kv::new(ctx, store, &Caller::Free);
+    let mut live_revision = 0;
+    if let [revision, cluster_id] = restore.live.as_chunks().0 {
+        // The ID belongs to the endpoint, so that a copy at another path has another one.
+        (live_revision, kv.meta.cluster_id) = (i64::from_le_bytes(*revision), u64::from_le_bytes(*cluster_id));
+    }
+    // An unfinished import has no clients, and must keep its source's revisions.
+    if !kv.meta.importing {
+        let (floor, in_backup) = (restore.counter_floor as i64, kv.meta.revision);
+        let bound = if in_backup < floor { floor } else { in_backup + REVISIONS_SKIPPED };
+        // A current watch continues at the live revision plus one, which has to be compacted.
+        let revision = bound.max(live_revision + 2);
+        (kv.meta.revision, kv.meta.restored) = (revision, revision);
+        kv.compact(&pb::CompactionRequest { revision, physical: false }).expect("it is the latest revision");
+        // Leases get their full TTL, as in etcd.
+        kv.meta.opened_ms = ctx.time_ms;
+        users::raise_revision(kv.store, restore.counter_floor);
+        Holds::clear(ctx, kv.store);
+    }
+    kv.commit();
+    Meta::write_down(store);
+}

@@ -1,0 +1,192 @@
+//! The preflight checks of a migration, which find what could fail during the cutover while the clients still run. `raftlet etcd
+//! check` runs only them; `import` and `mirror` run them first.
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use indicatif::HumanBytes;
+use raftlet_etcd::messages::{Import, KeyValue, Names, RangeRequest, RangeResponse, Taken};
+use raftlet_etcd::snapshot::Found;
+use raftlet_http::ModuleStatus;
+use raftlet_http::text::one_line;
+
+use super::source::{RANGE, Source, SourceArgs, USERS, all_keys};
+use super::target::Target;
+use super::writers::{listed, written_keys};
+use super::{ModuleArgs, shown};
+use crate::cli::out::{complain, say};
+
+/// The module's limit on a key: the store's, minus its prefix.
+const KEY_BYTES_MAX: usize = raftlet_machine::limits::KEY_BYTES_MAX - 16;
+/// The default of the module's `MAX_REQUEST_BYTES`.
+const REQUEST_BYTES_DEFAULT: usize = 3 << 19;
+/// The module rejects writes when only this fraction of its quota is left.
+const RESERVE: u64 = 16;
+/// How many keys are compared to recognize the source.
+const SAMPLE: i64 = 50;
+
+/// Check whether a running etcd can be migrated into an etcd module, without changing either
+///
+/// It checks access to both, downloads and validates a snapshot, and compares its size with the module's quota. After a
+/// migration, it reports whether anything has written to the old cluster since.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  raftlet etcd check http://10.0.0.1:2379 --at /team-a")]
+pub struct CheckArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    #[command(flatten)]
+    pub module: ModuleArgs,
+}
+
+/// The source is not the cluster that the module has copied. Retrying can't help.
+#[derive(Debug, thiserror::Error)]
+#[error("{url} is not the etcd that the module has copied: {reason}. Check the URL; nothing was changed")]
+pub struct WrongSource {
+    url: String,
+    reason: String,
+}
+
+impl CheckArgs {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let (source, mut target) = (self.source.connect().await?, Target::new(self.module));
+        let version = check_source(&source).await?;
+        let taken = target.take(&Import::default()).await?;
+        if !taken.importing && taken.opened > 0 {
+            say(check_unchanged(&source, &taken, target.at()).await?);
+            return Ok(());
+        }
+        check_module(&mut target).await?;
+        check_same_source(&source, &mut target).await?;
+        let found = source.snapshot().await?.found;
+        check_data(&found, &target).await?;
+        say(format_args!("etcd {version} at {} has {}.", source.url, shown(&found)));
+        say(format_args!(
+            "It can be migrated into the module at {}, where it needs about {}.",
+            target.at(),
+            HumanBytes(found.store_bytes)
+        ));
+        Ok(())
+    }
+}
+
+/// Makes each kind of call that the cutover makes. Returns the source's version.
+pub async fn check_source(source: &Source) -> anyhow::Result<String> {
+    let checked = async {
+        let version = source.status().await?.version;
+        source.watch(source.revision().await? + 1, false).await?.next().await?;
+        source.leases().await?;
+        source.has_users().await?;
+        source.auth().await?;
+        anyhow::Ok(version)
+    };
+    checked.await.with_context(|| format!("can't migrate from {}", source.url))
+}
+
+/// Checks that the module can receive a migration, and that clients will reach it.
+pub async fn check_module(target: &mut Target) -> anyhow::Result<()> {
+    if !target.take(&Import::default()).await?.importing {
+        let RangeResponse { count, .. } = target.ask(RANGE, &RangeRequest { count_only: true, ..all_keys(0) }).await?;
+        let Names { names } = target.ask(USERS, &()).await?;
+        ensure!(count == 0 && names.is_empty(), target.not_empty());
+    }
+    let at = target.at();
+    if target.status().await.is_some_and(|module| module.hosts.is_empty() && at != "/") {
+        complain(format_args!(
+            "note: the module at {at} has no host name, so etcd clients reach it only with a certificate for this path; add one \
+             with `raftlet module deploy --at {at} --host NAME`"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that the data of a snapshot fits the module.
+pub async fn check_data(found: &Found, target: &Target) -> anyhow::Result<()> {
+    ensure!(
+        found.key_bytes_max <= KEY_BYTES_MAX,
+        "the source has a key of {} bytes, but the module's limit is {KEY_BYTES_MAX}; delete that key, and compact the source",
+        found.key_bytes_max
+    );
+    if let Some(module) = target.status().await {
+        check_quota(&module, found.store_bytes)?;
+    }
+    if found.value_bytes_max > REQUEST_BYTES_DEFAULT {
+        complain(format_args!(
+            "warning: the source has a value of {}; to write such values, clients need the module setting MAX_REQUEST_BYTES, and \
+             above 2 MiB the nodes' --body-bytes-max",
+            HumanBytes(found.value_bytes_max as u64)
+        ));
+    }
+    if found.has_nospace_alarm {
+        complain("note: the source has a NOSPACE alarm, which is not imported, because the module has its own quota");
+    }
+    if found.has_corrupt_alarm {
+        complain(
+            "warning: the source has a CORRUPT alarm, so the module will reject requests too; check the data, and then run \
+             `etcdctl alarm disarm` on the module",
+        );
+    }
+    Ok(())
+}
+
+/// Checks that a module with so many bytes still accepts writes.
+pub fn check_quota(module: &ModuleStatus, bytes: u64) -> anyhow::Result<()> {
+    let (at, quota) = (one_line(&module.path), module.limits.store_bytes_max);
+    ensure!(
+        quota == 0 || bytes < quota - quota / RESERVE,
+        "the keys and their history need about {}, which leaves no space in the quota of the module at {at} ({}); compact the \
+         source, or raise the quota with `raftlet module deploy --at {at} --limit store_bytes_max=SIZE`",
+        HumanBytes(bytes),
+        HumanBytes(quota)
+    );
+    Ok(())
+}
+
+/// Checks that the source continues the history that the module has copied so far, if any. The cluster ID isn't enough: etcd
+/// derives it from its configuration, so one that has lost its data keeps it.
+pub async fn check_same_source(source: &Source, target: &mut Target) -> anyhow::Result<()> {
+    let taken = target.take(&Import::default()).await?;
+    if !taken.importing || taken.revision <= 1 {
+        return Ok(());
+    }
+    let revision = taken.revision;
+    check_identity(source, taken.source, revision).await?;
+    let sample = RangeRequest { limit: SAMPLE, ..all_keys(revision) };
+    // Without that revision, the source will be copied again.
+    let Some(there) = source.range(&sample).await? else { return Ok(()) };
+    // The module may have only a part of its last revision.
+    let is_complete = |kv: &&KeyValue| kv.mod_revision < revision;
+    for expected in there.kvs.iter().filter(is_complete) {
+        let one = RangeRequest { key: expected.key.clone(), ..RangeRequest::default() };
+        let RangeResponse { kvs, .. } = target.ask(RANGE, &one).await?;
+        let reason =
+            || format!("its key {} differs at revision {revision}", listed(std::slice::from_ref(&expected.key)));
+        ensure!(kvs.first() == Some(expected), WrongSource { url: source.url.to_string(), reason: reason() });
+    }
+    Ok(())
+}
+
+/// Returns the source's revision, if it has this ID (unless that is 0) and at least this revision.
+async fn check_identity(source: &Source, id: u64, revision: i64) -> anyhow::Result<i64> {
+    let header = source.header().await?;
+    let reason = if ![0, header.cluster_id].contains(&id) {
+        format!("its cluster ID is {:x}, not {id:x}", header.cluster_id)
+    } else if header.revision < revision {
+        format!("it is at revision {}, before the module's {revision}, so it may have lost its data", header.revision)
+    } else {
+        return Ok(header.revision);
+    };
+    Err(WrongSource { url: source.url.to_string(), reason }.into())
+}
+
+/// Checks that no client has written to the source since the module was opened. Returns a sentence that says so.
+pub async fn check_unchanged(source: &Source, taken: &Taken, at: &str) -> anyhow::Result<String> {
+    let (url, opened) = (&source.url, taken.opened);
+    let keys = written_keys(source, opened, check_identity(source, taken.source, opened).await?).await?;
+    if !keys.is_empty() {
+        bail!(
+            "{url} was written to after revision {opened}, at which the module at {at} was opened: {}\n\
+             the module lacks these writes; stop that client, and copy what it has written",
+            listed(&keys)
+        );
+    }
+    Ok(format!("No client has written to {url} since revision {opened}, at which the module at {at} was opened."))
+}

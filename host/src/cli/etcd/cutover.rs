@@ -1,0 +1,123 @@
+//! `raftlet etcd mirror --cutover`: verifies the copy while it waits for the source to be quiet, and then opens the module.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use raftlet_etcd::messages::{AuthStatus, Import, Lease, Leases, Names, RangeRequest, RangeResponse, Step, Taken};
+use tokio::time::sleep;
+
+use super::check::{check_quota, check_unchanged};
+use super::mirror::Mirror;
+use super::source::{AUTH_STATUS, LEASES, RANGE, ROLES, Source, USERS, all_keys};
+use super::writers::{Observer, listed, still_written};
+use crate::cli::out::{counted, say};
+
+/// Attempts to find a moment in which no lease expires.
+const ATTEMPTS: u32 = 100;
+const PAGE: i64 = 10_000;
+/// How long the source is observed after the module was opened.
+const OBSERVED_AFTERWARDS: Duration = Duration::from_secs(2);
+
+impl Mirror {
+    pub(super) async fn cut_over(&mut self, source: &Source, quiet_period: Duration) -> anyhow::Result<()> {
+        let (started, url, at) = (Instant::now(), &source.url, self.target.at().to_owned());
+        say(format_args!("Waiting until {url} has had no writes for {}.", humantime::format_duration(quiet_period)));
+        let mut observer = Observer::begin(source).await?;
+        self.catch_up(source).await?;
+        // Before leases and users are changed to match the source, which may be the wrong one.
+        self.compare(source).await?;
+        self.follow_compaction(source).await?;
+        observer.wait_until_quiet(source, quiet_period).await?;
+        self.sync_users(source).await?;
+        let keys = self.settle(source, &mut observer).await?;
+        if let Some(module) = self.target.status().await {
+            check_quota(&module, module.bytes)?;
+        }
+        let taken = self.target.take(&Import::of(Step::Open)).await?;
+        let (keys, revision, seconds) = (counted(keys, "key"), self.revision, started.elapsed().as_secs_f64());
+        say(format_args!("Both have the same {keys} at revision {revision}. Clients of {url} can now use the"));
+        say(format_args!("module at {at}. The cutover took {seconds:.1} s."));
+        sleep(OBSERVED_AFTERWARDS.min(quiet_period)).await;
+        say(check_unchanged(source, &Taken { opened: revision, ..taken }, &at).await.context("the module is open")?);
+        say("To check that again before you shut the source down, run `raftlet etcd check` with the same arguments.");
+        Ok(())
+    }
+
+    /// Brings the keys and the leases to one revision of the source. Returns the number of keys.
+    async fn settle(&mut self, source: &Source, observer: &mut Observer) -> anyhow::Result<u64> {
+        for _ in 0..ATTEMPTS {
+            self.catch_up(source).await?;
+            self.sync_leases(source).await?;
+            let written = observer.written_keys(source).await?;
+            ensure!(written.is_empty(), still_written(source, &written));
+            let count = RangeRequest { count_only: true, ..all_keys(0) };
+            let there = source.range(&count).await?.unwrap_or_default();
+            if there.header.is_some_and(|header| header.revision == self.revision) {
+                let RangeResponse { count: here, .. } = self.target.ask(RANGE, &count).await?;
+                ensure!(
+                    here == there.count,
+                    "the source has {}, but the module has {here}",
+                    counted(there.count as u64, "key")
+                );
+                return Ok(here as u64);
+            }
+        }
+        bail!("leases of {} expire faster than they can be copied; run --cutover again", source.url)
+    }
+
+    /// Synchronizes the set of leases. A lease without keys appears in no revision.
+    async fn sync_leases(&mut self, source: &Source) -> anyhow::Result<()> {
+        let there: BTreeSet<i64> = source.leases().await?.into_iter().collect();
+        let Leases { leases } = self.target.ask(LEASES, &()).await?;
+        let here: BTreeSet<i64> = leases.into_iter().map(|lease| lease.id).collect();
+        let mut leases: Vec<Lease> = here.difference(&there).map(|id| Lease { id: *id, ttl: 0 }).collect();
+        for id in there.difference(&here) {
+            leases.push(source.lease(*id).await?);
+        }
+        for leases in leases.chunks(super::REQUEST_CHANGES) {
+            self.send(&Import { leases: leases.to_vec(), ..Import::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Synchronizes users and roles. Password hashes are available only from a snapshot.
+    async fn sync_users(&mut self, source: &Source) -> anyhow::Result<()> {
+        let is_current = match source.auth().await? {
+            Some(there) => there == self.target.ask::<AuthStatus>(AUTH_STATUS, &()).await?,
+            // etcd 3.4 doesn't say whether they have changed.
+            None => {
+                let (users, roles): (Names, Names) =
+                    (self.target.ask(USERS, &()).await?, self.target.ask(ROLES, &()).await?);
+                users.names.is_empty() && roles.names.is_empty() && !source.has_users().await?
+            }
+        };
+        if is_current {
+            return Ok(());
+        }
+        let auth = source.snapshot().await?.auth()?;
+        self.send(&Import { auth: Some(auth), ..Import::default() }).await
+    }
+
+    /// Compares the keys on both sides at the module's revision. Revisions are preserved, so equal revisions imply equal values.
+    async fn compare(&mut self, source: &Source) -> anyhow::Result<()> {
+        let mut page = RangeRequest { keys_only: true, limit: PAGE, ..all_keys(self.revision) };
+        loop {
+            let there =
+                source.range(&page).await?.context("the source was compacted meanwhile; run --cutover again")?;
+            let here: RangeResponse = self.target.ask(RANGE, &page).await?;
+            if there.kvs != here.kvs {
+                let same = there.kvs.iter().zip(&here.kvs).take_while(|(there, here)| there == here).count();
+                let key =
+                    [there.kvs.get(same), here.kvs.get(same)].into_iter().flatten().map(|kv| kv.key.clone()).min();
+                bail!(
+                    "the key {} differs from the source's at revision {}; check the URL",
+                    listed(key.as_slice()),
+                    self.revision
+                );
+            }
+            let Some(last) = here.kvs.last().filter(|_| here.more || there.more) else { return Ok(()) };
+            page.key = [&last.key[..], &[0]].concat();
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! `raftlet module restore`: finds the backup, streams it to a node, and shows the progress.
+
+use std::fs::File;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use hyper::header::ACCEPT;
+use hyper::{Method, Request};
+use raftlet_http::ModuleStatus;
+use raftlet_http::text::one_line;
+use serde_json::Value;
+
+use super::{ask, revoking};
+use crate::backup::{self, BackupDir, Readable, readable};
+use crate::cli::local::{AdminArgs, Interrupted};
+use crate::cli::progress::Progress;
+use crate::cli::snapshot::BackupArgs;
+use crate::cli::sources::ValueSources;
+
+/// Replace one module's data with a backup of that module
+///
+/// Everything that the module has stored since the backup is lost. If its schema version has changed, it migrates the
+/// restored data. If there is no module at the path, the one in the backup is deployed.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Example:\n  raftlet module restore team-a.snapshot --at /team-a\n  raftlet module restore s3://backups/raftlet --at /team-a"
+)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    sources: ValueSources,
+    /// Backup file from `raftlet snapshot save --at`, or `s3://BUCKET/PREFIX/NAME`. For a directory or S3 prefix, the newest
+    /// backup of the module at --at is used
+    pub file: PathBuf,
+    /// Path of the module. Required to overwrite the module at `/` with a backup from another path
+    #[arg(long, value_name = "PATH", default_value = "/")]
+    pub at: String,
+    #[command(flatten)]
+    pub key: BackupArgs,
+    /// If no module is at PATH yet, first revoke the existing tokens for PATH, such as those of a removed tenant
+    #[arg(long)]
+    pub revoke_tokens: bool,
+    #[command(flatten)]
+    pub node: AdminArgs,
+}
+
+impl RestoreArgs {
+    pub async fn run(self) -> anyhow::Result<Value> {
+        let RestoreArgs { sources, file, at, key, revoke_tokens, node } = self;
+        raftlet_state::check_path(&at).map_err(anyhow::Error::msg)?;
+        let backup = readable(&key.of(place(file, &at).await?), &backup::temp_dir()).await?;
+        let content = mapped(&backup).with_context(|| format!("can't read {}", backup.named.display()))?;
+        // The node reports what is wrong with an unreadable backup.
+        if sources.is_default("at")
+            && let Ok(header) = raftlet_state::snapshot::header(&backup.path)
+            && let [saved] = &header.mounts[..]
+            && saved.activation.path != at
+        {
+            let modules: Vec<ModuleStatus> = serde_json::from_value(ask(&node, Method::GET, "").await?)?;
+            let path = one_line(&saved.activation.path);
+            ensure!(
+                modules.iter().all(|module| module.path != at),
+                "this is a backup of {path}; restore it there with --at {path}, or replace the data at / with --at /"
+            );
+        }
+        upload(&node, &format!("/_/modules/restore?at={at}{}", revoking(revoke_tokens)), content).await
+    }
+}
+
+/// Resolves the directory that was given to `snapshot save --at` to the module's own. Any other place is used as it is.
+async fn place(given: PathBuf, at: &str) -> anyhow::Result<PathBuf> {
+    if !given.is_dir() && (!backup::is_remote(&given) || backup::is_file(&given)) {
+        return Ok(given);
+    }
+    let own = backup::module_place(&given, at)?;
+    if (backup::is_remote(&own) || own.is_dir()) && !BackupDir::at(&own)?.list().await?.is_empty() {
+        return Ok(own);
+    }
+    // Another module's directory, from which a copy is restored.
+    let is_of_module = given.components().any(|part| part.as_os_str() == "modules");
+    ensure!(
+        is_of_module,
+        "{} has no backup of the module at {at}; `raftlet snapshot save --at` saves one",
+        given.display()
+    );
+    Ok(given)
+}
+
+fn mapped(backup: &Readable) -> std::io::Result<Bytes> {
+    let file = File::open(&backup.path)?;
+    if !file.metadata()?.is_file() {
+        return std::fs::read(&backup.path).map(Into::into);
+    }
+    // SAFETY: the bytes are only copied to a socket. If the file changes meanwhile, the node rejects it as damaged.
+    unsafe { memmap2::Mmap::map(&file) }.map(Bytes::from_owner)
+}
+
+async fn upload(node: &AdminArgs, target: &str, backup: Bytes) -> anyhow::Result<Value> {
+    let (progress, total, mut last_line) = (Progress::new(), backup.len() as u64, Vec::new());
+    let request = Request::post(target).header(ACCEPT, "application/x-ndjson").body(backup.into())?;
+    let take = |piece: &[u8]| {
+        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+            last_line.extend_from_slice(part);
+            let line: Value = serde_json::from_slice(&last_line).unwrap_or_default();
+            if let Some(phase) = line["phase"].as_str().filter(|_| part.ends_with(b"\n")) {
+                progress.show(&one_line(phase), line["bytes"].as_u64().map(|bytes| (bytes, total)));
+                last_line.clear();
+            }
+        }
+        Ok(())
+    };
+    let unknown = "the backup may or may not have been restored; it is safe to run the command again";
+    let explain = |error: anyhow::Error| if error.is::<Interrupted>() { anyhow!("{error}\n{unknown}") } else { error };
+    node.stream(request, take).await.map_err(explain)?;
+    let mut last: Value =
+        serde_json::from_slice(&last_line).with_context(|| format!("the response is incomplete; {unknown}"))?;
+    if let Some(why) = last["error"].as_str() {
+        bail!("{}", one_line(why));
+    }
+    // A node of 0.3.0 sends only the result.
+    Ok(last.get_mut("result").map(Value::take).unwrap_or(last))
+}

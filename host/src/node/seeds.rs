@@ -1,0 +1,139 @@
+//! `--seeds`: nodes that all have the same command line, as the pods of a StatefulSet do.
+//!
+//! An empty node has no ID until it joins with an invitation, so it can't reuse one. The first seed creates a cluster only
+//! while every other seed says that it is empty too, so one surviving data directory prevents a second cluster, even if its
+//! node is down. That seed then invites each of the others once. Later, only an operator does.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures_util::future::join_all;
+use raftlet_config::{ConfigError, NodeConfig};
+use raftlet_disk::{create_durably, write_durably};
+use raftlet_group::{Group, LOG_DIR};
+use raftlet_raft::identity::{Identity, IdentityError};
+use raftlet_raft::{joining, seed};
+use tokio::time::{sleep, timeout};
+
+use super::joining::{advertised, is_member, join};
+use super::probes::Health;
+
+/// Exists in the first seed's data directory until all seeds are voters.
+pub(super) const INVITING: &str = "inviting-seeds";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// After this time, an invitation is given up, so that the node can get another one.
+const JOINED_WITHIN: Duration = Duration::from_secs(120);
+
+/// Waits until an empty node has joined a cluster, or may create one. In that case it sets `bootstrap`.
+pub async fn discover(config: &mut NodeConfig, health: &Health) -> anyhow::Result<()> {
+    if config.seeds.0.is_empty() {
+        return Ok(());
+    }
+    let (seeds, own) = (config.seeds.0.clone(), advertised(config)?);
+    let error = |text: &str| ConfigError(text.into());
+    let is_alone = config.id == 0 && config.peers.is_empty() && !config.bootstrap;
+    ensure!(is_alone, error("--seeds replaces --id, --peers and --bootstrap; remove them"));
+    if !is_member(config) && config.join.is_none() {
+        ensure!(
+            seeds.contains(&own),
+            error(&format!("--seeds must include this node's address {own}; see --advertise"))
+        );
+        check_empty(&config.dir)?;
+    }
+    while !is_member(config) && config.join.is_none() {
+        let invitation = tokio::select! {
+            invitation = seed::wait_for_invitation(super::bind(config.peer_listen, "--peer-listen")?, &seeds) => invitation,
+            () = may_bootstrap(&seeds, &own, health) => {
+                tracing::info!("all seeds are empty, so this node creates the cluster");
+                config.bootstrap = true;
+                break;
+            }
+        };
+        health.set_waiting(Some("it is joining the cluster".into()));
+        match timeout(JOINED_WITHIN, join(config, &invitation)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(why)) => tracing::warn!("{why:#}"),
+            Err(_) => tracing::warn!("no member has admitted this node; the cluster may have lost its quorum"),
+        }
+    }
+    health.set_waiting(None);
+    if !config.bootstrap {
+        // It is only for the node that creates the cluster.
+        config.module = None;
+    }
+    Ok(())
+}
+
+/// A directory whose identity file is damaged or lost must not pass for an empty one.
+fn check_empty(dir: &Path) -> Result<(), IdentityError> {
+    match Identity::read(dir) {
+        Err(IdentityError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => {
+            let has_log = dir.join(LOG_DIR).exists() && !joining::has_begun(dir);
+            if has_log { Err(IdentityError::NoIdentity { path: dir.into() }) } else { Ok(()) }
+        }
+        other => other.map(drop),
+    }
+}
+
+/// Resolves when this node is the first seed and all others are empty. Meanwhile it reports what it waits for.
+async fn may_bootstrap(seeds: &[String], own: &str, health: &Health) {
+    loop {
+        let others = seeds.iter().filter(|seed| *seed != own);
+        let found = join_all(others.map(async |seed| (seed.as_str(), seed::is_empty(seed).await.ok()))).await;
+        let with =
+            |state| Vec::from_iter(found.iter().filter(|(_, own)| *own == state).map(|(seed, _)| *seed)).join(", ");
+        let (members, unreachable) = (with(Some(false)), with(None));
+        let why = if !members.is_empty() {
+            format!(
+                "its data directory is empty, and a cluster exists ({members}). If this node has lost its data, run `raftlet \
+                 node replace {own} --send` on a member; to add it as a new one, `raftlet node invite --send {own}`"
+            )
+        } else if !unreachable.is_empty() {
+            format!(
+                "its data directory is empty, and it waits for the unreachable seeds, which may have data: {unreachable}"
+            )
+        } else if seeds[0] != own {
+            format!("it waits for {} to create the cluster", seeds[0])
+        } else {
+            return;
+        };
+        health.set_waiting(Some(why));
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Durably notes that this node has to invite the other seeds, if it creates the cluster.
+pub fn plan_invitations(config: &NodeConfig) -> io::Result<()> {
+    if config.seeds.0.is_empty() || !config.bootstrap {
+        return Ok(());
+    }
+    create_durably(&config.dir)?;
+    write_durably(&config.dir, INVITING, b"")
+}
+
+/// Background task: carries out that plan. It invites one seed at a time, so that their IDs follow their order.
+pub(super) async fn invite(group: Arc<Group>, dir: PathBuf, seeds: Vec<String>) {
+    let (members, marker) = (&group.consensus.members, dir.join(INVITING));
+    while marker.exists() {
+        let listed = members.list();
+        let is_voter = |seed: &String| listed.iter().any(|member| member.address == *seed && member.is_voter());
+        let has_cluster = group.view.borrow().is_founded() && !group.consensus.proposals.is_bootstrapping();
+        let done = match seeds.iter().find(|seed| !is_voter(seed)) {
+            None => std::fs::remove_file(&marker).map_err(Into::into),
+            Some(seed) if has_cluster && seed::is_empty(seed).await.unwrap_or(false) => {
+                match members.invite(JOINED_WITHIN, false, None) {
+                    Ok(invitation) => seed::send(seed, &invitation).await,
+                    Err(why) => Err(anyhow::Error::msg(why)),
+                }
+            }
+            Some(_) => Ok(()),
+        };
+        if let Err(why) = done {
+            tracing::warn!("can't invite the other seeds yet: {why:#}");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

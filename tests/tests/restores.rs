@@ -1,0 +1,197 @@
+//! Restores of etcd tenants, alone and with the cluster: no revision is issued twice, watches end, and a backup of any size
+//! can be restored. `examples/etcd/src/tests/restores.rs` checks random histories.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+
+use age::secrecy::ExposeSecret as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use raftlet_tests::cluster::Options;
+use raftlet_tests::process::run;
+use raftlet_tests::{Client, Cluster, Launcher, etcd, http, paths, wait};
+use serde_json::{Value, json};
+
+fn start(nodes: u64) -> Cluster {
+    let mut options = Options::calm();
+    options.args.push("--admin-listen=127.0.0.1:0".into());
+    let cluster = etcd::start(nodes, options);
+    let deployed = cluster.try_cli(&["module", "deploy", "etcd", "--at", "/a"]);
+    assert!(deployed.stderr.contains("warning: the module at /a has no quota"), "{deployed:?}");
+    cluster
+}
+
+fn ask(client: &mut Client, path: &str, request: &Value) -> Value {
+    let response = client.request("POST", path, &[], request.to_string().as_bytes()).expect("a response");
+    assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
+    response.json()
+}
+
+fn number(text: &Value) -> u64 {
+    text.as_str().and_then(|text| text.parse().ok()).expect("a number")
+}
+
+/// Returns the revision.
+fn put(client: &mut Client, key: &str, value: &[u8]) -> u64 {
+    let request = json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(value) });
+    number(&ask(client, "/a/v3/kv/put", &request)["header"]["revision"])
+}
+
+fn get(client: &mut Client, at: &str, key: &str) -> (Vec<u8>, Value) {
+    let mut found = ask(client, &format!("{at}/v3/kv/range"), &json!({ "key": STANDARD.encode(key) }));
+    (STANDARD.decode(found["kvs"][0]["value"].as_str().unwrap_or_default()).expect("base64"), found["header"].take())
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("a plain path")
+}
+
+#[test]
+fn a_restored_tenant_ends_its_watches_and_reuses_no_revision() {
+    let cluster = start(3);
+    let (mut client, file) = (cluster.client(2), cluster.directory().join("a.snapshot"));
+    put(&mut client, "k", b"saved");
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    let id = get(&mut client, "/a", "k").1["cluster_id"].take();
+    let watch_from = |revision: u64| {
+        let mut watch = TcpStream::connect(cluster.address(3)).expect("the node runs");
+        watch.set_read_timeout(Some(wait::LONG)).expect("a time");
+        let request = json!({ "create_request": { "key": "aw==", "start_revision": revision } }).to_string();
+        watch.write_all(&http::encode("POST", "/a/v3/watch", &[], request.as_bytes())).expect("sent");
+        BufReader::new(watch).lines().map_while(Result::ok)
+    };
+    for _ in 0..2 {
+        let seen = put(&mut client, "k", b"lost");
+        let mut lines = watch_from(seen + 1);
+        assert!(lines.any(|line| line.contains(r#""created":true"#)));
+
+        let restored = cluster.try_cli(&["module", "restore", text(&file), "--at", "/a"]);
+        assert!(restored.status.success() && !restored.stderr.contains("not told"), "{restored:?}");
+        let is_compacted = |line: &str| line.contains(r#""canceled":true"#) && line.contains("compact_revision");
+        // After code 14, `Unavailable`, an etcd client resumes its watch.
+        assert!(lines.any(|line| line.contains(r#""code":14"#) || is_compacted(&line)));
+        assert!(watch_from(seen + 1).any(|line| is_compacted(&line)));
+        let (value, header) = get(&mut client, "/a", "k");
+        assert!(value == b"saved" && number(&header["revision"]) > seen && header["cluster_id"] == id, "{header}");
+        assert!((seen + 1..1 << 53).contains(&put(&mut client, "k", b"new")));
+        let stale = json!({ "compare": [{ "key": "aw==", "target": "MOD", "mod_revision": seen }] });
+        assert_eq!(ask(&mut client, "/a/v3/kv/txn", &stale)["succeeded"], Value::Null);
+    }
+    cluster.cli(&["module", "restore", text(&file), "--at", "/copy"]);
+    let [root, copy] = ["", "/copy"].map(|at| get(&mut client, at, "k").1["cluster_id"].take());
+    assert!(root != id && copy != id && root != copy, "each tenant has an ID of its own");
+    cluster.wait_converged();
+}
+
+#[test]
+fn restoring_a_cluster_twice_from_one_backup_reuses_no_revision() {
+    let cluster = start(1);
+    let file = cluster.directory().join("all.snapshot");
+    // A module without the export `restore`.
+    cluster.cli(&["module", "deploy", text(&paths::guest("hostile")), "--at", "/old"]);
+    put(&mut cluster.client(1), "k", b"saved");
+    cluster.cli(&["snapshot", "save", text(&file)]);
+    let mut seen = put(&mut cluster.client(1), "k", b"lost");
+
+    let old = cluster.directory().join("old.snapshot");
+    cluster.cli(&["snapshot", "save", text(&old), "--at", "/old"]);
+    let warned = cluster.try_cli(&["module", "restore", text(&old), "--at", "/old"]);
+    assert!(warned.status.success() && warned.stderr.contains("because it was built before 0.4.0"), "{warned:?}");
+
+    let kept = tempfile::tempdir().expect("a directory");
+    let backup = kept.path().join("all.snapshot");
+    std::fs::copy(&file, &backup).expect("copied");
+    drop(cluster);
+    for _ in 0..2 {
+        let mut restored = Launcher::new(1);
+        restored.start(&["--restore", text(&backup)]);
+        assert!(restored.output().contains("is not told about the restore (/old)"), "{}", restored.output());
+        let (value, header) = get(&mut restored.client(1), "/a", "k");
+        assert!(value == b"saved" && number(&header["revision"]) > seen, "{header} after {seen}");
+        seen = put(&mut restored.client(1), "k", b"lost");
+    }
+}
+
+/// Larger than the limit of feature level 3, which is also the size from which an upload is treated as large.
+#[test]
+fn a_large_backup_is_restored_while_leadership_changes() {
+    const VALUES: u64 = 70;
+    let cluster = start(3);
+    let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
+    let value = |seed| {
+        let mut bytes = vec![0; 1_000_000];
+        fastrand::Rng::with_seed(seed).fill(&mut bytes);
+        bytes
+    };
+    (0..VALUES).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    put(&mut client, "0", b"lost");
+
+    cluster.cli(&["module", "deploy", "--at", "/a", "--limit", "store_bytes_max=10MiB"]);
+    let restore = ["module", "restore", text(&file), "--at", "/a"];
+    assert!(cluster.try_cli(&restore).stderr.contains("raise store_bytes_max"));
+    cluster.cli(&["module", "deploy", "--at", "/a", "--limit", "store_bytes_max=100MiB"]);
+    let applied = || cluster.status(1).and_then(|status| status.applied_index).unwrap_or(0);
+    let before = applied();
+    std::thread::scope(|scope| {
+        let restoring = scope.spawn(|| cluster.cli(&restore));
+        wait::until("the upload has begun", wait::LONG, || {
+            (applied() > before + 20 || restoring.is_finished()).then_some(())
+        });
+        for _ in 0..3 {
+            cluster.cli(&["node", "transfer-leadership"]);
+            ask(&mut client, "/v3/kv/put", &json!({ "key": "aw==" }));
+        }
+    });
+    for at in [0, VALUES - 1] {
+        assert!(get(&mut cluster.client(3), "/a", &at.to_string()).0 == value(at), "key {at}");
+    }
+    cluster.wait_converged();
+}
+
+#[test]
+fn each_tenant_has_scheduled_and_encrypted_backups_of_its_own() {
+    let identity = age::x25519::Identity::generate();
+    let cluster = start(1);
+    let (directory, key) = (tempfile::tempdir().expect("a directory"), cluster.directory().join("key.txt"));
+    std::fs::write(&key, identity.to_string().expose_secret()).expect("written");
+    let (place, mut client) = (text(directory.path()), cluster.client(1));
+    let save = |more: &[&str]| cluster.cli(&[&["snapshot", "save", place, "--keep", "2"], more].concat());
+    save(&[]);
+    save(&["--at", "/"]);
+    for value in ["1", "2", "3"] {
+        put(&mut client, "k", value.as_bytes());
+        save(&["--at", "/a", "--recipient", &identity.to_public().to_string()]);
+    }
+    let count = |more: &[&str]| {
+        run(&[&["snapshot", "list", place], more].concat(), wait::LONG).stdout.matches(".snapshot").count()
+    };
+    assert_eq!([count(&[]), count(&["--at", "/"]), count(&["--at", "/a"])], [1, 1, 2]);
+
+    put(&mut client, "k", b"lost");
+    for (more, cause) in [(["--at", "/b"], "no backup of the module at /b"), (["--at", "/a"], "--identity")] {
+        let rejected = cluster.try_cli(&[&["module", "restore", place], &more[..]].concat());
+        assert!(rejected.stderr.contains(cause), "{rejected:?}");
+    }
+    cluster.cli(&["module", "restore", place, "--at", "/a", "--identity", text(&key)]);
+    assert_eq!(get(&mut client, "/a", "k").0, b"3");
+}
+
+#[test]
+fn invalid_settings_are_rejected_at_every_entrance() {
+    let cluster = start(1);
+    for command in [&["--at", "/a"][..], &["etcd", "--at", "/new"], &["--at", "/a", "--dry-run"]] {
+        let rejected =
+            cluster.try_cli(&[&["module", "deploy", "--set=AUTO_COMPACTION_RETENTION=1d"], command].concat());
+        assert!(!rejected.status.success() && rejected.stderr.contains("such as 1h30m, not \"1d\""), "{rejected:?}");
+    }
+    assert!(!cluster.cli(&["module", "list"]).contains("/new"));
+    let warned = cluster.try_cli(&["module", "deploy", "--at", "/a", "--set=AUTO_COMPACTION_RETENSION=1h"]);
+    assert!(warned.status.success() && warned.stderr.contains("warning: etcd has no setting"), "{warned:?}");
+    let dir = format!("--dir={}", cluster.directory().join("new").display());
+    let flags =
+        "node start --bootstrap --module=etcd --listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 --advertise=127.0.0.1:1";
+    let args: Vec<&str> = flags.split(' ').chain([&*dir, "--set=MAX_REQUEST_BYTES=2MB"]).collect();
+    assert!(run(&args, wait::LONG).stderr.contains("invalid settings: MAX_REQUEST_BYTES"));
+}
