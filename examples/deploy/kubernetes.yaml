@@ -3,7 +3,8 @@
 #   kubectl apply -f examples/deploy/kubernetes.yaml
 #   kubectl exec raftlet-1 -- raftlet token create --name app --role write
 #
-# Clients in the same namespace connect to https://raftlet:8080. For certificates, see docs/operations/running.md.
+# Clients in the same namespace connect to https://raftlet:8080. The chart in helm/ adds
+# certificates, backups, monitoring and etcd tenants. See docs/operations/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,7 +43,7 @@ spec:
   serviceName: raftlet-nodes
   replicas: 3
   ordinals: { start: 1 }
-  # No pod is ready until all have joined, so they must start in parallel. Updates still replace one pod at a time.
+  # The first node waits for all others before it creates the cluster. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: raftlet }
@@ -51,61 +52,51 @@ spec:
       labels: { app: raftlet }
     spec:
       terminationGracePeriodSeconds: 30
-      securityContext: { runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001 }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: { app: raftlet }
-      initContainers:
-        # Only pod 1 bootstraps the cluster.
-        - name: settings
-          image: busybox:1.37
-          command: [sh, -c, 'if [ "$NODE" = 1 ]; then echo "bootstrap = true"; fi > /settings/raftlet.toml']
-          env:
-            - name: NODE
-              valueFrom:
-                fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
-          volumeMounts:
-            - { name: settings, mountPath: /settings }
       containers:
         - name: raftlet
           image: raftlet:0.4.0
           args:
             - node
             - start
-            - --peers=1=raftlet-1.raftlet-nodes:9080,2=raftlet-2.raftlet-nodes:9080,3=raftlet-3.raftlet-nodes:9080
+            - --seeds=raftlet-1.raftlet-nodes:9080,raftlet-2.raftlet-nodes:9080,raftlet-3.raftlet-nodes:9080
+            - --advertise=$(POD_NAME).raftlet-nodes:9080
+            - --metrics-listen=0.0.0.0:9090
             - --allowed-hosts=raftlet
-            - --config=/settings/raftlet.toml
           env:
-            - name: RAFTLET_ID
+            - name: POD_NAME
               valueFrom:
-                fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
+                fieldRef: { fieldPath: metadata.name }
           ports:
             - { name: clients, containerPort: 8080 }
             - { name: peers, containerPort: 9080 }
-          startupProbe:
-            httpGet: { path: /_/health, port: clients, scheme: HTTPS }
-            periodSeconds: 2
-            failureThreshold: 150
+            - { name: metrics, containerPort: 9090 }
           livenessProbe:
-            httpGet: { path: /_/health, port: clients, scheme: HTTPS }
+            httpGet: { path: /_/health, port: metrics }
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /_/ready, port: clients, scheme: HTTPS }
+            httpGet: { path: /_/ready, port: metrics }
             periodSeconds: 2
           resources:
             requests: { cpu: 500m, memory: 1Gi }
           securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
           volumeMounts:
             - { name: data, mountPath: /var/lib/raftlet }
-            - { name: settings, mountPath: /settings }
             - { name: tmp, mountPath: /tmp }
       volumes:
-        - name: settings
-          emptyDir: {}
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:
