@@ -103,6 +103,17 @@ tests:
             exp_annotations:
               summary: "Node a3 uses more than 80% of its memory limit"
               description: "All data is kept in memory, and a node holds two copies while it installs a snapshot."
+  - name: A restored cluster is reported until its schedule is resumed
+    interval: 1m
+    input_series:
+      - { series: 'raftlet_schedule_paused{job="raftlet", cluster="a", instance="a1"}', values: 1x10 0x10 }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: RaftletSchedulePaused
+        exp_alerts:
+          - exp_labels: { severity: warning, job: raftlet, cluster: a }
+            exp_annotations: { summary: "Cluster a was restored, and runs no scheduled requests, so etcd leases don't expire" }
+      - { eval_time: 15m, alertname: RaftletSchedulePaused, exp_alerts: [] }
   - name: Quotas are checked for each module, and only a shared cluster needs them
     interval: 1m
     input_series:

@@ -48,6 +48,12 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} uses more than 80% of its memory limit"
           description: "All data is kept in memory, and a node holds two copies while it installs a snapshot."
+      - alert: RaftletSchedulePaused
+        expr: max by (job, cluster) (raftlet_schedule_paused) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} was restored, and runs no scheduled requests, so etcd leases don't expire"
       - alert: RaftletQuotaFills
         expr: max by (job, cluster, module) (raftlet_store_bytes / (raftlet_store_quota_bytes > 0)) > 0.8
         for: 10m

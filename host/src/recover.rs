@@ -11,12 +11,17 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::{EntryPayload, Membership};
 use raftlet_entry::codec::log_id;
-use raftlet_entry::{Entry, Kind, LogId, Member, NodeId, Role, TypeConfig, Vote};
+use raftlet_entry::{
+    BatchId, Entry, EntryHeader, Kind, LogId, Member, NodeId, Proposal, Role, TypeConfig, Upgrade, Vote,
+};
 use raftlet_group::LOG_DIR;
 use raftlet_log::{Found, LogOptions, SledLog, inspect};
 use raftlet_machine::Batch;
-use raftlet_raft::identity::Identity;
-use raftlet_state::snapshot::Snapshots;
+use raftlet_program::Feature;
+use raftlet_raft::clock::now_ms;
+use raftlet_raft::identity::{Identity, random};
+use raftlet_raft::seed;
+use raftlet_state::snapshot::{self, Snapshots};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -33,6 +38,8 @@ pub struct Survivor {
     pub time_ms: u64,
     /// The number of commands that this node doesn't know to be committed. They may or may not have been acknowledged.
     pub in_doubt: u64,
+    /// Whether the feature level lets modules be told about the recovery.
+    pub tells_modules: bool,
     members: BTreeMap<NodeId, Member>,
     voters: BTreeSet<NodeId>,
     vote: Option<Vote>,
@@ -49,7 +56,7 @@ impl Survivor {
             dir.display()
         );
         let mut logged = None;
-        let mut time_ms = 0;
+        let (mut time_ms, mut level) = (0, 0);
         let mut commands = Vec::new();
         let report = inspect(&dir.join(LOG_DIR), 0..u64::MAX, |found| {
             let Found::Entry { entry, .. } = found else { return };
@@ -60,6 +67,9 @@ impl Survivor {
                     let count = Batch::access(&proposal.bytes).map_or(0, |batch| batch.commands.len() as u64);
                     commands.push((entry.log_id.index, count));
                 }
+                EntryPayload::Normal(proposal) if proposal.header.kind == Kind::Upgrade => {
+                    level = Upgrade::read(&proposal.bytes).map_or(0, |upgrade| upgrade.level).max(level);
+                }
                 _ => {}
             }
         })?;
@@ -68,7 +78,11 @@ impl Survivor {
         }
         let bounds = report.bounds.context("the log has no metadata")?;
         let snapshots = Snapshots::open(dir)?;
-        let snapshot = snapshots.kept().into_iter().next().map(|file| file.meta);
+        let snapshot = snapshots.kept().into_iter().next();
+        if let Some(file) = &snapshot {
+            level = level.max(snapshot::header(&file.path)?.level);
+        }
+        let snapshot = snapshot.map(|file| file.meta);
         let of_snapshot = snapshot.as_ref().and_then(|meta| meta.last_log_id);
         ensure!(
             bounds.last >= of_snapshot,
@@ -87,18 +101,21 @@ impl Survivor {
             last,
             time_ms,
             in_doubt: commands.iter().filter(|(index, _)| *index > committed).map(|(_, count)| count).sum(),
+            tells_modules: Feature::Lifecycle.is_enabled_at(level),
             members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
             voters: membership.voter_ids().collect(),
             vote: bounds.vote,
         })
     }
 
-    /// The other voters, and whether each one's peer address accepts connections.
+    /// The other voters, and whether each one's peer address accepts connections. An empty node there doesn't count.
     pub async fn others(&self) -> BTreeMap<NodeId, bool> {
         let others = self.voters.iter().filter(|id| **id != self.node);
         let asked = others.map(async |id| {
             let address = self.members.get(id).map(|member| member.address.as_str()).unwrap_or_default();
-            (*id, timeout(ANSWER_WITHIN, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok()))
+            let accepts =
+                timeout(ANSWER_WITHIN, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok());
+            (*id, accepts && !seed::is_empty(address).await.unwrap_or(false))
         });
         futures_util::future::join_all(asked).await.into_iter().collect()
     }
@@ -121,9 +138,15 @@ impl Survivor {
         let term = self.vote.map_or(0, |vote| vote.leader_id.term).max(self.last.leader_id.term) + 1;
         log.save_vote(&Vote::new(term, self.node)).await?;
         let membership = Membership::new(vec![BTreeSet::from([self.node])], BTreeMap::from([(self.node, member)]))?;
-        let entry = Entry { log_id: log_id(term, self.last.index + 1), payload: EntryPayload::Membership(membership) };
+        let id = BatchId { node: self.node, boot: random(), sequence: 0 };
+        let header = EntryHeader { kind: Kind::Recovery, id, time_ms: now_ms(), digest_index: 0, digest: [0; 16] };
+        // First, so that no crash leaves the new membership without it.
+        let notice = self.tells_modules.then(|| EntryPayload::Normal(Proposal { header, bytes: Default::default() }));
+        let payloads = notice.into_iter().chain([EntryPayload::Membership(membership)]);
+        let entry = |(payload, index)| Entry { log_id: log_id(term, index), payload };
+        let entries = Vec::from_iter(payloads.zip(self.last.index + 1..).map(entry));
         let (flushed, done) = TypeConfig::oneshot();
-        log.append([entry], IOFlushed::<TypeConfig>::signal(flushed)).await?;
+        log.append(entries, IOFlushed::<TypeConfig>::signal(flushed)).await?;
         done.await.context("the log was closed")??;
         Ok(log.close().await?)
     }

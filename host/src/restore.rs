@@ -19,13 +19,15 @@ use raftlet_log::{LogOptions, SledLog};
 use raftlet_program::{Compiler as _, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::clock::now_ms;
-use raftlet_raft::identity::{Identity, random};
+use raftlet_raft::identity::{self, Identity, random};
 use raftlet_raft::secret::{self, Keys};
 use raftlet_state::snapshot::{self, Header, Notified, SnapshotError, Summary};
 use raftlet_state::{COMMANDS_SKIPPED, ROOT, command_number_after_restore, draw_secret};
 
 /// The snapshot directory within a data directory.
 const SNAPSHOTS: &str = "snapshots";
+/// While this file exists and the identity doesn't, everything in the directory comes from an unfinished restore.
+const MARKER: &str = "restore.partial";
 /// Placeholder for the module in the bootstrap plan. The real module is in the snapshot.
 const PLAN: &[u8] = b"restored from a snapshot; the module is in it\n";
 
@@ -121,7 +123,7 @@ impl Restore {
         Ok(Restored { backup: backup.named.clone(), summary, cluster, next_steps, warnings })
     }
 
-    /// Returns whether the directory exists. It must be empty, except for partial files of an interrupted restore,
+    /// Returns whether the directory exists. It must be empty, except for the files of an interrupted restore,
     /// which are deleted.
     fn check_empty(&self) -> Result<bool, RestoreError> {
         let list = |directory: &Path| {
@@ -130,6 +132,9 @@ impl Restore {
         };
         let io = |error| RestoreError::Io { path: self.dir.clone(), error };
         let snapshots = self.dir.join(SNAPSHOTS);
+        if self.dir.join(MARKER).exists() && !self.dir.join(identity::FILE).exists() {
+            self.clean_up(true);
+        }
         let found = match list(&self.dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             found => found.map_err(io)?,
@@ -167,6 +172,8 @@ impl Restore {
         };
         let snapshots = self.dir.join(SNAPSHOTS);
         fs::create_dir_all(&snapshots).map_err(io(&snapshots))?;
+        let marker = self.dir.join(MARKER);
+        File::create(&marker).and_then(|_| sync(&self.dir)).map_err(io(&marker))?;
         let identity = Identity::bootstrap_node(self.node, cluster);
         let member = Member { address: self.address.clone(), identity: identity.identity, ..Member::default() };
         let keys = Keys::draw();
@@ -174,6 +181,7 @@ impl Restore {
             true => Ok(Vec::new()),
             false => raftlet_group::seal(&keys, settings).map_err(|why| io(&self.dir)(io::Error::other(why))),
         };
+        let names = Vec::from_iter(settings.keys().map(String::as_str));
         let (secret, settings) = (seal(&draw_secret())?, seal(settings)?);
         let unnamed = snapshots.join("restored.partial");
         let mut summary = snapshot::rewrite(backup, &unnamed, |header| {
@@ -201,7 +209,8 @@ impl Restore {
             compiler.check(&module, Limits::default().of_engine(compiler.identity(LEVEL))).map_err(refused)?;
             summary = snapshot::upgrade(&unnamed, compiler.clone(), module.into())?.map_err(refused)?;
         }
-        let Notified { summary: notified, unaware } = snapshot::notify_restored(&unnamed, compiler)?;
+        let Notified { summary: notified, unaware } =
+            snapshot::notify_restored(&unnamed, compiler, &names)?.map_err(RestoreError::Founding)?;
         let summary = notified.unwrap_or(summary);
         let last = summary.header.last;
         let named = snapshots.join(snapshot::file_name(last, summary.header.id));
@@ -211,6 +220,7 @@ impl Restore {
         Bootstrap::plan(&self.dir, PLAN).map_err(io(&self.dir))?;
         // Written last: no node starts without it.
         identity.save(&self.dir).map_err(io(&self.dir))?;
+        fs::remove_file(&marker).map_err(io(&marker))?;
         if let Some(parent) = self.dir.parent().filter(|p| !p.as_os_str().is_empty()) {
             sync(parent).map_err(io(parent))?;
         }
@@ -227,9 +237,10 @@ impl Restore {
     }
 
     fn clean_up(&self, existed: bool) {
-        // It was empty, so all that it has now comes from this restore.
+        // It was empty, so all that it has now comes from a restore. The marker goes last, in case this is interrupted too.
+        let marker = self.dir.join(MARKER);
         let remove = |entry: io::Result<fs::DirEntry>| match entry?.path() {
-            path if path.ends_with(LOST_AND_FOUND) => Ok(()),
+            path if path.ends_with(LOST_AND_FOUND) || path == marker => Ok(()),
             path if path.is_dir() => fs::remove_dir_all(path),
             path => fs::remove_file(path),
         };
@@ -237,7 +248,7 @@ impl Restore {
             true => fs::read_dir(&self.dir).and_then(|mut entries| entries.try_for_each(remove)),
             false => fs::remove_dir_all(&self.dir).or_else(|e| if self.dir.exists() { Err(e) } else { Ok(()) }),
         };
-        if let Err(e) = removed {
+        if let Err(e) = removed.and_then(|()| if marker.exists() { fs::remove_file(&marker) } else { Ok(()) }) {
             tracing::warn!("can't clean up {} ({e}); remove it before the next attempt", self.dir.display());
         }
     }

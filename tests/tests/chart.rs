@@ -278,11 +278,15 @@ fn validate(pki: &Pki, backups: &Path) -> [Value; 3] {
 
     kubernetes.install(&json!({}));
     kubernetes.install(&json!({ "replicas": 5, "restore": { "from": "s3://b/p", "identitySecretName": "key" }, "backup": { "secretName": "s3" } }));
-    for (tenant, cause) in [
-        (json!({ "name": "a", "qouta": "1GiB" }), "qouta"),
-        (json!({ "name": "a", "backup": true }), "backup.destination"),
+    for (values, cause) in [
+        (json!({ "backup": { "destinaton": "s3://b/p" } }), "destinaton"),
+        (json!({ "tenants": [{ "name": "a", "qouta": "1GiB" }] }), "qouta"),
+        (json!({ "tenants": [{ "name": "a", "backup": true }] }), "backup.destination"),
+        (json!({ "tenants": [{ "name": "raftlet-nodes" }] }), "Services"),
+        (json!({ "tenants": [{ "name": "a" }, { "name": "b", "certificateName": "a" }] }), "same certificateName"),
+        (json!({ "tenants": [{ "name": "a" }, { "name": "b", "certificateName": "*" }] }), "the only one"),
     ] {
-        let rejected = render(pki, &json!({ "tenants": [tenant] }));
+        let rejected = render(pki, &values);
         assert!(!rejected.status.success() && text(&rejected).contains(cause), "{}", text(&rejected));
     }
     let mut values = json!({
@@ -365,9 +369,11 @@ fn the_chart_is_valid_and_its_cluster_survives_lost_volumes() {
     pods.wait(3, 503, "leader");
     let without_quorum = pods.exec(3, "node replace 2 --send");
     assert!(without_quorum.stderr.contains("raftlet node recover"), "{without_quorum:?}");
-    (1..=3).for_each(|pod| pods.stop(pod));
+    // The empty nodes don't count as a quorum.
+    pods.stop(3);
     let recovered = finish(pods.spawn(3, &recover["containers"][0], list(&recover["containers"][0]["args"])));
     assert!(recovered.status.success(), "{recovered:?}");
+    (1..=2).for_each(|pod| pods.stop(pod));
     (1..=3).for_each(|pod| pods.start(pod));
     pods.wait(3, 200, "ready");
     for pod in [1, 2] {

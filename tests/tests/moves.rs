@@ -254,6 +254,10 @@ fn each_version_of_etcd_is_imported_and_cut_over() {
         let mirroring = mirror(&cluster, &old);
         old.put("later", "v", 0);
         let revision = keys(&mut old.client, 0).1;
+        wait::until("the module has the write", wait::LONG, || {
+            gauge(&cluster, "etcd_debugging_mvcc_current_revision")
+                .filter(|now| now.to_string() == revision.to_string())
+        });
         ask(&mut old.client, "/v3/kv/compaction", &json!({ "revision": revision }));
         wait::until("the module is compacted", wait::LONG, || {
             gauge(&cluster, "etcd_mvcc_db_total_size_in_bytes").filter(|bytes| *bytes < 100_000)
@@ -285,6 +289,7 @@ fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
     let cutover = |url, period| ["etcd", "mirror", url, "--cutover", period];
     ask(&mut old.client, "/v3/lease/grant", &json!({ "ID": 77, "TTL": 5_000 }));
     (0..5).for_each(|at| old.put(&at.to_string(), "v", 77));
+    assert_fails(&cluster, &["etcd", "check", &format!("http://{}", cluster.address(1))], &["itself"]);
     drop(mirror(&cluster, &old));
     (0..9).for_each(|at| other.put(&at.to_string(), "v", 0));
     assert_fails(
@@ -318,6 +323,10 @@ fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
     let revision = gauge(&cluster, "etcd_debugging_mvcc_current_revision").expect("a revision");
     (0..=revision).for_each(|at| old.put(&at.to_string(), "other", 0));
     assert_fails(&cluster, &cutover(&url, "--quiet-period=0s"), &["differs at revision"]);
+    ask(&mut old.client, "/v3/kv/compaction", &json!({ "revision": revision + 1 }));
+    assert_fails(&cluster, &cutover(&url, "--quiet-period=0s"), &["differs at revision"]);
+    ask(&mut old.client, "/v3/kv/deleterange", &json!({ "key": "AA==", "range_end": "AA==" }));
+    assert_fails(&cluster, &cutover(&url, "--quiet-period=0s"), &["no key shows"]);
     assert_eq!(gauge(&cluster, "etcd_debugging_mvcc_current_revision"), Some(revision));
 }
 

@@ -6,6 +6,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use raftlet_tests::cluster::{CALM, Options};
 use raftlet_tests::ports::Reserved;
@@ -64,8 +65,13 @@ impl Nodes {
 
     /// Bypasses the proxy. Returns `None` unless the request succeeds.
     fn get(&self, id: u64, path: &str) -> Option<String> {
+        self.send(id, path, &[])
+    }
+
+    fn send(&self, id: u64, path: &str, options: &[&str]) -> Option<String> {
         let mut curl = Command::new("curl");
         curl.args(["-q", "--silent", "--fail", "--noproxy", "*", "--cacert"]).arg(self.cluster.data(id).join("ca.pem"));
+        curl.args(options);
         if !self.token.is_empty() {
             curl.args(["--oauth2-bearer", &self.token]);
         }
@@ -188,17 +194,27 @@ fn a_write_whose_response_is_lost_is_applied_once() {
     let proxy = Proxy::start(&nodes);
     let (leader, follower) = nodes.leader_and_follower();
 
-    // The follower connects to the leader on demand, which it can't do once responses are cut off.
-    assert_eq!(nodes.counter(follower, "a"), 0);
-    // The follower still forwards writes, but never learns their results. Round robin sends it one of these three.
-    nodes.cluster.network().cut_one_way(leader, follower);
-    let writes = [(); 3].map(|()| proxy.begin("/counter/a", &["--include", "-d", "1"]));
-    wait::until("all three writes are applied", wait::LONG, || (nodes.counter(leader, "a") >= 3).then_some(()));
+    let mut attempts = 0..;
+    let (name, writes) = wait::until("the follower forwards a write", wait::LONG, || {
+        // It connects to the leader for its first write, which it can't do once responses are cut off.
+        nodes.send(follower, "/counter/first", &["-d", "1"])?;
+        // It still forwards writes, but never learns their results. Round robin sends it one of these three.
+        nodes.cluster.network().cut_one_way(leader, follower);
+        let name = format!("c{}", attempts.next()?);
+        let writes = [(); 3].map(|()| proxy.begin(&format!("/counter/{name}"), &["--include", "-d", "1"]));
+        if wait::poll(Duration::from_secs(15), || (nodes.counter(leader, &name) >= 3).then_some(())).is_some() {
+            return Some((name, writes));
+        }
+        // On a slow machine, it has closed the silent connection before the write arrived.
+        nodes.cluster.network().heal();
+        drop(writes.map(|write| proxy.finish(write)));
+        None
+    });
     nodes.cluster.kill(follower);
 
     let responses = writes.map(|write| proxy.finish(write).to_lowercase());
     responses.iter().for_each(|response| assert_status(response, 200));
-    assert_eq!(nodes.counter(leader, "a"), 3, "{responses:#?}");
+    assert_eq!(nodes.counter(leader, &name), 3, "{responses:#?}");
     let replayed = responses.iter().filter(|response| response.contains("idempotent-replayed: true"));
     assert_eq!(replayed.count(), 1, "{responses:#?}");
 }

@@ -103,6 +103,18 @@ fn restoring_a_cluster_twice_from_one_backup_reuses_no_revision() {
     let backup = kept.path().join("all.snapshot");
     std::fs::copy(&file, &backup).expect("copied");
     drop(cluster);
+    // What a killed restore leaves behind doesn't block the next one, which here fails for its settings.
+    let dir = kept.path().join("node");
+    std::fs::create_dir_all(dir.join("log")).expect("created");
+    for file in ["restore.partial", "cluster-key.json"] {
+        std::fs::write(dir.join(file), "").expect("written");
+    }
+    let flags =
+        "node start --listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 --advertise=127.0.0.1:1 --set=MAX_REQUEST_BYTES=2MB";
+    let rejected =
+        run(&Vec::from_iter(flags.split(' ').chain(["--dir", text(&dir), "--restore", text(&backup)])), wait::LONG);
+    assert!(rejected.stderr.contains("invalid settings: MAX_REQUEST_BYTES"), "{rejected:?}");
+
     for _ in 0..2 {
         let mut restored = Launcher::new(1);
         restored.start(&["--restore", text(&backup)]);
@@ -111,6 +123,23 @@ fn restoring_a_cluster_twice_from_one_backup_reuses_no_revision() {
         assert!(value == b"saved" && number(&header["revision"]) > seen, "{header} after {seen}");
         seen = put(&mut restored.client(1), "k", b"lost");
     }
+}
+
+#[test]
+fn a_recovery_reuses_no_revision_of_a_lost_write() {
+    let mut cluster = start(3);
+    put(&mut cluster.client(1), "k", b"kept");
+    cluster.cli(&["node", "transfer-leadership", "1"]);
+    cluster.wait_converged();
+    cluster.kill(3);
+    let seen = (0..5).map(|_| put(&mut cluster.client(1), "k", b"lost")).max().expect("five");
+    (1..=2).for_each(|node| cluster.kill(node));
+    let recovered = run(&["node", "recover", "--accept-loss", "--dir", text(&cluster.data(3))], wait::LONG);
+    assert!(recovered.status.success() && recovered.stdout.contains("Modules are told"), "{recovered:?}");
+    cluster.restart(3);
+    cluster.wait_ready(3);
+    let (value, header) = get(&mut cluster.client(3), "/a", "k");
+    assert!(value == b"kept" && number(&header["revision"]) > seen, "{header} after {seen}");
 }
 
 /// Larger than the limit of feature level 3, which is also the size from which an upload is treated as large.

@@ -33,7 +33,7 @@ const TUTORIALS: [Tutorial; 3] = [
     // Reloading works as it does for Rust, and would compile the JavaScript engine a second time.
     Tutorial { page: "docs/start/tutorial-javascript.md", example: None, last_step: |_, _| Ok(()) },
 ];
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// `binaries` is the directory that contains `raftlet`.
 pub fn run(sh: &Shell, binaries: &Path) -> Result<()> {

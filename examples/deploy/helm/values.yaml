@@ -34,7 +34,7 @@ tls:
 tenants: []
 #  - name: team-a
 #    quota: 2GiB               # the default
-#    certificateName: team-a   # the default. "*" accepts every certificate of the CA, as the etcd user with its name
+#    certificateName: team-a   # the default. For a single tenant, "*" accepts every certificate as the etcd user with its name
 #    hosts: []                 # more host names
 #    settings: { AUTO_COMPACTION_RETENTION: 1h }
 #    backup: true              # also save backups of this tenant alone

@@ -51,6 +51,7 @@ pub fn take(kv: &mut Kv, call: &Call) -> Result<pb::ImportResponse, Failure> {
         if step == ImportStep::Open {
             kv.set_origin(origin(kv.store).0, kv.meta.revision);
         }
+        kv.skip_revisions();
     }
     let (Meta { revision, importing, .. }, (source, opened)) = (kv.meta, origin(kv.store));
     Ok(pb::ImportResponse { revision, importing, again, source, opened })
@@ -76,7 +77,9 @@ impl Kv<'_> {
     fn empty(&mut self) -> bool {
         let mut left = DELETED_AT_ONCE;
         let Meta { noting, cluster_id, .. } = self.meta;
-        self.meta = Meta { revision: 0, importing: true, noting, cluster_id, ..Meta::NEW };
+        // After a restore during an import, the jump of the revision is still due.
+        let restored = if self.meta.importing { self.meta.restored } else { 0 };
+        self.meta = Meta { revision: 0, importing: true, noting, cluster_id, restored, ..Meta::NEW };
         // All but `m`.
         for (start, end) in [("", "h"), ("i", "m"), ("n", "{"), ("h", "i")] {
             let mut range = KeyRange { start: Some(start.into()), end: Some(end.into()), descending: false };

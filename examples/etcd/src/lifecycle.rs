@@ -23,8 +23,8 @@ pub fn create(ctx: &Context, store: &mut Store) {
 
 /// The revision and the ID of the instance whose data is about to be replaced.
 pub fn before_restore(store: &StoreView) -> Vec<u8> {
-    let Meta { revision, cluster_id, .. } = Meta::load(store);
-    [revision.to_le_bytes(), cluster_id.to_le_bytes()].concat()
+    let Meta { revision, restored, cluster_id, .. } = Meta::load(store);
+    [revision.max(restored).to_le_bytes(), cluster_id.to_le_bytes()].concat()
 }
 
 pub fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
@@ -34,19 +34,30 @@ pub fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
         // The ID belongs to the endpoint, so that a copy at another path has another one.
         (live_revision, kv.meta.cluster_id) = (i64::from_le_bytes(*revision), u64::from_le_bytes(*cluster_id));
     }
-    // An unfinished import has no clients, and must keep its source's revisions.
+    let (floor, in_backup) = (restore.counter_floor as i64, kv.meta.revision.max(kv.meta.restored));
+    let bound = if in_backup < floor { floor } else { in_backup + REVISIONS_SKIPPED };
+    // A current watch continues at the live revision plus one, which has to be compacted.
+    kv.meta.restored = bound.max(live_revision + 2);
+    // An unfinished import needs its source's revisions, so it skips when it ends.
     if !kv.meta.importing {
-        let (floor, in_backup) = (restore.counter_floor as i64, kv.meta.revision);
-        let bound = if in_backup < floor { floor } else { in_backup + REVISIONS_SKIPPED };
-        // A current watch continues at the live revision plus one, which has to be compacted.
-        let revision = bound.max(live_revision + 2);
-        (kv.meta.revision, kv.meta.restored) = (revision, revision);
-        kv.compact(&pb::CompactionRequest { revision, physical: false }).expect("it is the latest revision");
-        // Leases get their full TTL, as in etcd.
-        kv.meta.opened_ms = ctx.time_ms;
-        users::raise_revision(kv.store, restore.counter_floor);
-        Holds::clear(ctx, kv.store);
+        kv.skip_revisions();
     }
     kv.commit();
     Meta::write_down(store);
+}
+
+impl Kv<'_> {
+    /// Continues at the revision that a restore has chosen, unless that has been reached.
+    pub(crate) fn skip_revisions(&mut self) {
+        let revision = self.meta.restored;
+        if revision <= self.meta.revision {
+            return;
+        }
+        self.meta.revision = revision;
+        self.compact(&pb::CompactionRequest { revision, physical: false }).expect("it is the latest revision");
+        // Leases get their full TTL, as in etcd.
+        self.meta.opened_ms = self.ctx.time_ms;
+        users::raise_revision(self.store, self.ctx.command_number);
+        Holds::clear(self.ctx, self.store);
+    }
 }

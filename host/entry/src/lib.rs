@@ -168,6 +168,9 @@ pub enum Kind {
     /// A postcard-encoded `state::TrackOrder`: records which keys a module writes while its next version is rehearsed.
     /// Requires feature level 4.
     TrackWrites = 14,
+    /// No payload. Written by `raftlet node recover`: acknowledged writes may be lost, so all modules are told about a restore.
+    /// Requires feature level 4.
+    Recovery = 15,
 }
 
 /// The metadata that the leader adds to a payload.

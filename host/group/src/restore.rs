@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftlet_entry::Kind;
+use raftlet_entry::{BatchId, Kind};
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
 use raftlet_state::snapshot::read_module;
 use raftlet_state::{Deployed, RestoreOrder};
 use tokio::sync::watch;
 
-use super::Deployer;
 use super::deploy::{ATTEMPTS, check_command_number};
+use super::{Deployer, NewModule};
 
 /// A valid backup of a module.
 pub struct CheckedBackup {
@@ -61,7 +61,8 @@ impl Deployer {
         Ok(CheckedBackup { order, module, store_bytes })
     }
 
-    /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`](crate::NewModule::basis).
+    /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`]. At an unused path, `new` is the
+    /// module to create.
     ///
     /// # Errors
     /// As for [`Deployer::deploy`].
@@ -69,21 +70,53 @@ impl Deployer {
         &self,
         order: &RestoreOrder,
         backup: &Bytes,
+        (new, basis): (Option<NewModule>, Option<u64>),
+        progress: &watch::Sender<RestoreProgress>,
+    ) -> Result<Arc<Deployed>, ChangeError> {
+        let Some(new) = new else { return self.load_backup(order, backup, None, basis, progress).await };
+        // Clients must not find an empty module during a long upload. Below level 4, the module's upload could evict it.
+        let mut uploaded = None;
+        if self.view.borrow().has(Feature::LargeRestores) {
+            let _slot = self.upload_slot().await;
+            uploaded = Some(self.upload_backup(backup, progress).await?);
+        }
+        let created = self.deploy(new).await?.map(|created| created.index);
+        self.load_backup(order, backup, uploaded, created.or(basis), progress).await
+    }
+
+    /// Uploads the backup, unless that is done, and has the module load it.
+    async fn load_backup(
+        &self,
+        order: &RestoreOrder,
+        backup: &Bytes,
+        uploaded: Option<BatchId>,
         basis: Option<u64>,
         progress: &watch::Sender<RestoreProgress>,
     ) -> Result<Arc<Deployed>, ChangeError> {
-        let report = |phase, bytes| _ = progress.send_replace(RestoreProgress { phase, bytes });
-        let _slot = self.upload_slot().await;
+        let _slot = if uploaded.is_none() { Some(self.upload_slot().await) } else { None };
         let order =
             RestoreOrder { rehearsal: self.rehearse_restore(order.clone(), backup.clone()).await?, ..order.clone() };
+        let id = match uploaded {
+            Some(id) => id,
+            None => self.upload_backup(backup, progress).await?,
+        };
+        progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
+        self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await
+    }
+
+    async fn upload_backup(
+        &self,
+        backup: &Bytes,
+        progress: &watch::Sender<RestoreProgress>,
+    ) -> Result<BatchId, String> {
+        let report = |bytes| _ = progress.send_replace(RestoreProgress { phase: "replicating", bytes: Some(bytes) });
         for _ in 0..ATTEMPTS {
-            let Some(id) = self.upload(backup, |bytes| report("replicating", Some(bytes))).await? else { continue };
-            report("loading", None);
-            return self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await;
+            if let Some(id) = self.upload(backup, report).await? {
+                return Ok(id);
+            }
         }
         Err("the backup upload failed repeatedly, probably because the leader keeps changing; nothing has changed, \
              so try again when the cluster is stable"
-            .to_owned()
             .into())
     }
 }

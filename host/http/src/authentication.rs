@@ -119,7 +119,7 @@ impl Authenticator {
                 return Ok(Identity(known));
             }
             return Err(Problem::unauthorized(
-                "the token or client certificate is not valid for this cluster; it may have been revoked",
+                "the token or client certificate is not valid for this cluster; it may have been revoked, or have expired",
             ));
         }
         let anonymous = Identity(None);

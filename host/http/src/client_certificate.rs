@@ -183,6 +183,10 @@ impl ClientCertificates {
             CertificateMatch::Issued(_, issuer) if !keys.contains(issuer) => Ok(Some(
                 "the issuer is not in this node's --client-ca; the token works only if the issuer, or a CA above it, is there",
             )),
+            CertificateMatch::Issued(name, _) if name == ANY_NAME => Ok(Some(
+                "every certificate of this CA that has no token of its own gets this access, also after its token is revoked; \
+                 don't use this CA for other tenants",
+            )),
             _ => Ok(None),
         }
     }

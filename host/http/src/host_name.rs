@@ -1,5 +1,6 @@
-//! Routing by a module's own host name, or by the client's certificate. A node that is behind has outdated names, so the [`Route`] of a request is checked
-//! again wherever its authorization is: no module serves a request for a name that belongs to another.
+//! Routing by a module's own host name, or by the client's certificate. A node that is behind has outdated names, so the
+//! [`Route`] of a request is checked again wherever its authorization is: no module serves a request for a name that belongs to
+//! another.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -86,8 +87,8 @@ pub(super) fn to_path(parts: &mut Parts, api: &dyn Api, confirmed: &ConfirmedNam
     if is_below { prepend(parts, module) } else { Ok(()) }
 }
 
-/// Routes the request of a client that can't add a path prefix and has no host name for its module: if its certificate is valid
-/// for just that module, and the module lists the path. Without this, the request would be outside the caller's scope.
+/// Routes the request of an etcd client, which can't add a path prefix, if it has no host name for its module: if its certificate
+/// is valid for just that module, and the module lists the path. Without this, the request would be outside the caller's scope.
 pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Result<(), Problem> {
     if peer.certificate.is_none() || parts.extensions.get::<ByName>().is_some() {
         return Ok(());
@@ -100,7 +101,8 @@ pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Resul
     let (module, below) = (scope.module(), format!("{}{path}", scope.module()));
     let is_listed =
         app.api.prefix(&below).is_some_and(|prefix| prefix == module) && !app.api.methods(&below).is_empty();
-    if is_listed && !scope.is_prefix() { prepend(parts, module) } else { Ok(()) }
+    let is_etcd = || app.api.methods(&format!("{module}/etcdserverpb.KV/Range")).contains("POST");
+    if is_listed && is_etcd() && !scope.is_prefix() { prepend(parts, module) } else { Ok(()) }
 }
 
 fn prepend(parts: &mut Parts, module: &str) -> Result<(), Problem> {

@@ -82,6 +82,7 @@ pub struct Metrics {
     pub term: Gauge<u64, AtomicU64>,
     pub is_leader: Gauge<u64, AtomicU64>,
     pub ready: Gauge<u64, AtomicU64>,
+    pub schedule_paused: Gauge<u64, AtomicU64>,
     memory_bytes: Gauge<u64, AtomicU64>,
     memory_limit_bytes: Gauge<u64, AtomicU64>,
     pub queue_bytes: Gauge<u64, AtomicU64>,
@@ -186,6 +187,11 @@ impl Metrics {
                 &m.is_leader,
             ),
             ("ready", "1 if this node can serve requests (/_/ready returns 200), otherwise 0", &m.ready),
+            (
+                "schedule_paused",
+                "1 while scheduled requests are paused after a restore, otherwise 0",
+                &m.schedule_paused,
+            ),
             (
                 "memory_bytes",
                 "Resident memory of the node's process in bytes, which includes all modules' data",

@@ -41,7 +41,7 @@ pub enum EtcdCommand {
 #[derive(Args, Debug)]
 pub struct ModuleArgs {
     /// Path of the target etcd module (see `raftlet module deploy etcd`)
-    #[arg(long, value_name = "PATH", default_value = "/")]
+    #[arg(long, value_name = "PATH", default_value = "/", value_parser = |at: &str| raftlet_state::check_path(at).map(|()| at.to_owned()))]
     pub at: String,
     #[command(flatten)]
     pub node: AdminArgs,

@@ -124,6 +124,7 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
         Kind::RestoreModule => "restored-module",
         Kind::ChangeData => "data",
         Kind::TrackWrites => "tracking",
+        Kind::Recovery => "recovery",
     });
     about["batch"] = json!(header.id.to_string());
     about["time"] = json!(time(header.time_ms));
@@ -155,8 +156,13 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
             about["module"] = json!({ "path": TrackOrder::read(&proposal.bytes).map(|order| order.path) })
         }
         Kind::Upgrade => about["level"] = json!(Upgrade::read(&proposal.bytes).map(|upgrade| upgrade.level)),
-        Kind::Batch | Kind::ModuleChunk | Kind::Checkpoint | Kind::ChangeTokens | Kind::Tick | Kind::ChangeSchedule => {
-        }
+        Kind::Batch
+        | Kind::ModuleChunk
+        | Kind::Checkpoint
+        | Kind::ChangeTokens
+        | Kind::Tick
+        | Kind::ChangeSchedule
+        | Kind::Recovery => {}
     }
     about
 }

@@ -209,6 +209,14 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         );
     }
     say(format_args!("  - Unreachable voters: {}. They can never rejoin.", named(false)));
+    say(match survivor.tells_modules {
+        true => {
+            "  - Modules are told as after a restore. An etcd module that was built before 0.4.0 reuses the revisions of lost writes."
+        }
+        false => {
+            "  - Below feature level 4, the revisions, ETags and IDs of lost writes are reused. Restart all etcd clients."
+        }
+    });
     if !args.accept_loss {
         say("If other nodes have survived, run this command on each, and choose the one with the highest term, then \
              the highest entry.");

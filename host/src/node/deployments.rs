@@ -105,15 +105,12 @@ impl Plan<'_> {
                     );
                     return Err(why.into());
                 }
-                if is_new {
-                    let new = self.new_module(&state, ModuleSpec { module, ..ModuleSpec::default() }, basis)?;
-                    if revoke_tokens {
-                        revoked = self.revoke_tokens().await?;
-                    }
-                    let created = deployer.deploy(new).await?;
-                    basis = created.map(|created| created.index).or(basis);
+                let spec = ModuleSpec { module, ..ModuleSpec::default() };
+                let new = is_new.then(|| self.new_module(&state, spec, basis)).transpose()?;
+                if is_new && revoke_tokens {
+                    revoked = self.revoke_tokens().await?;
                 }
-                Some(deployer.restore(&order, &backup, basis, &progress).await?)
+                Some(deployer.restore(&order, &backup, (new, basis), &progress).await?)
             }
         };
         let now = self.group.view.borrow().clone();

@@ -252,6 +252,13 @@ impl Admin for Operator {
             }
             NodeChange::TransferLeadership(to) => {
                 members.transfer_leadership(to).await?;
+                // Until the new leader has heard from the others, it lists them as unreachable.
+                let heard = async {
+                    while members.list_of_leader().await.iter().any(|member| member.answers != Some(true)) {
+                        tokio::time::sleep(Duration::from_millis(20)).await;
+                    }
+                };
+                _ = tokio::time::timeout(Duration::from_secs(1), heard).await;
                 return Ok(self.nodes().await);
             }
             NodeChange::Remove(id) => MemberChange::Remove(id),

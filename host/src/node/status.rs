@@ -169,6 +169,7 @@ impl Service {
         m.term.set(raft.term);
         m.is_leader.set(u64::from(raft.role == "leader"));
         m.ready.set(u64::from(self.check_readiness().is_ok()));
+        m.schedule_paused.set(u64::from(state.is_paused));
         m.snapshots.purged_index.set(raft.purged_index.unwrap_or(0));
         m.queue_bytes.set(self.group.batcher.queue_bytes() as u64);
         let values = |mount @ Mount { map, idempotency, .. }: &Mount| {

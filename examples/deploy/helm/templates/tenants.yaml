@@ -1,6 +1,19 @@
 {{- if and .Values.tenants (not .Values.recover.pod) }}
 {{- $name := printf "%s-tenants" .Release.Name }}
 {{- $pod := printf "%s-1" .Release.Name }}
+{{- $certificates := list }}
+{{- range .Values.tenants }}
+{{- if has .name (list $.Release.Name (printf "%s-nodes" $.Release.Name)) }}
+{{- fail (printf "the tenant %s has the name of one of the cluster's Services" .name) }}
+{{- end }}
+{{- $certificates = append $certificates (.certificateName | default .name) }}
+{{- end }}
+{{- if ne (len $certificates) (len (uniq $certificates)) }}
+{{- fail "two tenants have the same certificateName" }}
+{{- end }}
+{{- if and (has "*" $certificates) (gt (len $certificates) 1) }}
+{{- fail "the certificateName * also accepts the certificates of the other tenants, so that tenant must be the only one" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -66,7 +79,7 @@ spec:
             - --role=write
             - --path=/{{ .name }}
             - {{ printf "--certificate-name=%s" (.certificateName | default .name) | quote }}
-            - --certificate-issuer=/tls/ca.crt
+            - {{ ternary "--certificate-issuer=/tls/ca.crt" "--any-issuer" (eq (.certificateName | default "") "*") }}
           {{ include "raftlet.containerSecurity" . }}
         {{- end }}
         {{- end }}

@@ -179,3 +179,23 @@ fn only_operators_import() {
     let refused = ask::<pb::ImportResponse>(&mut host, "/raftlet.Import/Take", &pb::ImportRequest::default());
     assert_eq!(refused, Err("etcdserver: permission denied".into()));
 }
+
+#[test]
+fn a_backup_of_an_unfinished_import_reuses_no_revision() {
+    for last_step in [ImportStep::Open, ImportStep::GiveUp] {
+        let mut host = Host::default();
+        host.context.time_ms = 1_800_000_000_000;
+        step(&mut host, ImportStep::Begin);
+        import(&mut host, ImportStep::Take, changes(&[change(2, "a", 0)])).unwrap();
+        let backup = host.backup();
+        assert_eq!(step(&mut host, ImportStep::Open).revision, 2);
+        let seen = (0..5).map(|_| put(&mut host, "a", "lost", 0)).max().unwrap();
+
+        host.restore(&backup);
+        let resumed = import(&mut host, ImportStep::Take, changes(&[change(3, "b", 0)])).unwrap();
+        assert!(resumed.importing && resumed.revision == 3);
+        assert!(step(&mut host, last_step).revision > seen);
+        assert_eq!(get(&mut host, "a").as_deref(), (last_step == ImportStep::Open).then_some("2"));
+        assert!(put(&mut host, "a", "new", 0) > seen);
+    }
+}

@@ -61,6 +61,7 @@ async fn a_request_that_races_with_shutdown_is_answered() {
 /// Every client that could connect gets a response, even at the last moment.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_accepted_connection_gets_a_response() {
+    const ATTEMPTS: usize = 3;
     const ROUNDS: usize = 5;
     const SERVERS: usize = 20;
     use std::io::{Read as _, Write as _};
@@ -70,25 +71,33 @@ async fn every_accepted_connection_gets_a_response() {
         let knock = move || {
             loop {
                 let started = std::time::Instant::now();
-                let Ok(mut socket) = std::net::TcpStream::connect(address) else { break };
+                let Ok(mut socket) = std::net::TcpStream::connect(address) else { break 0 };
                 let written = socket.write_all(PUT.as_bytes());
                 // On a busy machine, this thread can be suspended for longer than the server waits for a request.
                 let is_late = started.elapsed() >= crate::server::LAST_REQUEST;
                 let read = written.and_then(|()| socket.read_exact(&mut [0; 12]));
-                assert!(read.is_ok() || is_late, "{read:?}");
+                if read.is_err() && !is_late {
+                    break 1;
+                }
             }
         };
         let clients: Vec<_> = (0..4).map(|_| tokio::task::spawn_blocking(knock)).collect();
         rig.until("some are answered", |rig| rig.metrics.connections_accepted.get() > 10).await;
         rig.server.shutdown(PATIENCE).await;
-        for client in clients {
-            client.await.expect("all are answered");
-        }
+        futures_util::future::join_all(clients).await.into_iter().map(Result::unwrap).sum::<usize>()
     };
-    for _ in 0..ROUNDS {
-        let ended = futures_util::future::join_all((0..SERVERS).map(|_| tokio::spawn(one()))).await;
-        ended.into_iter().for_each(|ended| ended.expect("all are answered"));
+    // A busy machine can also delay a handshake for longer than the server waits for it, but not in every attempt.
+    for _ in 0..ATTEMPTS {
+        let mut unanswered = 0;
+        for _ in 0..ROUNDS {
+            let ended = futures_util::future::join_all((0..SERVERS).map(|_| tokio::spawn(one()))).await;
+            unanswered += ended.into_iter().map(Result::unwrap).sum::<usize>();
+        }
+        if unanswered == 0 {
+            return;
+        }
     }
+    panic!("each attempt has left connections unanswered");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use raftlet_disk::{create_durably, temporary, write_durably};
 use raftlet_entry::NodeId;
 
-const FILE: &str = "identity.json";
+pub const FILE: &str = "identity.json";
 const FORMAT: u32 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

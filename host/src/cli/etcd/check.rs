@@ -23,6 +23,7 @@ const REQUEST_BYTES_DEFAULT: usize = 3 << 19;
 const RESERVE: u64 = 16;
 /// How many keys are compared to recognize the source.
 const SAMPLE: i64 = 50;
+const PAGE: i64 = 10_000;
 
 /// Check whether a running etcd can be migrated into an etcd module, without changing either
 ///
@@ -36,6 +37,9 @@ pub struct CheckArgs {
     #[command(flatten)]
     pub module: ModuleArgs,
 }
+
+pub const UNRECOGNIZED: &str = "the source has compacted the module's revision, and no key shows that it is the etcd that the module \
+                                has copied; check the URL, and run `raftlet etcd mirror` without --cutover to copy it again";
 
 /// The source is not the cluster that the module has copied. Retrying can't help.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +59,14 @@ impl CheckArgs {
             return Ok(());
         }
         check_module(&mut target).await?;
-        check_same_source(&source, &mut target).await?;
+        check_distinct(&source, &mut target).await?;
+        if !check_same_source(&source, &mut target).await? {
+            complain(format_args!("warning: {UNRECOGNIZED}"));
+        }
+        if taken.importing {
+            // The module may have only a part of its last revision.
+            compare(&source, &mut target, taken.revision - 1).await?;
+        }
         let found = source.snapshot().await?.found;
         check_data(&found, &target).await?;
         say(format_args!("etcd {version} at {} has {}.", source.url, shown(&found)));
@@ -98,6 +109,16 @@ pub async fn check_module(target: &mut Target) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that the source isn't the module itself.
+pub async fn check_distinct(source: &Source, target: &mut Target) -> anyhow::Result<()> {
+    let one = RangeRequest { key: vec![0], ..RangeRequest::default() };
+    let (RangeResponse { header, .. }, there) = (target.ask(RANGE, &one).await?, source.header().await?);
+    // Modules from before feature level 4 share their cluster's ID.
+    let is_same = header.is_some_and(|here| (here.cluster_id, here.revision) == (there.cluster_id, there.revision));
+    ensure!(!is_same, "{} is the module at {} itself; give the URL of the old etcd", source.url, target.at());
+    Ok(())
+}
+
 /// Checks that the data of a snapshot fits the module.
 pub async fn check_data(found: &Found, target: &Target) -> anyhow::Result<()> {
     ensure!(
@@ -114,6 +135,9 @@ pub async fn check_data(found: &Found, target: &Target) -> anyhow::Result<()> {
              above 2 MiB the nodes' --body-bytes-max",
             HumanBytes(found.value_bytes_max as u64)
         ));
+    }
+    if found.revision <= 1 {
+        complain("warning: nothing has ever been written to the source; check that it is the right one");
     }
     if found.has_nospace_alarm {
         complain("note: the source has a NOSPACE alarm, which is not imported, because the module has its own quota");
@@ -141,27 +165,56 @@ pub fn check_quota(module: &ModuleStatus, bytes: u64) -> anyhow::Result<()> {
 }
 
 /// Checks that the source continues the history that the module has copied so far, if any. The cluster ID isn't enough: etcd
-/// derives it from its configuration, so one that has lost its data keeps it.
-pub async fn check_same_source(source: &Source, target: &mut Target) -> anyhow::Result<()> {
+/// derives it from its configuration, so one that has lost its data keeps it. Returns false if it is impossible to tell.
+pub async fn check_same_source(source: &Source, target: &mut Target) -> anyhow::Result<bool> {
     let taken = target.take(&Import::default()).await?;
     if !taken.importing || taken.revision <= 1 {
-        return Ok(());
+        return Ok(true);
     }
     let revision = taken.revision;
     check_identity(source, taken.source, revision).await?;
-    let sample = RangeRequest { limit: SAMPLE, ..all_keys(revision) };
-    // Without that revision, the source will be copied again.
-    let Some(there) = source.range(&sample).await? else { return Ok(()) };
+    let sample = |revision| RangeRequest { limit: SAMPLE, ..all_keys(revision) };
+    let then = source.range(&sample(revision)).await?;
+    let mut is_recognized = then.is_some();
+    let there = match then {
+        Some(there) => there,
+        None => source.range(&sample(0)).await?.unwrap_or_default(),
+    };
     // The module may have only a part of its last revision.
-    let is_complete = |kv: &&KeyValue| kv.mod_revision < revision;
-    for expected in there.kvs.iter().filter(is_complete) {
+    for expected in there.kvs.iter().filter(|kv| kv.create_revision < revision) {
         let one = RangeRequest { key: expected.key.clone(), ..RangeRequest::default() };
         let RangeResponse { kvs, .. } = target.ask(RANGE, &one).await?;
+        let is_same = |here: &KeyValue| {
+            here == expected || expected.mod_revision >= revision && here.create_revision == expected.create_revision
+        };
         let reason =
             || format!("its key {} differs at revision {revision}", listed(std::slice::from_ref(&expected.key)));
-        ensure!(kvs.first() == Some(expected), WrongSource { url: source.url.to_string(), reason: reason() });
+        ensure!(kvs.first().is_some_and(is_same), WrongSource { url: source.url.to_string(), reason: reason() });
+        is_recognized = true;
     }
-    Ok(())
+    Ok(is_recognized)
+}
+
+/// Compares all keys on both sides at a revision. Revisions are preserved, so equal revisions imply equal values. Returns false
+/// if the source doesn't have that revision.
+pub async fn compare(source: &Source, target: &mut Target, revision: i64) -> anyhow::Result<bool> {
+    if revision < 1 {
+        return Ok(false);
+    }
+    let mut page = RangeRequest { keys_only: true, limit: PAGE, ..all_keys(revision) };
+    loop {
+        let Some(mut there) = source.range(&page).await? else { return Ok(false) };
+        let mut here: RangeResponse = target.ask(RANGE, &page).await?;
+        // Only older versions of etcd include the lease when they are asked for keys.
+        there.kvs.iter_mut().chain(&mut here.kvs).for_each(|kv| kv.lease = 0);
+        if there.kvs != here.kvs {
+            let same = there.kvs.iter().zip(&here.kvs).take_while(|(there, here)| there == here).count();
+            let key = [there.kvs.get(same), here.kvs.get(same)].into_iter().flatten().map(|kv| kv.key.clone()).min();
+            bail!("the key {} differs from the source's at revision {revision}; check the URL", listed(key.as_slice()));
+        }
+        let Some(last) = here.kvs.last().filter(|_| here.more || there.more) else { return Ok(true) };
+        page.key = [&last.key[..], &[0]].concat();
+    }
 }
 
 /// Returns the source's revision, if it has this ID (unless that is 0) and at least this revision.

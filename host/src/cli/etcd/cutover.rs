@@ -7,15 +7,14 @@ use anyhow::{Context as _, bail, ensure};
 use raftlet_etcd::messages::{AuthStatus, Import, Lease, Leases, Names, RangeRequest, RangeResponse, Step, Taken};
 use tokio::time::sleep;
 
-use super::check::{check_quota, check_unchanged};
+use super::check::{check_quota, check_unchanged, compare};
 use super::mirror::Mirror;
 use super::source::{AUTH_STATUS, LEASES, RANGE, ROLES, Source, USERS, all_keys};
-use super::writers::{Observer, listed, still_written};
+use super::writers::{Observer, still_written};
 use crate::cli::out::{counted, say};
 
 /// Attempts to find a moment in which no lease expires.
 const ATTEMPTS: u32 = 100;
-const PAGE: i64 = 10_000;
 /// How long the source is observed after the module was opened.
 const OBSERVED_AFTERWARDS: Duration = Duration::from_secs(2);
 
@@ -26,7 +25,8 @@ impl Mirror {
         let mut observer = Observer::begin(source).await?;
         self.catch_up(source).await?;
         // Before leases and users are changed to match the source, which may be the wrong one.
-        self.compare(source).await?;
+        let has_compared = compare(source, &mut self.target, self.revision).await?;
+        ensure!(has_compared, "the source was compacted meanwhile; run --cutover again");
         self.follow_compaction(source).await?;
         observer.wait_until_quiet(source, quiet_period).await?;
         self.sync_users(source).await?;
@@ -97,27 +97,5 @@ impl Mirror {
         }
         let auth = source.snapshot().await?.auth()?;
         self.send(&Import { auth: Some(auth), ..Import::default() }).await
-    }
-
-    /// Compares the keys on both sides at the module's revision. Revisions are preserved, so equal revisions imply equal values.
-    async fn compare(&mut self, source: &Source) -> anyhow::Result<()> {
-        let mut page = RangeRequest { keys_only: true, limit: PAGE, ..all_keys(self.revision) };
-        loop {
-            let there =
-                source.range(&page).await?.context("the source was compacted meanwhile; run --cutover again")?;
-            let here: RangeResponse = self.target.ask(RANGE, &page).await?;
-            if there.kvs != here.kvs {
-                let same = there.kvs.iter().zip(&here.kvs).take_while(|(there, here)| there == here).count();
-                let key =
-                    [there.kvs.get(same), here.kvs.get(same)].into_iter().flatten().map(|kv| kv.key.clone()).min();
-                bail!(
-                    "the key {} differs from the source's at revision {}; check the URL",
-                    listed(key.as_slice()),
-                    self.revision
-                );
-            }
-            let Some(last) = here.kvs.last().filter(|_| here.more || there.more) else { return Ok(()) };
-            page.key = [&last.key[..], &[0]].concat();
-        }
     }
 }

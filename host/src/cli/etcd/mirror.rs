@@ -13,7 +13,8 @@ use raftlet_etcd::messages::{Change, Event, Import, WatchResponse};
 use tokio::time::{sleep, timeout};
 
 use super::check::{
-    WrongSource, check_data, check_module, check_quota, check_same_source, check_source, check_unchanged,
+    UNRECOGNIZED, WrongSource, check_data, check_distinct, check_module, check_quota, check_same_source, check_source,
+    check_unchanged,
 };
 use super::source::{Source, SourceArgs};
 use super::target::{StoreFull, Target};
@@ -23,8 +24,8 @@ use crate::cli::out::{complain, say};
 
 /// Continuously copy a running etcd into an empty etcd module, for a live migration
 ///
-/// It begins with the checks of `raftlet etcd check`. The module rejects client requests until the cutover. You can interrupt the command at any time; it resumes where it
-/// stopped. To cut over, stop all writers to the source cluster and run the command again with --cutover.
+/// It begins with the checks of `raftlet etcd check`. The module rejects client requests until the cutover. You can
+/// interrupt the command at any time; it resumes where it stopped. To cut over, stop all writers to the source cluster and run the command again with --cutover.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  raftlet etcd mirror https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key\n  raftlet etcd mirror http://10.0.0.1:2379 --cutover"
@@ -58,7 +59,7 @@ impl MirrorArgs {
         let target = Target::new(module);
         let mut mirror = Mirror { target, revision: 0, compacted: 0, known: HashSet::new(), events_stream: None };
         let done = async {
-            mirror.begin(&source).await?;
+            mirror.begin(&source, cutover).await?;
             if cutover { mirror.cut_over(&source, quiet_period).await } else { mirror.follow(source, &from).await }
         };
         let done = done.await;
@@ -85,7 +86,7 @@ struct Opened;
 
 impl Mirror {
     /// Runs the preflight checks. Then resumes at the module's revision, or starts with a snapshot of the source.
-    async fn begin(&mut self, source: &Source) -> anyhow::Result<()> {
+    async fn begin(&mut self, source: &Source, is_cutover: bool) -> anyhow::Result<()> {
         check_source(source).await?;
         let taken = self.target.take(&Import::default()).await?;
         if let Err(error) = check_module(&mut self.target).await {
@@ -94,9 +95,10 @@ impl Mirror {
             bail!("{error:#}\n{}", since.unwrap_or_else(|why| format!("{why:#}")));
         }
         if !taken.importing || taken.revision <= 1 {
+            check_distinct(source, &mut self.target).await?;
             return self.copy(source).await;
         }
-        check_same_source(source, &mut self.target).await?;
+        ensure!(check_same_source(source, &mut self.target).await? || !is_cutover, UNRECOGNIZED);
         self.revision = taken.revision;
         self.target.status().await.map_or(Ok(()), |module| check_quota(&module, module.bytes))
     }

@@ -33,6 +33,12 @@ pub async fn written_keys(source: &Source, mut from: i64, to: i64) -> anyhow::Re
             bail!("{} has changed since revision {from}, and no longer has the history that shows how", source.url);
         };
         for Event { kind, kv, prev_kv } in response.events {
+            if kind == 1 && prev_kv.is_none() {
+                bail!(
+                    "{} has deleted a key since revision {from}, and no longer has the history that shows whether its lease had expired",
+                    source.url
+                );
+            }
             let (kv, lease) = (kv.unwrap_or_default(), prev_kv.map_or(0, |before| before.lease));
             from = kv.mod_revision;
             let has_expired = kind == 1 && lease != 0 && source.lease_time(lease).await?.granted <= 0;
@@ -94,7 +100,7 @@ impl Observer {
     async fn check_leases(&self, source: &Source) -> anyhow::Result<()> {
         for (id, before, read) in &self.leases {
             let expected = before - read.elapsed().as_secs() as i64;
-            if source.lease_time(*id).await?.left > expected.max(0) + TTL_TOLERANCE_SECONDS {
+            if source.lease_time(*id).await?.left > (expected + TTL_TOLERANCE_SECONDS).max(0) {
                 bail!(
                     "a client of {} still renews the lease {id:x}; `etcdctl lease timetolive {id:x} --keys` shows its keys. Stop \
                      all clients, and run --cutover again",

@@ -15,9 +15,11 @@ use serde_json::Value;
 use super::{ask, revoking};
 use crate::backup::{self, BackupDir, Readable, readable};
 use crate::cli::local::{AdminArgs, Interrupted};
+use crate::cli::out::complain;
 use crate::cli::progress::Progress;
 use crate::cli::snapshot::BackupArgs;
 use crate::cli::sources::ValueSources;
+use crate::restore::COUNTERS_GO_BACK;
 
 /// Replace one module's data with a backup of that module
 ///
@@ -118,6 +120,13 @@ async fn upload(node: &AdminArgs, target: &str, backup: Bytes) -> anyhow::Result
     if let Some(why) = last["error"].as_str() {
         bail!("{}", one_line(why));
     }
+    if let Some(result) = last.get_mut("result") {
+        return Ok(result.take());
+    }
     // A node of 0.3.0 sends only the result.
-    Ok(last.get_mut("result").map(Value::take).unwrap_or(last))
+    complain(format_args!(
+        "warning: the module was not told about the restore, because the node is older than 0.4.0. {COUNTERS_GO_BACK}. To \
+         prevent that, upgrade the cluster and the module, and restore again"
+    ));
+    Ok(last)
 }

@@ -15,8 +15,8 @@ use crate::module::shared_bytes::shared;
 use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::{
-    Activation, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Mount, Mounts, Removal, RestoreOrder,
-    ScheduleChange, Step, TokenChange, TrackOrder,
+    Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Mount, Mounts, Removal,
+    RestoreOrder, ScheduleChange, Step, TokenChange, TrackOrder,
 };
 
 /// What remains to be done for an entry.
@@ -78,6 +78,7 @@ impl Router<'_> {
             Kind::MigrateModule => self.migrate(bytes),
             Kind::RemoveModule => self.remove(bytes),
             Kind::RestoreModule => self.restore(header.id, bytes),
+            Kind::Recovery => self.recover(),
             Kind::ChangeData => self.change_data(bytes),
             Kind::TrackWrites => self.track_writes(bytes),
             Kind::ChangeTokens => self.change_tokens(bytes),
@@ -172,6 +173,13 @@ impl Router<'_> {
         match RestoreOrder::read(bytes) {
             Some(order) => _ = self.assign(&order.path.clone(), Task::Restore(Box::new(order), backup)),
             None => self.reject("the log entry is not a valid restore request".into()),
+        }
+    }
+
+    fn recover(&mut self) {
+        if self.routed.now.has(Feature::Lifecycle) {
+            self.cluster.first_command += COMMANDS_SKIPPED;
+            self.routed.tasks.extend((0..self.mounts.len()).map(|at| (at, Task::Recover)));
         }
     }
 

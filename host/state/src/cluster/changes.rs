@@ -37,7 +37,7 @@ pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
         Kind::RestoreModule => RestoreOrder::read(bytes).map(|order| order.path),
         // A higher command number outdates the bound in a removal, as that of a restore does.
         Kind::ChangeData => DataOrder::head(bytes).filter(|(_, next_command)| *next_command > 0).map(|(path, _)| path),
-        Kind::Upgrade => Some(ROOT.into()),
+        Kind::Upgrade | Kind::Recovery => Some(ROOT.into()),
         Kind::ChangeTokens => matches!(TokenChange::read(bytes)?, TokenChange::Revoke(_)).then(|| ROOT.into()),
         Kind::Batch
         | Kind::ModuleChunk

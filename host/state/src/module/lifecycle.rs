@@ -74,6 +74,15 @@ impl Mount {
         Ok(self.module.program.before_restore(&self.step_context(now, u64::MAX), store)?.0.unwrap_or_default())
     }
 
+    /// After a loss of quorum, the data is like that of a backup: clients may have seen later writes.
+    pub(super) fn recover(&mut self, now: &EntryContext, effects: &mut Effects) -> Result<(), LocalFault> {
+        self.first_command = command_number_after_restore(self.first_command, now.time_ms);
+        if let Err(why) = self.notify(now, Notice::Restored { live: &[] }, effects)? {
+            tracing::error!("the module failed when it was told about the recovery, so it may reuse numbers: {why}");
+        }
+        Ok(())
+    }
+
     /// Passes a notice to the module, if it has the export. The inner error is the module's, after which nothing has changed.
     pub(crate) fn notify(
         &mut self,

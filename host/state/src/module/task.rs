@@ -38,6 +38,8 @@ pub(crate) enum Task {
     DropFailed(Place),
     /// Replace the data with that of the backup in these chunks.
     Restore(Box<RestoreOrder>, Vec<Bytes>),
+    /// Move counters beyond those of writes that a recovery has lost.
+    Recover,
     ChangeData(Box<DataOrder>),
     /// See [`crate::TrackOrder`].
     TrackWrites {
@@ -208,6 +210,7 @@ impl Mount {
                 return self.run_selected(now, batch, commands, tools, effects).map(Some);
             }
             Task::Tick => return tools.quiet_on_replay(now, || self.tick(now, tools, effects)).map(|()| None),
+            Task::Recover => return self.recover(now, effects).map(|()| None),
             Task::Migrate { steps } => return self.continue_migration(now, *steps, effects).map(|()| None),
             Task::Upgrade(engine, level) => return self.upgrade(now, (engine, *level), tools, effects).map(|()| None),
             Task::ChangeData(order) => match self.change_data(now, order, effects)?.into_iter().next() {

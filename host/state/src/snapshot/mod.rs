@@ -384,15 +384,25 @@ pub struct Notified {
     pub unaware: Vec<(String, Option<String>)>,
 }
 
-/// Tells the modules in a snapshot file that their cluster was restored. Loads the whole state into memory.
-pub fn notify_restored(path: &Path, compiler: Arc<dyn Compiler>) -> Result<Notified, SnapshotError> {
+/// Tells the modules in a snapshot file that their cluster was restored. Loads the whole state into memory. First the
+/// module at `/` checks its settings with these names; the inner error is its rejection.
+pub fn notify_restored(
+    path: &Path,
+    compiler: Arc<dyn Compiler>,
+    settings: &[&str],
+) -> Result<Result<Notified, String>, SnapshotError> {
     let loaded = load(path)?;
     let paths: Vec<String> = loaded.header.mounts.iter().map(|mount| mount.activation.path.clone()).collect();
     if !loaded.code.values().any(|code| compiler.declared(code).has_restore) {
-        return Ok(Notified { summary: None, unaware: paths.into_iter().map(|at| (at, None)).collect() });
+        return Ok(Ok(Notified { summary: None, unaware: paths.into_iter().map(|at| (at, None)).collect() }));
     }
     let state = restore(&*compiler, loaded, &crate::Mounts::default()).map_err(local(path))?;
     let (mut replica, mut unaware) = (Replica::of(state, compiler, Default::default()), Vec::new());
+    if let Some(root) = replica.state.mount(crate::ROOT)
+        && let Err(why) = crate::check_settings(&*root.module.program, settings, replica.state.level)
+    {
+        return Ok(Err(why));
+    }
     for at in paths {
         if replica.state.mount(&at).is_some_and(|mount| !mount.module.program.description().has_restore) {
             unaware.push((at, None));
@@ -400,7 +410,7 @@ pub fn notify_restored(path: &Path, compiler: Arc<dyn Compiler>) -> Result<Notif
             unaware.push((at, Some(why)));
         }
     }
-    Ok(Notified { summary: Some(replace(path, &replica.state())?), unaware })
+    Ok(Ok(Notified { summary: Some(replace(path, &replica.state())?), unaware }))
 }
 
 fn local(path: &Path) -> impl Fn(LocalFault) -> SnapshotError {

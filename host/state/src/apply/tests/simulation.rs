@@ -283,6 +283,7 @@ impl Proposers {
                 log.append(Kind::RestoreModule, order.to_bytes())
             }
             18 => log.upgrade(rng.u32(1..=LEVEL)),
+            20 if rng.u8(..4) == 0 => log.append(Kind::Recovery, Bytes::new()),
             19..21 => log.elect(),
             21 => {
                 let caller = Caller::new(&log.len().to_string(), Access::Read, "/").unwrap();
