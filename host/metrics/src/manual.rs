@@ -12,7 +12,10 @@ const MARKER: &str = "<!-- The rest of this page is generated from the descripti
 
 /// The sections of the page, with the prefixes of their metrics after `raftlet_`. The first match is used.
 const SECTIONS: [(&str, &[&str]); 8] = [
-    ("Health", &["ready", "is_leader", "term", "applied_index", "quarantined", "held", "audit", "log_lines"]),
+    (
+        "Health",
+        &["ready", "is_leader", "term", "applied_index", "quarantined", "held", "audit", "log_lines", "schedule_"],
+    ),
     ("Client requests", &["http_", "read", "replays", "replies_", "unread_", "commands_"]),
     ("Write path", &["queue_", "batch", "bulk_", "commit_", "fsync_", "guest_", "apply_"]),
     ("Modules", &["store_", "idempotency_", "module_"]),
