@@ -118,7 +118,7 @@ impl Mirror {
     /// Mirrors, and reconnects, until an error occurs that a retry can't fix.
     async fn follow(&mut self, mut source: Source, from: &SourceArgs) -> anyhow::Result<()> {
         say(format_args!(
-            "Mirroring {} into the module at {}, from revision {}.",
+            "Mirroring {} into the module at {}, which follows it from revision {}.",
             from.url,
             self.target.at(),
             self.revision
