@@ -78,7 +78,7 @@ pub fn render(setup: &Setup, scenarios: &[Scenario], results: &Results, rounds: 
     write!(text, "{setup}{METHOD}")?;
     writeln!(
         text,
-        "- Results are medians of {rounds} interleaved rounds unless a table says otherwise. Single measurements differed from their\n  \
+        "- Interleaved rounds: {rounds}, unless a table says otherwise. Results are medians. Single measurements differed from their\n  \
          median by up to {:.0}%, so compare figures only within a table.",
         spread(results) * 100.0
     )?;
