@@ -172,7 +172,11 @@ pub fn missing(method: &str) -> Failure {
         "/etcdserverpb.Cluster/MemberUpdate" => "start the node with its new address",
         _ => {
             let (service, name) = method.trim_start_matches('/').split_once('/').unwrap_or((method, ""));
-            let text = format!("unknown method {name} for service {service}");
+            let text = match method.split_once("/v3/").filter(|(prefix, _)| !prefix.is_empty()) {
+                // The JSON gateway of an instance that was removed, whose path now belongs to this one.
+                Some((prefix, _)) => format!("no etcd module is deployed at {prefix}"),
+                None => format!("unknown method {name} for service {service}"),
+            };
             return Failure { code: UNIMPLEMENTED, text: text.into() };
         }
     };

@@ -4,7 +4,8 @@
 //! issued, and everything before it counts as compacted, as after `etcdutl snapshot restore --bump-revision
 //! --mark-compacted`. Watches end with the error that makes their clients list the keys again.
 
-use raftlet_machine::guest::{Context, Restore, Store, StoreView};
+use prost::Message as _;
+use raftlet_machine::guest::{Context, Level, Restore, Store, StoreView, log};
 
 use crate::auth::{Caller, users};
 use crate::history::Meta;
@@ -21,18 +22,25 @@ pub fn create(ctx: &Context, store: &mut Store) {
     Meta::write_down(store);
 }
 
-/// The revision and the ID of the instance whose data is about to be replaced.
+/// The revision and the ID of the instance whose data is about to be replaced, and its users if it has authentication.
 pub fn before_restore(store: &StoreView) -> Vec<u8> {
-    let Meta { revision, restored, cluster_id, .. } = Meta::load(store);
-    [revision.max(restored).to_le_bytes(), cluster_id.to_le_bytes()].concat()
+    let Meta { revision, restored, cluster_id, auth, .. } = Meta::load(store);
+    let users = if auth { users::export(store).encode_to_vec() } else { Vec::new() };
+    [&revision.max(restored).to_le_bytes()[..], &cluster_id.to_le_bytes(), &users].concat()
 }
 
 pub fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
     let mut kv = Kv::new(ctx, store, &Caller::Free);
     let mut live_revision = 0;
-    if let [revision, cluster_id] = restore.live.as_chunks().0 {
+    if let [revision, cluster_id, ..] = restore.live.as_chunks().0 {
         // The ID belongs to the endpoint, so that a copy at another path has another one.
         (live_revision, kv.meta.cluster_id) = (i64::from_le_bytes(*revision), u64::from_le_bytes(*cluster_id));
+        let users = pb::ImportAuth::decode(&restore.live[16..]).unwrap_or_default();
+        // Otherwise the restore would give every client access to all keys.
+        if users.enabled && !kv.meta.auth {
+            kv.replace_users(users);
+            log(Level::Warn, "the backup has authentication disabled, so the present users and roles were kept");
+        }
     }
     let (floor, in_backup) = (restore.counter_floor as i64, kv.meta.revision.max(kv.meta.restored));
     let bound = if in_backup < floor { floor } else { in_backup + REVISIONS_SKIPPED };

@@ -41,6 +41,13 @@ pub fn names(store: &StoreView, table: u8) -> Vec<String> {
     }
 }
 
+/// All users and roles of an instance that has authentication enabled.
+pub fn export(store: &StoreView) -> pb::ImportAuth {
+    let users = names(store, b'u').iter().filter_map(|name| load_user(store, name)).collect();
+    let roles = names(store, b'r').iter().filter_map(|name| load_role(store, name)).collect();
+    pb::ImportAuth { enabled: true, revision: revision(store), users, roles }
+}
+
 impl Kv<'_> {
     pub(crate) fn auth_enable(&mut self) -> Plain {
         self.caller.must_be_admin()?;

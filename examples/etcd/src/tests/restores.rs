@@ -117,3 +117,20 @@ fn a_restore_frees_the_history_renews_leases_and_raises_the_auth_revision() {
     let status: pb::AuthStatusResponse = ask(&mut host, "/etcdserverpb.Auth/AuthStatus", &pb::Empty {}).unwrap();
     assert_eq!(status.auth_revision, 100_000_000);
 }
+
+#[test]
+fn a_restore_never_disables_authentication() {
+    use super::users::{authenticate, put_with, with_users};
+    let mut open = Host::default();
+    put_with(&mut open, "x", "").unwrap();
+    let mut host = with_users();
+    let with_authentication = host.backup();
+    host.restore(&open.backup());
+    assert_eq!(put_with(&mut host, "x", ""), Err("etcdserver: user name is empty".into()));
+    let [root, ann] = ["root", "ann"].map(|name| authenticate(&mut host, name));
+    assert_eq!(put_with(&mut host, "token", &ann), Err("etcdserver: permission denied".into()));
+    assert_eq!(put_with(&mut host, "token", &root), Ok(()));
+
+    open.restore(&with_authentication);
+    assert!(put_with(&mut open, "x", "").is_err());
+}
