@@ -25,6 +25,9 @@ const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Looks up the caller that a credential belongs to.
 type Lookup = Box<dyn Fn(&Credential) -> Option<Caller> + Send + Sync>;
 
+/// Tells whether a token with this credential was revoked.
+type Revocations = Box<dyn Fn(&Credential) -> bool + Send + Sync>;
+
 /// A port's TLS configuration and its way to identify callers. The default admits everybody, without TLS.
 #[derive(Default)]
 pub struct Authenticator {
@@ -33,6 +36,7 @@ pub struct Authenticator {
     /// Anonymous callers are rejected, except by public modules.
     requires_credentials: bool,
     known: Option<Lookup>,
+    was_revoked: Option<Revocations>,
     failures: Failures,
 }
 
@@ -88,8 +92,14 @@ impl Authenticator {
             certificates,
             requires_credentials,
             known: Some(Box::new(known)),
+            was_revoked: None,
             failures: Failures::default(),
         }
+    }
+
+    /// Keeps a certificate whose own token was revoked from using a token for any name.
+    pub fn with_revocations(self, was_revoked: impl Fn(&Credential) -> bool + Send + Sync + 'static) -> Authenticator {
+        Authenticator { was_revoked: Some(Box::new(was_revoked)), ..self }
     }
 
     /// Identifies the sender of a request. If `is_public`, a sender without a valid credential is admitted anonymously.
@@ -148,8 +158,16 @@ impl Authenticator {
     }
 
     /// The most specific token that matches the certificate.
-    fn identify_certificate(&self, presented: &Presented) -> Option<Arc<Known>> {
+    fn token_of(&self, presented: &Presented) -> Option<Known> {
         let known = presented.credentials.iter().find_map(|credential| self.identify(*credential))?;
+        let mut own = presented.credentials.iter().filter(|credential| presented.own_name(credential).is_none());
+        let is_barred = presented.own_name(&known.credential).is_some()
+            && self.was_revoked.as_ref().is_some_and(|was_revoked| own.any(was_revoked));
+        (!is_barred).then_some(known)
+    }
+
+    fn identify_certificate(&self, presented: &Presented) -> Option<Arc<Known>> {
+        let known = self.token_of(presented)?;
         self.certificates.as_ref()?.clients.note_use(presented, known.credential, &known.caller);
         let renamed =
             presented.own_name(&known.credential).map(|name| Caller { name: name.into(), ..known.caller.clone() });
@@ -159,7 +177,7 @@ impl Authenticator {
     /// The scope of a caller that its client certificate identifies.
     pub(super) fn scope_of_certificate(&self, headers: &HeaderMap, peer: &Peer) -> Option<Scope> {
         let presented = peer.certificate.as_deref().filter(|_| token(headers).is_none())?;
-        presented.credentials.iter().find_map(|credential| self.caller(credential)).map(|caller| caller.path)
+        self.token_of(presented).map(|known| known.caller.path)
     }
 
     fn caller(&self, credential: &Credential) -> Option<Caller> {

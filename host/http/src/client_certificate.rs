@@ -5,7 +5,8 @@
 //! 1. the certificate itself (pinned), whoever signed it;
 //! 2. its name under one issuer, from the CA that signed it up to the root;
 //! 3. its name under any CA in `--client-ca`;
-//! 4. any name under one issuer. The caller then has the certificate's name instead of the token's.
+//! 4. any name under one issuer. The caller then has the certificate's name instead of the token's. This doesn't apply to
+//!    a certificate whose own token was revoked, or revoking would grant access.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -183,10 +184,9 @@ impl ClientCertificates {
             CertificateMatch::Issued(_, issuer) if !keys.contains(issuer) => Ok(Some(
                 "the issuer is not in this node's --client-ca; the token works only if the issuer, or a CA above it, is there",
             )),
-            CertificateMatch::Issued(name, _) if name == ANY_NAME => Ok(Some(
-                "every certificate of this CA that has no token of its own gets this access, also after its token is revoked; \
-                 don't use this CA for other tenants",
-            )),
+            CertificateMatch::Issued(name, _) if name == ANY_NAME => {
+                Ok(Some("every certificate of this CA gets this access, unless it has or had a token of its own"))
+            }
             _ => Ok(None),
         }
     }

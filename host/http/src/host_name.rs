@@ -99,8 +99,11 @@ pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Resul
     }
     let Some(scope) = app.authenticator.scope_of_certificate(&parts.headers, peer) else { return Ok(()) };
     let (module, below) = (scope.module(), format!("{}{path}", scope.module()));
-    let is_listed =
-        app.api.prefix(&below).is_some_and(|prefix| prefix == module) && !app.api.methods(&below).is_empty();
+    let is_deployed = app.api.prefix(&below).is_some_and(|prefix| prefix == module);
+    if !is_deployed && !scope.is_prefix() && module != "/" && path.starts_with("/etcdserverpb.") {
+        return Err(Problem::not_allowed(format!("this certificate is for {module}, where no module is deployed")));
+    }
+    let is_listed = is_deployed && !app.api.methods(&below).is_empty();
     let is_etcd = || app.api.methods(&format!("{module}/etcdserverpb.KV/Range")).contains("POST");
     if is_listed && is_etcd() && !scope.is_prefix() { prepend(parts, module) } else { Ok(()) }
 }

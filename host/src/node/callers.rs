@@ -49,7 +49,8 @@ impl Callers {
         let certificates = certificates(&self.config, address, of_modules)?;
         let certificates = certificates.map(|certificates| certificates.with_clients(self.clients.clone()));
         let authenticator = Authenticator::new(certificates, is_guarded, move |shown| callers.authenticate(shown));
-        Ok(Arc::new(authenticator))
+        let view = self.group.view.clone();
+        Ok(Arc::new(authenticator.with_revocations(move |shown| view.borrow().was_revoked(shown))))
     }
 
     fn authenticate(&self, credential: &Credential) -> Option<Caller> {

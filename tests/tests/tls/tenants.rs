@@ -12,6 +12,11 @@ impl Node<'_> {
     }
 }
 
+fn operator(node: &Node<'_>) -> String {
+    let created = node.must("token create --name operator2 --role admin").stdout;
+    created.split_whitespace().find(|word| word.starts_with("raftlet_")).expect("a token").into()
+}
+
 /// The calls with which Kamaji provisions a control plane.
 #[test]
 fn every_certificate_of_a_trusted_ca_is_an_etcd_user_of_one_tenant() {
@@ -59,6 +64,32 @@ fn every_certificate_of_a_trusted_ca_is_an_etcd_user_of_one_tenant() {
     let keys = |at: usize| modules[at]["keys"].as_u64().expect("a number");
     assert!(keys(1) > keys(0) && keys(0) == keys(2), "only the tenant has data: {modules}");
 
+    // Revoking a certificate's own token grants it nothing.
+    let own = "token create --role write --path /other --certificate-name default_a --certificate-issuer ca.pem --name";
+    for _ in 0..2 {
+        node.must(&format!("{own} a"));
+        assert!(
+            node.raftlet(&format!("{own} again")).stderr.contains("the token \"a\" is already for this certificate")
+        );
+        assert_eq!(node.put("a", &[]), 0);
+        node.must("token revoke a");
+        assert_eq!(["a", "root"].map(|client| node.put(client, &[])), [UNAUTHENTICATED, 0]);
+    }
+
+    let metrics = text(
+        &node
+            .curl("node", 1, "/_/metrics")
+            .args(["--user", &format!(":{}", operator(&node))])
+            .output()
+            .expect("curl starts"),
+    );
+    let expiry =
+        metrics.lines().find_map(|line| line.strip_prefix("raftlet_tls_certificate_expiry_timestamp_seconds "));
+    assert!(expiry.is_some_and(|seconds| seconds.len() >= 10), "{metrics}");
+
+    node.must("module remove --at /kamaji");
+    let removed = text(&node.grpc("root", "KV/Put", b"").output().expect("curl starts"));
+    assert!(removed.contains("for /kamaji, where no module is deployed"), "{removed}");
     node.must("token revoke kamaji");
-    assert_eq!(node.put("a", &[]), UNAUTHENTICATED);
+    assert_eq!(node.put("root", &[]), UNAUTHENTICATED);
 }

@@ -42,7 +42,7 @@ pub struct ClusterState {
     pub changes: Changes,
     pub uploads: Uploads,
     pub tokens: Tokens,
-    /// The ids of revoked invitations, with their expiry in milliseconds since the Unix epoch.
+    /// The ids of revoked invitations and tokens, and until when they are kept, in milliseconds since the Unix epoch.
     pub revoked: Arc<BTreeMap<u64, u64>>,
     /// Whether scheduled requests are paused until an operator resumes them.
     pub is_paused: bool,

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftlet_program::{Caller, Credential};
+use raftlet_program::{Caller, Credential, Feature};
 use serde::{Deserialize, Serialize};
 
-use crate::Change;
+use crate::{Change, ClusterState};
 
 const TOKENS_MAX: usize = 10_000;
+/// How long a revoked token is remembered: ten years, which few certificates outlive.
+const REVOKED_KEPT_MS: u64 = 3_653 * 24 * 3_600_000;
 
 /// All tokens, by the hash of their credential. Cloning is cheap.
 pub type Tokens = Arc<BTreeMap<Credential, Token>>;
@@ -61,7 +63,7 @@ impl TokenChange {
         self,
         tokens: &mut Tokens,
         revoked: &mut Arc<BTreeMap<u64, u64>>,
-        now_ms: u64,
+        (now_ms, level): (u64, u32),
     ) -> Result<Change, String> {
         let what = match self {
             TokenChange::Create(credential, caller) => {
@@ -87,6 +89,9 @@ impl TokenChange {
                 let credential =
                     *credential.ok_or_else(|| format!("there is no token {name:?}; see `raftlet token list`"))?.0;
                 Arc::make_mut(tokens).remove(&credential);
+                if Feature::CertificateIssuers.is_enabled_at(level) {
+                    remember(revoked, revocation_id(&credential), now_ms.saturating_add(REVOKED_KEPT_MS), now_ms);
+                }
                 format!("the token {name:?} is revoked")
             }
             TokenChange::Used(uses) => {
@@ -98,16 +103,35 @@ impl TokenChange {
                 "tokens were used".into()
             }
             TokenChange::RevokeInvitation(id, expires_ms) => {
-                let revoked = Arc::make_mut(revoked);
-                revoked.retain(|_, expires_ms| *expires_ms >= now_ms);
-                revoked.insert(id, expires_ms);
+                remember(revoked, id, expires_ms, now_ms);
                 "the invitation is revoked".into()
             }
             TokenChange::CreateInGroups(credential, caller, groups) => {
-                return TokenChange::Create(credential, Caller { groups, ..caller }).apply(tokens, revoked, now_ms);
+                return TokenChange::Create(credential, Caller { groups, ..caller }).apply(
+                    tokens,
+                    revoked,
+                    (now_ms, level),
+                );
             }
         };
         Ok(Change { what, keys_migrated: 0 })
+    }
+}
+
+fn remember(revoked: &mut Arc<BTreeMap<u64, u64>>, id: u64, expires_ms: u64, now_ms: u64) {
+    let revoked = Arc::make_mut(revoked);
+    revoked.retain(|_, expires_ms| *expires_ms >= now_ms);
+    revoked.insert(id, expires_ms);
+}
+
+fn revocation_id(credential: &Credential) -> u64 {
+    u64::from_le_bytes(*credential.first_chunk().expect("it has 32 bytes"))
+}
+
+impl ClusterState {
+    /// Whether a token with this credential was ever revoked at feature level 4 or higher.
+    pub fn was_revoked(&self, credential: &Credential) -> bool {
+        self.revoked.contains_key(&revocation_id(credential))
     }
 }
 
@@ -122,17 +146,17 @@ mod tests {
         let (mut tokens, mut revoked) = (Tokens::default(), Arc::default());
         let caller = |name: &str| Caller::new(name, Access::Read, "/").unwrap();
         let create = |name: &str, credential| TokenChange::Create([credential; 32], caller(name));
-        create("a", 1).apply(&mut tokens, &mut revoked, 5).unwrap();
-        assert!(create("a", 2).apply(&mut tokens, &mut revoked, 5).unwrap_err().contains("already"));
-        assert!(create("b", 1).apply(&mut tokens, &mut revoked, 5).is_err());
-        TokenChange::Used(vec![([1; 32], 9), ([3; 32], 9)]).apply(&mut tokens, &mut revoked, 10).unwrap();
-        TokenChange::Used(vec![([1; 32], 7)]).apply(&mut tokens, &mut revoked, 10).unwrap();
+        create("a", 1).apply(&mut tokens, &mut revoked, (5, 3)).unwrap();
+        assert!(create("a", 2).apply(&mut tokens, &mut revoked, (5, 3)).unwrap_err().contains("already"));
+        assert!(create("b", 1).apply(&mut tokens, &mut revoked, (5, 3)).is_err());
+        TokenChange::Used(vec![([1; 32], 9), ([3; 32], 9)]).apply(&mut tokens, &mut revoked, (10, 3)).unwrap();
+        TokenChange::Used(vec![([1; 32], 7)]).apply(&mut tokens, &mut revoked, (10, 3)).unwrap();
         assert_eq!(tokens[&[1; 32]], Token { caller: caller("a"), created_ms: 5, used_ms: Some(9) });
-        assert!(TokenChange::Revoke("b".into()).apply(&mut tokens, &mut revoked, 10).is_err());
-        TokenChange::Revoke("a".into()).apply(&mut tokens, &mut revoked, 10).unwrap();
+        assert!(TokenChange::Revoke("b".into()).apply(&mut tokens, &mut revoked, (10, 3)).is_err());
+        TokenChange::Revoke("a".into()).apply(&mut tokens, &mut revoked, (10, 3)).unwrap();
         assert!(tokens.is_empty());
-        TokenChange::RevokeInvitation(1, 20).apply(&mut tokens, &mut revoked, 10).unwrap();
-        TokenChange::RevokeInvitation(2, 50).apply(&mut tokens, &mut revoked, 30).unwrap();
+        TokenChange::RevokeInvitation(1, 20).apply(&mut tokens, &mut revoked, (10, 3)).unwrap();
+        TokenChange::RevokeInvitation(2, 50).apply(&mut tokens, &mut revoked, (30, 3)).unwrap();
         assert_eq!(*revoked, BTreeMap::from([(2, 50)]), "the first has ended by itself");
         let change = create("a", 1);
         assert_eq!(TokenChange::read(&change.to_bytes()), Some(change));
@@ -146,7 +170,7 @@ mod tests {
         let in_groups = caller.clone().in_groups(["staff".into()].into()).unwrap();
         assert_eq!(TokenChange::create([1; 32], caller.clone()), TokenChange::Create([1; 32], caller));
         let change = TokenChange::read(&TokenChange::create([1; 32], in_groups.clone()).to_bytes()).unwrap();
-        change.apply(&mut tokens, &mut revoked, 5).unwrap();
+        change.apply(&mut tokens, &mut revoked, (5, 3)).unwrap();
         assert_eq!(tokens[&[1; 32]].caller, in_groups);
     }
 }
