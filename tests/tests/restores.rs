@@ -85,6 +85,56 @@ fn a_restored_tenant_ends_its_watches_and_reuses_no_revision() {
 }
 
 #[test]
+fn a_tenant_that_is_created_from_a_backup_is_never_empty() {
+    let cluster = start(3);
+    let file = cluster.directory().join("a.snapshot");
+    cluster.cli(&["module", "deploy", "--at", "/a", "--host", "a.example"]);
+    put(&mut cluster.client(1), "k", b"saved");
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    cluster.cli(&["module", "remove", "--at", "/a"]);
+    cluster.wait_converged();
+    let gone = cluster.client(1).request("POST", "/a/v3/kv/range", &[], b"{}").expect("a response");
+    assert_eq!(String::from_utf8_lossy(&gone.body), "no etcd module is deployed at /a");
+    let restored = std::thread::scope(|scope| {
+        for (node, serializable) in [(1, true), (2, false), (3, true)] {
+            let mut client = cluster.client(node);
+            let request = json!({ "key": "aw==", "serializable": serializable }).to_string();
+            scope.spawn(move || {
+                let first = wait::until("the tenant responds", wait::LONG, || {
+                    let mut responses =
+                        (0..1_000).map(|_| client.request("POST", "/a/v3/kv/range", &[], request.as_bytes()));
+                    responses.find_map(|response| response.ok().filter(|response| response.status == 200))
+                });
+                assert_eq!(first.json()["count"], "1", "node {node}");
+            });
+        }
+        cluster.try_cli(&["module", "restore", text(&file), "--at", "/a"])
+    });
+    assert!(restored.status.success() && restored.stderr.contains("--at /a --host a.example"), "{restored:?}");
+
+    // A restore that the module rejects creates nothing.
+    let keyed = [("idempotency-key", "1"), ("idempotency-key", "2")];
+    for header in keyed {
+        assert!(
+            cluster
+                .client(1)
+                .request("POST", "/a/v3/kv/put", &[header], br#"{"key":"aw=="}"#)
+                .expect("a response")
+                .is_success()
+        );
+    }
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a", "--force"]);
+    cluster.cli(&["module", "deploy", "etcd", "--at", "/b", "--limit", "idempotency_keys_max=1"]);
+    cluster.cli(&["module", "remove", "--at", "/b"]);
+    let rejected = cluster.try_cli(&["module", "restore", text(&file), "--at", "/b"]);
+    assert!(
+        rejected.stderr.contains("idempotency") && !cluster.cli(&["module", "list"]).contains("/b"),
+        "{rejected:?}"
+    );
+    cluster.wait_converged();
+}
+
+#[test]
 fn restoring_a_cluster_twice_from_one_backup_reuses_no_revision() {
     let cluster = start(1);
     let file = cluster.directory().join("all.snapshot");
@@ -119,6 +169,7 @@ fn restoring_a_cluster_twice_from_one_backup_reuses_no_revision() {
         let mut restored = Launcher::new(1);
         restored.start(&["--restore", text(&backup)]);
         assert!(restored.output().contains("is not told about the restore (/old)"), "{}", restored.output());
+        assert_eq!(restored.client(1).get("/_/status").expect("a status").json()["schedule_paused"], true);
         let (value, header) = get(&mut restored.client(1), "/a", "k");
         assert!(value == b"saved" && number(&header["revision"]) > seen, "{header} after {seen}");
         seen = put(&mut restored.client(1), "k", b"lost");
@@ -156,10 +207,25 @@ fn a_large_backup_is_restored_while_leadership_changes() {
     (0..VALUES).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
     put(&mut client, "0", b"lost");
+    let whole = cluster.directory().join("whole.snapshot");
+    cluster.cli(&["snapshot", "save", text(&whole)]);
+    let whole_bytes = whole.metadata().expect("a file").len();
 
     cluster.cli(&["module", "deploy", "--at", "/a", "--limit", "store_bytes_max=10MiB"]);
     let restore = ["module", "restore", text(&file), "--at", "/a"];
     assert!(cluster.try_cli(&restore).stderr.contains("raise store_bytes_max"));
+    // Far beyond the quota, the backup isn't even received.
+    cluster.cli(&[
+        "module",
+        "deploy",
+        "--at",
+        "/a",
+        "--limit",
+        "store_bytes_max=100KiB",
+        "--limit",
+        "idempotency_bytes_max=1MiB",
+    ]);
+    assert!(cluster.try_cli(&restore).stderr.contains("can't fit into the module's quota"));
     cluster.cli(&["module", "deploy", "--at", "/a", "--limit", "store_bytes_max=100MiB"]);
     let applied = || cluster.status(1).and_then(|status| status.applied_index).unwrap_or(0);
     let before = applied();
@@ -168,6 +234,10 @@ fn a_large_backup_is_restored_while_leadership_changes() {
         wait::until("the upload has begun", wait::LONG, || {
             (applied() > before + 20 || restoring.is_finished()).then_some(())
         });
+        let all = cluster.directory().join("all.snapshot");
+        cluster.cli(&["snapshot", "save", text(&all)]);
+        let excess = all.metadata().expect("a file").len().saturating_sub(whole_bytes);
+        assert!(excess < 2 << 20, "the upload adds {excess} bytes to a backup of the cluster");
         for _ in 0..3 {
             cluster.cli(&["node", "transfer-leadership"]);
             ask(&mut client, "/v3/kv/put", &json!({ "key": "aw==" }));

@@ -171,6 +171,8 @@ pub enum Kind {
     /// No payload. Written by `raftlet node recover`: acknowledged writes may be lost, so all modules are told about a restore.
     /// Requires feature level 4.
     Recovery = 15,
+    /// A `state::Creation`: deploys a module at an unused path and loads a backup into it. Requires feature level 4.
+    CreateFromBackup = 16,
 }
 
 /// The metadata that the leader adds to a payload.

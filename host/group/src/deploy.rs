@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::select_all;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LogReader;
@@ -54,6 +54,8 @@ pub struct Deployer {
     pub(super) log: LogReader,
     /// See [`Deployer::upload_slot`].
     pub(super) upload_slots: Semaphore,
+    /// Held by the one restore of a large backup that this node replicates at a time, because all nodes keep it in memory.
+    pub(super) large_restore: Mutex<()>,
 }
 
 /// A request to deploy a module at a path.
@@ -146,7 +148,7 @@ impl Deployer {
         dry_run.run().await
     }
 
-    fn activation(&self, new: &NewModule) -> Result<Activation, String> {
+    pub(super) fn activation(&self, new: &NewModule) -> Result<Activation, String> {
         let NewModule { path, module, limits, set, reach, .. } = new;
         check_path(path)?;
         let state = self.view.borrow().clone();
@@ -225,7 +227,7 @@ impl Deployer {
             .into())
     }
 
-    async fn founded(&self) -> Result<(), String> {
+    pub(super) async fn founded(&self) -> Result<(), String> {
         let mut view = self.view.clone();
         let founded = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_founded())).await;
         let starting = "the cluster is still starting; nothing has changed, so try again when it is ready";
@@ -261,7 +263,7 @@ impl Deployer {
     }
 
     /// Runs [`check`] on a blocking thread.
-    async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn Program>, String> {
+    pub(super) async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn Program>, String> {
         let (compiler, state) = (self.compiler.clone(), self.view.borrow().clone());
         let checked = tokio::task::spawn_blocking(move || check(&*compiler, &state, &wanted, &module));
         checked.await.map_err(|e| e.to_string())?
@@ -468,7 +470,8 @@ impl Deployer {
             };
             let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
             let ours = |state: &State| state.deployed.iter().any(|deployed| deployed.id == id);
-            let within = if kind == Kind::RestoreModule { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
+            let loads = matches!(kind, Kind::RestoreModule | Kind::CreateFromBackup);
+            let within = if loads { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
             let state = self.applied(within, proposed, ours).await?;
             if let Some(deployed) = state.deployed.iter().find(|deployed| deployed.id == id) {
                 return match &deployed.result {

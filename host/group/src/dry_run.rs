@@ -239,7 +239,7 @@ impl DryRun {
 
 fn changes_modules(entry: &Entry) -> bool {
     let EntryPayload::Normal(Proposal { header, .. }) = &entry.payload else { return false };
-    matches!(header.kind, Kind::ActivateModule | Kind::MigrateModule | Kind::RemoveModule)
+    matches!(header.kind, Kind::ActivateModule | Kind::CreateFromBackup | Kind::MigrateModule | Kind::RemoveModule)
 }
 
 fn is_same(old: ReplyView<'_>, new: ReplyView<'_>) -> bool {

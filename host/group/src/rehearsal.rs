@@ -129,17 +129,30 @@ impl Deployer {
         self.change(self.new_id(), Kind::TrackWrites, order.to_bytes()).await.map(drop)
     }
 
-    /// Returns the result for the log entry, or nothing if the module has no maintenance.
-    pub(super) async fn rehearse_restore(&self, order: RestoreOrder, backup: Bytes) -> Result<Vec<u8>, String> {
-        let (state, compiler) = (self.view.borrow().clone(), self.compiler.clone());
+    /// Returns the result for the log entry, or nothing if the module has no maintenance. `created` is the module to deploy first.
+    pub(super) async fn rehearse_restore(
+        &self,
+        order: RestoreOrder,
+        backup: Bytes,
+        created: Option<(Active, Arc<dyn Program>)>,
+    ) -> Result<Vec<u8>, String> {
+        let (state, mut compiler) = (self.view.borrow().clone(), self.compiler.clone());
+        let present = || state.mount(&order.path).map(|mount| &mount.module.program);
+        let program = created.as_ref().map(|(_, program)| program).or_else(present);
         let has_maintenance =
-            state.mount(&order.path).is_some_and(|mount| mount.module.program.description().has_maintenance);
-        if !has_maintenance || !state.has(Feature::Maintenance) {
+            program.is_some_and(|program| program.description().has_maintenance) && state.has(Feature::Maintenance);
+        if !has_maintenance && created.is_none() {
             return Ok(Vec::new());
+        }
+        if let Some((_, program)) = &created {
+            compiler = Arc::new(Precompiled { program: program.clone(), others: compiler });
         }
         on_thread(move || {
             let begin = |excess| {
                 let mut replica = replica(&state, compiler.clone(), Secret::draw());
+                if let Some((Active { activation, module }, _)) = &created {
+                    in_turn(|| replica.try_out(activation.clone(), module.clone()))??;
+                }
                 if let Ok(at) = replica.state.find(&order.path) {
                     let mount = &mut replica.state.mounts[at];
                     let Installed { active, program, .. } = &*mount.module;
@@ -151,6 +164,9 @@ impl Deployer {
                 in_turn(|| replica.try_restore(&order, &backup))??;
                 Ok(replica)
             };
+            if !has_maintenance {
+                return begin(1).map(|_| Vec::new());
+            }
             // Data that is needed back is restored even if its maintenance will fail.
             rehearse(&order.path, true, begin).map(|rehearsal| rehearsal.to_bytes())
         })

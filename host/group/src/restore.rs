@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
-use raftlet_state::snapshot::read_module;
-use raftlet_state::{Deployed, RestoreOrder};
+use raftlet_state::snapshot::{BACKUP_BYTES_MAX, read_module};
+use raftlet_state::{Active, Creation, Deployed, RestoreOrder};
 use tokio::sync::watch;
 
 use super::deploy::{ATTEMPTS, check_command_number};
@@ -20,6 +20,8 @@ pub struct CheckedBackup {
     /// The module's bytes.
     pub module: Bytes,
     pub store_bytes: u64,
+    /// The host names that the module had.
+    pub hosts: Vec<String>,
 }
 
 impl Deployer {
@@ -48,17 +50,16 @@ impl Deployer {
             let limits = activation.limits.of_engine(compiler.identity(level));
             compiler.check(&module, limits)?;
             let program = compiler.compile(&module, limits)?;
-            Ok((program.description().clone(), module, store_bytes, loaded.header.mounts[0].migration.clone()))
+            Ok((program.description().clone(), module, store_bytes, loaded.header.mounts[0].clone()))
         });
-        let (Description { name, schema, .. }, module, store_bytes, migration) =
-            read.await.map_err(|e| e.to_string())??;
+        let (Description { name, schema, .. }, module, store_bytes, head) = read.await.map_err(|e| e.to_string())??;
         let order = RestoreOrder { path: path.into(), name, schema, rehearsal: Vec::new() };
         // Below feature level 4, nothing checks this when the entry is applied.
         let deployed = self.view.borrow().mount(path).map(|mount| mount.module.program.description().clone());
         if let Some(deployed) = deployed.filter(|deployed| deployed.name == order.name) {
-            order.check_migration(migration.as_ref(), deployed.schema)?;
+            order.check_migration(head.migration.as_ref(), deployed.schema)?;
         }
-        Ok(CheckedBackup { order, module, store_bytes })
+        Ok(CheckedBackup { order, module, store_bytes, hosts: head.reach.names().cloned().collect() })
     }
 
     /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`]. At an unused path, `new` is the
@@ -73,45 +74,50 @@ impl Deployer {
         (new, basis): (Option<NewModule>, Option<u64>),
         progress: &watch::Sender<RestoreProgress>,
     ) -> Result<Arc<Deployed>, ChangeError> {
-        let Some(new) = new else { return self.load_backup(order, backup, None, basis, progress).await };
-        // Clients must not find an empty module during a long upload. Below level 4, the module's upload could evict it.
-        let mut uploaded = None;
-        if self.view.borrow().has(Feature::LargeRestores) {
-            let _slot = self.upload_slot().await;
-            uploaded = Some(self.upload_backup(backup, progress).await?);
-        }
-        let created = self.deploy(new).await?.map(|created| created.index);
-        self.load_backup(order, backup, uploaded, created.or(basis), progress).await
+        let is_large = backup.len() as u64 > BACKUP_BYTES_MAX;
+        let _turn = if is_large { Some(self.large_restore.lock().await) } else { None };
+        let is_atomic = self.view.borrow().has(Feature::LargeRestores);
+        let basis = match new {
+            Some(new) if is_atomic => return self.create_from_backup(new, order, backup, progress).await,
+            Some(new) => self.deploy(new).await?.map(|created| created.index).or(basis),
+            None => basis,
+        };
+        let _slot = self.upload_slot().await;
+        let rehearsal = self.rehearse_restore(order.clone(), backup.clone(), None).await?;
+        let id = self.upload_all(backup, reporter(progress)).await?;
+        progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
+        self.change_at(id, Kind::RestoreModule, RestoreOrder { rehearsal, ..order.clone() }.to_bytes(), basis).await
     }
 
-    /// Uploads the backup, unless that is done, and has the module load it.
-    async fn load_backup(
+    /// Creates a module that has the backup's data from its first moment. The entry can't undo the creation if the module
+    /// rejects the data, so both are rehearsed.
+    async fn create_from_backup(
         &self,
+        new: NewModule,
         order: &RestoreOrder,
         backup: &Bytes,
-        uploaded: Option<BatchId>,
-        basis: Option<u64>,
         progress: &watch::Sender<RestoreProgress>,
     ) -> Result<Arc<Deployed>, ChangeError> {
-        let _slot = if uploaded.is_none() { Some(self.upload_slot().await) } else { None };
-        let order =
-            RestoreOrder { rehearsal: self.rehearse_restore(order.clone(), backup.clone()).await?, ..order.clone() };
-        let id = match uploaded {
-            Some(id) => id,
-            None => self.upload_backup(backup, progress).await?,
-        };
+        self.founded().await?;
+        let mut activation = self.activation(&new)?;
+        let reach = self.view.borrow().reach(&new.path, &new.reach)?.unwrap_or_default();
+        let _slot = self.upload_slot().await;
+        let program = self.compile(activation.clone(), new.module.clone()).await?;
+        activation.limits = activation.limits.at_least(&program.description().limits, &new.chosen);
+        let created = (Active { activation: activation.clone(), module: new.module.clone() }, program);
+        let rehearsal = self.rehearse_restore(order.clone(), backup.clone(), Some(created)).await?;
+        // The backup comes last, because a large upload expires soon.
+        let id = self.upload_all(&new.module, |_| {}).await?;
+        self.prepare(id, &activation, false).await?;
+        let backup = self.upload_all(backup, reporter(progress)).await?;
         progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
-        self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await
+        let creation = Creation { activation, reach, backup, order: RestoreOrder { rehearsal, ..order.clone() } };
+        self.change_at(id, Kind::CreateFromBackup, creation.to_bytes(), new.basis).await
     }
 
-    async fn upload_backup(
-        &self,
-        backup: &Bytes,
-        progress: &watch::Sender<RestoreProgress>,
-    ) -> Result<BatchId, String> {
-        let report = |bytes| _ = progress.send_replace(RestoreProgress { phase: "replicating", bytes: Some(bytes) });
+    async fn upload_all(&self, upload: &Bytes, report: impl Fn(u64)) -> Result<BatchId, String> {
         for _ in 0..ATTEMPTS {
-            if let Some(id) = self.upload(backup, report).await? {
+            if let Some(id) = self.upload(upload, &report).await? {
                 return Ok(id);
             }
         }
@@ -119,4 +125,8 @@ impl Deployer {
              so try again when the cluster is stable"
             .into())
     }
+}
+
+fn reporter(progress: &watch::Sender<RestoreProgress>) -> impl Fn(u64) {
+    |bytes| _ = progress.send_replace(RestoreProgress { phase: "replicating", bytes: Some(bytes) })
 }

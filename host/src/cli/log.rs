@@ -121,7 +121,7 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
         Kind::Tick => "tick",
         Kind::ChangeSchedule => "schedule",
         Kind::Upgrade => "upgrade",
-        Kind::RestoreModule => "restored-module",
+        Kind::RestoreModule | Kind::CreateFromBackup => "restored-module",
         Kind::ChangeData => "data",
         Kind::TrackWrites => "tracking",
         Kind::Recovery => "recovery",
@@ -139,7 +139,7 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
         }
     }
     match header.kind {
-        Kind::ActivateModule => match Activation::read(&proposal.bytes) {
+        Kind::ActivateModule | Kind::CreateFromBackup => match Activation::read(&proposal.bytes) {
             Ok(activation) => {
                 let digest: String = activation.digest.iter().map(|byte| format!("{byte:02x}")).collect();
                 about["module"] = json!({ "path": activation.path, "digest": digest, "limits": activation.limits });

@@ -94,8 +94,10 @@ impl Plan<'_> {
             }
             ModuleChange::Restore { backup, revoke_tokens, progress } => {
                 self.check_path(&state)?;
-                let CheckedBackup { order, module, store_bytes } =
-                    deployer.read_backup(path, backup.clone(), self.tenants_backup_bytes_max(&state)?).await?;
+                let tenants_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
+                let CheckedBackup { order, module, store_bytes, hosts } =
+                    deployer.read_backup(path, backup.clone(), tenants_bytes_max).await?;
+                warnings.extend(lost_hosts(&state, path, &hosts).filter(|_| is_new));
                 // Before the backup is replicated, and before a module is created for it.
                 let bytes_max = self.limits(&state, &[])?.store_bytes_max;
                 if (1..store_bytes).contains(&bytes_max) {
@@ -136,11 +138,11 @@ impl Plan<'_> {
         }))
     }
 
-    /// How large a backup from a tenant's operator may be, with and without compression. None for the cluster's operators.
-    pub fn tenants_backup_bytes_max(&self, state: &State) -> Result<Option<u64>, String> {
+    /// The size above which a backup can't fit into the module's quota, with and without compression.
+    pub fn backup_bytes_max(&self, state: &State) -> Result<u64, String> {
         let quota = self.limits(state, &[])?.store_bytes_max;
         let others = BACKUP_BYTES_MAX.saturating_add(self.idempotency_limits(state, quota).bytes_max);
-        Ok(self.tenant.map(|_| if quota == 0 { u64::MAX } else { quota.saturating_mul(2).saturating_add(others) }))
+        Ok(if quota == 0 { u64::MAX } else { quota.saturating_mul(2).saturating_add(others) })
     }
 
     /// Each module has its own quota, so a tenant may create a module only at its own path.
@@ -244,6 +246,15 @@ fn lost_maintenance(before: &State, after: &State, path: &str) -> Option<&'stati
         "this version was built with an SDK before 0.4.0, so it can't restore indexes that the replaced version has \
          changed or dropped; rebuild it with the current SDK and deploy it again",
     )
+}
+
+/// Warns if a module is created from a backup whose host names now lead nowhere. A backup doesn't grant them, because it may come from a tenant.
+fn lost_hosts(state: &State, path: &str, hosts: &[String]) -> Option<String> {
+    let unused = hosts.iter().filter(|host| state.at_host(host).is_none());
+    let flags: String = unused.map(|host| format!(" --host {}", host.escape_default())).collect();
+    (!flags.is_empty()).then(|| {
+        format!("the backup's host names were not restored; add them with `raftlet module deploy --at {path}{flags}`")
+    })
 }
 
 /// Warns about a module that can use up the memory of a cluster that it shares.

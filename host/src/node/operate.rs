@@ -1,6 +1,7 @@
 //! Implements the admin API ([`Admin`]) on top of the Raft group: backups, modules, membership, tokens and scheduled
 //! requests.
 
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use raftlet_http::{
 };
 use raftlet_machine::{Header, Method, OPERATOR, Request};
 
-use raftlet_entry::ReadAt as _;
+use raftlet_entry::{LogId, ReadAt as _};
 use raftlet_program::schedule::{self, Place, ScheduledRequest};
 use raftlet_program::{
     Access, Answer, Caller, ChangeError, CommandReply, Failure, Feature, KeyRange, Order, PREFIX, ReadStore as _,
@@ -23,7 +24,7 @@ use raftlet_program::{
 };
 use raftlet_raft::identity::random;
 use raftlet_raft::{MemberChange, secret};
-use raftlet_state::snapshot::{BACKUP_BYTES_MAX, write_module};
+use raftlet_state::snapshot::{BACKUP_BYTES_MAX, write_module, write_without_uploads};
 use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -37,6 +38,8 @@ use super::shown::module_status;
 const CATCH_UP: Duration = Duration::from_secs(10);
 /// Timeout for building a snapshot of the largest state.
 const BUILD_WITHIN: Duration = Duration::from_secs(600);
+/// A backup is usually this node's snapshot, which includes unfinished uploads. With more of them, it is written separately.
+const UPLOAD_BYTES_MAX: usize = 1 << 20;
 /// How often a request to a module is tried if the module keeps changing.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -76,19 +79,27 @@ impl Operator {
     async fn backup_of(&self, path: &str) -> Result<Backup, String> {
         let state = self.current_state(path).await?;
         let at = state.find_context(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
-        let (dir, named) = (self.service.process.config.dir.clone(), path.to_owned());
-        let write = move || {
+        let path = path.to_owned();
+        self.write_backup(at.log_id, move |file| write_module(&state, &path, file)).await
+    }
+
+    /// Writes a backup of the state after the entry `last` to a temporary file.
+    async fn write_backup(
+        &self,
+        last: LogId,
+        write: impl FnOnce(&mut File) -> Option<io::Result<u64>> + Send + 'static,
+    ) -> Result<Backup, String> {
+        let dir = self.service.process.config.dir.clone();
+        let written = tokio::task::spawn_blocking(move || {
             let mut file = tempfile::tempfile_in(dir)?;
-            let written = write_module(&state, &named, &mut file);
-            written.ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
-        };
-        let written = tokio::task::spawn_blocking(write).await.map_err(|e| e.to_string())?;
+            write(&mut file).ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
+        });
+        let written = written.await.map_err(|e| e.to_string())?;
         let (file, bytes) = written.map_err(|e| format!("the backup can't be written: {e}"))?;
-        let (index, term) = (at.log_id.index, at.log_id.leader_id.term);
         Ok(Backup {
-            name: format!("{index}.snapshot"),
-            index,
-            term,
+            name: format!("{}.snapshot", last.index),
+            index: last.index,
+            term: last.leader_id.term,
             bytes,
             read: Arc::new(move |bytes, at| file.read_exactly(bytes, at)),
         })
@@ -150,6 +161,11 @@ impl Admin for Operator {
         }
         self.group.consensus.serving.may_serve()?;
         let index = self.applied_now().await?;
+        if self.group.view.borrow().uploads.0.iter().map(|upload| upload.bytes()).sum::<usize>() > UPLOAD_BYTES_MAX {
+            let state = self.group.consensus.serving.state().await?;
+            let last = state.applied.ok_or("the cluster has no data yet")?;
+            return self.write_backup(last, move |file| write_without_uploads(state, file)).await;
+        }
         let file = self.group.consensus.serving.at_least(index, BUILD_WITHIN).await?;
         let (index, term) = file.meta.last_log_id.map_or((0, 0), |l| (l.index, l.leader_id.term));
         let name = file.path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
@@ -174,7 +190,7 @@ impl Admin for Operator {
         let by_level = if state.has(Feature::LargeRestores) { u64::MAX } else { BACKUP_BYTES_MAX };
         let limits = [
             (by_level, "run `raftlet cluster upgrade`, because larger ones need feature level 4"),
-            (plan.tenants_backup_bytes_max(&state)?.unwrap_or(u64::MAX), "it can't fit into the module's quota"),
+            (plan.backup_bytes_max(&state)?, "it can't fit into the module's quota (store_bytes_max)"),
             (self.group.space.state().free_bytes / 2, "this node needs more free disk space to receive and log it"),
         ];
         let (bytes_max, remedy) = limits.into_iter().min().expect("there are three");
@@ -327,6 +343,16 @@ impl Admin for Operator {
                 };
                 if exists() && self.applied_now().await.is_ok() && exists() {
                     return Ok(json!({ "token": null, "all": all, "note": note }).to_string().into_bytes());
+                }
+                let other = || {
+                    let name = self.group.view.borrow().tokens.get(&certificate.credential())?.caller.name.clone();
+                    (name != caller.name).then_some(name)
+                };
+                if other().is_some()
+                    && self.applied_now().await.is_ok()
+                    && let Some(other) = other()
+                {
+                    return Err(format!("the token {other:?} is already for this certificate; revoke it first"));
                 }
                 TokenChange::create(certificate.credential(), caller)
             }

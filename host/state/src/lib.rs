@@ -50,7 +50,7 @@ pub use module::lifecycle::{COMMANDS_SKIPPED, check_settings, command_number_aft
 pub use module::maintenance::{Maintenance, Rehearsal};
 pub use module::mounts::Mounts;
 pub use module::reach::{Reach, ReachChange};
-pub use module::restore::RestoreOrder;
+pub use module::restore::{Creation, RestoreOrder};
 pub use module::schedule::ScheduleChange;
 pub use module::task::Tools;
 pub use module::tracking::TrackOrder;

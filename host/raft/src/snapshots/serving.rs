@@ -16,7 +16,7 @@ use crate::snapshots::bandwidth::Bandwidth;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{SnapshotFile, SnapshotMeta};
 use raftlet_state::snapshot::{self, SnapshotError, Snapshots};
-use raftlet_state::{Loader, View};
+use raftlet_state::{ConsistentState, Loader, View};
 
 /// The maximum size of a chunk.
 pub const PIECE_BYTES_MAX: u32 = 256 << 10;
@@ -106,6 +106,12 @@ impl Serving {
     /// Returns an error with the reason if this node's state must not be served, for example in quarantine.
     pub fn may_serve(&self) -> Result<(), String> {
         (self.may_serve)()
+    }
+
+    /// Returns the current state, from which a snapshot could be built.
+    pub async fn state(&self) -> Result<ConsistentState, String> {
+        let state = self.loader.consistent_state().await.map_err(|e| e.to_string())?;
+        (self.may_serve)().map(|()| Arc::unwrap_or_clone(state))
     }
 
     /// Returns the newest snapshot if it includes the entry `index`. Otherwise builds one, and waits for it for at most

@@ -15,8 +15,8 @@ use crate::module::shared_bytes::shared;
 use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::{
-    Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, DataOrder, EntryContext, Mount, Mounts, Removal,
-    RestoreOrder, ScheduleChange, Step, TokenChange, TrackOrder,
+    Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, Creation, DataOrder, EntryContext, Mount,
+    Mounts, Reach, Removal, RestoreOrder, ScheduleChange, Step, TokenChange, TrackOrder,
 };
 
 /// What remains to be done for an entry.
@@ -78,6 +78,7 @@ impl Router<'_> {
             Kind::MigrateModule => self.migrate(bytes),
             Kind::RemoveModule => self.remove(bytes),
             Kind::RestoreModule => self.restore(header.id, bytes),
+            Kind::CreateFromBackup => self.create_from_backup(header.id, bytes),
             Kind::Recovery => self.recover(),
             Kind::ChangeData => self.change_data(bytes),
             Kind::TrackWrites => self.track_writes(bytes),
@@ -118,33 +119,68 @@ impl Router<'_> {
         self.routed.outcome = Some(Outcome::Responses(replies));
     }
 
-    /// A new path belongs to its module from this entry on. The module's first task compiles it.
     fn deploy(&mut self, id: BatchId, bytes: &[u8]) {
         let module = self.cluster.uploads.take(id).concat();
-        let (activation, reach, rehearsal) = match Activation::read_order(bytes) {
-            Ok(order) => order,
-            Err(why) => return self.reject(why),
+        let deployment = Activation::read_order(bytes)
+            .and_then(|(activation, reach, rehearsal)| self.deployment(activation, reach, &module, rehearsal));
+        match deployment {
+            Ok(deployment) => {
+                let at = self.place(&deployment);
+                self.routed.tasks.push((at, Task::Deploy(Box::new(deployment))));
+            }
+            Err(why) => self.reject(why),
+        }
+    }
+
+    fn create_from_backup(&mut self, id: BatchId, bytes: &[u8]) {
+        let module = self.cluster.uploads.take(id).concat();
+        let creation = Creation::read(bytes).filter(|_| self.routed.now.has(Feature::LargeRestores));
+        let Some(Creation { activation, reach, backup, order }) = creation else {
+            return self.reject("the log entry is not a valid restore request".into());
         };
-        if blake3::hash(&module) != activation.digest {
-            return self.reject("the module upload is incomplete; deploy it again".into());
+        let (backup, path) = (self.cluster.uploads.take(backup), &order.path);
+        match self.deployment(activation, Some(reach), &module, &[]) {
+            Ok(_) if self.mounts.find(path).is_ok() => {
+                self.reject(format!("a module was deployed at {path} during the restore; nothing has changed"));
+            }
+            Ok(deployment) if !backup.is_empty() => {
+                let at = self.place(&deployment);
+                self.routed.tasks.push((at, Task::Create(Box::new((deployment, order)), backup)));
+            }
+            _ => self.reject("the upload is incomplete; nothing has changed, so restore again".into()),
+        }
+    }
+
+    fn deployment(
+        &self,
+        activation: Activation,
+        reach: Option<Reach>,
+        module: &[u8],
+        rehearsal: &[u8],
+    ) -> Result<Deployment, String> {
+        if blake3::hash(module) != activation.digest {
+            return Err("the module upload is incomplete; deploy it again".into());
         }
         warn_of_other_engine(&activation, self.cluster.level, self.compiler);
-        let module = shared(&activation.digest, &module);
-        let deployment = Deployment { activation, reach, module, rehearsal: rehearsal.to_vec() };
+        let module = shared(&activation.digest, module);
+        Ok(Deployment { activation, reach, module, rehearsal: rehearsal.to_vec() })
+    }
+
+    /// Returns the module's position. A new path belongs to its module from this entry on, and its first task compiles it.
+    fn place(&mut self, deployment: &Deployment) -> usize {
         let path = &deployment.activation.path;
         let found = self.mounts.find(path);
         if let Some(reach) = deployment.reach.as_ref().filter(|_| found.is_ok()) {
             self.cluster.changes.note_hosts(path, reach, self.routed.now.log_id.index);
         }
-        let at = found.unwrap_or_else(|at| {
+        found.unwrap_or_else(|at| {
             if !self.cluster.is_founded() {
                 self.cluster.cluster_id = deployment.activation.cluster;
             }
             Arc::make_mut(&mut self.cluster.retained).remove(path);
-            self.routed.created = Some((at, Mount::uncompiled(&deployment, self.cluster)));
+            self.routed.created = Some((at, Mount::uncompiled(deployment, self.cluster)));
             at
-        });
-        self.routed.tasks.push((at, Task::Deploy(Box::new(deployment))));
+        })
     }
 
     fn migrate(&mut self, bytes: &[u8]) {
@@ -201,7 +237,11 @@ impl Router<'_> {
         let Some(change) = TokenChange::read(bytes) else { return };
         self.routed.links.push(Link::Digest(blake3::hash(bytes).into()));
         let is_awaited = !matches!(change, TokenChange::Used(_));
-        let result = change.apply(&mut self.cluster.tokens, &mut self.cluster.revoked, self.cluster.time_ms);
+        let result = change.apply(
+            &mut self.cluster.tokens,
+            &mut self.cluster.revoked,
+            (self.routed.now.time_ms, self.routed.now.level),
+        );
         self.routed.outcome = is_awaited.then_some(Outcome::Change(result));
     }
 

@@ -32,7 +32,7 @@ struct LastChange {
 /// The path at and below which this entry changes how requests are admitted.
 pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
     match kind {
-        Kind::ActivateModule => Activation::read(bytes).ok().map(|activation| activation.path),
+        Kind::ActivateModule | Kind::CreateFromBackup => Activation::read(bytes).ok().map(|activation| activation.path),
         Kind::RemoveModule => Some(Removal::read(bytes).path),
         Kind::RestoreModule => RestoreOrder::read(bytes).map(|order| order.path),
         // A higher command number outdates the bound in a removal, as that of a restore does.

@@ -247,7 +247,8 @@ impl Gate {
     fn skip_or_hold(&self, entry: &Entry, term: u64, kind: Kind) -> Option<Pass> {
         let index = entry.log_id().index;
         let deaths = self.deaths.iter().find(|d| (d.term, d.index) == (term, index)).map_or(0, |d| d.count);
-        let is_poison = deaths >= if kind == Kind::ActivateModule { ACTIVATION_DEATHS_MAX } else { DEATHS_MAX };
+        let compiles = matches!(kind, Kind::ActivateModule | Kind::CreateFromBackup);
+        let is_poison = deaths >= if compiles { ACTIVATION_DEATHS_MAX } else { DEATHS_MAX };
         let mut skips = lock(&self.skips);
         if !is_poison && !skips.contains_key(&index) {
             return None;

@@ -4,8 +4,6 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::Change;
-use crate::EntryContext;
 use crate::digest::Link;
 use crate::idempotency::IdempotencyTable;
 use crate::module::lifecycle::command_number_after_restore;
@@ -13,6 +11,8 @@ use crate::module::maintenance::Rehearsal;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
+use crate::{Activation, Change, EntryContext, Reach};
+use raftlet_entry::BatchId;
 use raftlet_program::{Cause, Feature, LocalFault, Notice};
 
 /// The payload of [`raftlet_entry::Kind::RestoreModule`]. The backup is uploaded in chunks before this entry.
@@ -53,6 +53,31 @@ impl RestoreOrder {
              deploys the backup's module, and take a new backup there when the migration has ended",
             self.schema
         ))
+    }
+}
+
+/// The payload of [`raftlet_entry::Kind::CreateFromBackup`]. One entry does both steps, so that no request finds the module
+/// empty. It directly follows the module's upload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Creation {
+    pub activation: Activation,
+    pub reach: Reach,
+    /// The id that follows the backup's upload.
+    pub backup: BatchId,
+    pub order: RestoreOrder,
+}
+
+impl Creation {
+    /// Encodes it as a deployment, with the rest in the place of the rehearsal.
+    pub fn to_bytes(&self) -> Bytes {
+        let backup = postcard::to_allocvec(&self.backup).expect("numbers can be encoded");
+        self.activation.to_rehearsed_order(Some(&self.reach), &[&backup[..], &self.order.to_bytes()].concat())
+    }
+
+    pub(crate) fn read(bytes: &[u8]) -> Option<Creation> {
+        let (activation, reach, rest) = Activation::read_order(bytes).ok()?;
+        let (backup, order) = postcard::take_from_bytes(rest).ok()?;
+        Some(Creation { activation, reach: reach?, backup, order: RestoreOrder::read(order)? })
     }
 }
 

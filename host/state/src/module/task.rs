@@ -38,6 +38,8 @@ pub(crate) enum Task {
     DropFailed(Place),
     /// Replace the data with that of the backup in these chunks.
     Restore(Box<RestoreOrder>, Vec<Bytes>),
+    /// A first deployment, followed by a restore.
+    Create(Box<(Deployment, RestoreOrder)>, Vec<Bytes>),
     /// Move counters beyond those of writes that a recovery has lost.
     Recover,
     ChangeData(Box<DataOrder>),
@@ -228,6 +230,10 @@ impl Mount {
             Task::TrackWrites { for_ms } => Ok(self.track_writes(now, *for_ms, effects)),
             Task::Deploy(deployment) => self.deploy(now, deployment, tools, effects)?,
             Task::Restore(order, backup) => self.restore(now, order, backup, effects)?,
+            Task::Create(creation, backup) => match self.deploy(now, &creation.0, tools, effects)? {
+                Ok(_) => self.restore(now, &creation.1, backup, effects)?,
+                rejected => rejected,
+            },
             Task::Reschedule(place) => self.reschedule(now, *place, false, effects),
             Task::DropFailed(place) => self.reschedule(now, *place, true, effects),
             Task::Remove { .. } => {

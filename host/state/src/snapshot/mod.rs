@@ -60,6 +60,7 @@ pub use module_backup::{BACKUP_BYTES_MAX, read_module, write_module};
 pub use parts::{Content, Part};
 pub use restore::restore;
 pub use space::HasSpace;
+pub use write::write_without_uploads;
 
 /// The newest file format version. A cluster writes the version of its feature level, so that older binaries reject the
 /// file. From version 2, the feature level follows the header.

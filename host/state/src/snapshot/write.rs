@@ -189,3 +189,9 @@ pub(super) fn write_state<W: Write + Send>(
 ) -> io::Result<(W, Summary)> {
     Data::of(state).write(out, header, &mut Pace::none())
 }
+
+/// Writes a backup of a cluster, which has no use for unfinished uploads. Returns its size, or None for an empty state.
+pub fn write_without_uploads(mut state: ConsistentState, out: impl Write + Send) -> Option<io::Result<u64>> {
+    state.state.cluster.uploads = crate::Uploads::default();
+    Some(write_state(out, Header::of(&state)?, &state).map(|(_, summary)| summary.file_bytes))
+}

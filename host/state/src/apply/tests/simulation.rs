@@ -20,6 +20,7 @@ use super::super::scheduler::{Action, Budgets, Scheduler};
 use super::*;
 use crate::query::subscribers::Written;
 use crate::snapshot::write_module;
+use crate::{Creation, Reach};
 use crate::{
     DataChange, DataOrder, Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, TrackOrder,
     digest,
@@ -281,6 +282,23 @@ impl Proposers {
                 log.append(Kind::ModuleChunk, BACKUPS[rng.usize(..2)].clone());
                 let order = RestoreOrder { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
                 log.append(Kind::RestoreModule, order.to_bytes())
+            }
+            20 if rng.u8(..3) == 0 => {
+                let order = RestoreOrder { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
+                let uploaded = log.append(Kind::ModuleChunk, BACKUPS[rng.usize(..2)].clone());
+                // Sometimes the upload is missing.
+                let backup = BatchId { node: 1, boot: 1 + u64::from(rng.u8(..8) == 0), sequence: uploaded + 1 };
+                log.append(Kind::Tick, Bytes::new());
+                log.append(Kind::ModuleChunk, "module 0".into());
+                let activation =
+                    Activation { path: path.into(), ..Activation::of(b"module 0", 7, Limits::default(), "none") };
+                let creation = Creation { activation, reach: Reach::default(), backup, order };
+                let index = log.append(Kind::CreateFromBackup, creation.to_bytes());
+                let is_created = now.mount(path).is_none() && backup.boot == 1 && now.has(Feature::LargeRestores);
+                let has_data =
+                    log.state(index).mount(path).is_some_and(|mount| mount.since == index && !mount.map.is_empty());
+                assert_eq!(has_data, is_created);
+                index
             }
             18 => log.upgrade(rng.u32(1..=LEVEL)),
             20 if rng.u8(..4) == 0 => log.append(Kind::Recovery, Bytes::new()),
