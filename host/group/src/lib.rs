@@ -96,8 +96,13 @@ impl Stored {
     /// empty one would have forgotten entries that it acknowledged.
     pub async fn open(config: &NodeConfig, is_member: bool, metrics: &Arc<Metrics>) -> anyhow::Result<Stored> {
         let (observed, quota_bytes) = (metrics.clone(), config.settings.disk.quota_bytes);
+        // The log's lock also protects the snapshots. From then on, both are read at the same time.
+        let (locked, is_locked) = std::sync::mpsc::channel();
+        let (dir, notify) = (config.dir.clone(), locked.clone());
+        let snapshots = tokio::task::spawn_blocking(move || is_locked.recv().map(|()| Snapshots::open(&dir)));
         let options = LogOptions {
             create: !is_member,
+            on_locked: Some(Arc::new(move || _ = notify.send(()))),
             on_commit: Some(Arc::new(move |commit| observed.fsync_seconds.observe(commit.fsync_us as f64 / 1e6))),
             ..LogOptions::within(quota_bytes)
         };
@@ -111,9 +116,9 @@ impl Stored {
                 log.quota_bytes_min() >> 20
             );
         }
-        let dir = config.dir.clone();
-        let snapshots = tokio::task::spawn_blocking(move || Snapshots::open(&dir)).await??;
-        Ok(Stored { log, snapshots })
+        // For a log that was just created.
+        _ = locked.send(());
+        Ok(Stored { log, snapshots: snapshots.await??? })
     }
 }
 
@@ -226,6 +231,7 @@ impl Group {
             view: view.clone(),
             recent_states,
             log: log_reader,
+            large_restore: Default::default(),
             upload_slots: Semaphore::new(Uploads::capacity(LEVEL)),
         });
         let migrating = tokio::spawn(deployer.clone().migrate());

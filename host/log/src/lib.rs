@@ -118,6 +118,8 @@ pub struct LogOptions {
     pub segment_bytes: usize,
     /// The maximum size of a value in sled. 20 values must fit into a quarter of a segment. Applies only to a new log.
     pub chunk_bytes: usize,
+    /// Called when an existing log has been locked against other processes, before it is verified.
+    pub on_locked: Option<Arc<dyn Fn() + Send + Sync>>,
     /// Called after each commit.
     pub on_commit: Option<CommitObserver>,
     /// Runs before each fdatasync. It may block, and its error is treated as the fdatasync's.
@@ -140,6 +142,7 @@ impl Default for LogOptions {
             freed_bytes_min: 256 << 20,
             segment_bytes: 8 << 20,
             chunk_bytes: 16 << 10,
+            on_locked: None,
             on_commit: None,
             #[cfg(test)]
             before_sync: None,

@@ -94,6 +94,7 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<Opened, OpenError
         .map_err(|e| OpenError::Marker { path: paths.marker.clone(), why: e.to_string() })?;
     match marker {
         Some(marker) => {
+            options.on_locked.iter().for_each(|notify| notify());
             rewrite::end(&paths).map_err(io)?;
             let held = lock_file.try_clone().map_err(io)?;
             let opened = reopen(&paths, options, marker, lock_file)?;

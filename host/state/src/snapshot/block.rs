@@ -102,7 +102,7 @@ impl BlockReader {
         let (section, coding, bytes) = self.verify_checksums(input)?;
         let data = &mut self.data[..bytes];
         match coding {
-            UNCOMPRESSED if self.stored.len() == bytes => data.copy_from_slice(&self.stored),
+            UNCOMPRESSED if self.stored.len() == bytes => return Ok((section, &self.stored)),
             LZ4 if lz4_flex::block::decompress_into(&self.stored, data).is_ok_and(|n| n == bytes) => {}
             _ => return Err(ReadError::Damaged(format!("block {}: decompression failed", self.position - 1))),
         }

@@ -189,6 +189,13 @@ impl<R: Read> Read for Counting<'_, R> {
     }
 }
 
+/// The size of the record that begins with these bytes, or that of its head if they end before the head does.
+fn record_bytes(start: &[u8]) -> Result<usize, ReadError> {
+    let Some(head) = start.first_chunk::<RECORD_HEAD_BYTES>() else { return Ok(RECORD_HEAD_BYTES) };
+    let bytes = u32_at(head, 0) as usize + u32_at(head, 4) as usize;
+    if bytes > RECORD_BYTES_MAX { damaged("a record exceeds the maximum size") } else { Ok(RECORD_HEAD_BYTES + bytes) }
+}
+
 /// Reassembles and validates the sections from their blocks.
 struct Sections {
     section: Section,
@@ -267,22 +274,23 @@ impl Sections {
         }
     }
 
-    fn records(&mut self, data: &[u8], sink: &mut impl Sink) -> Result<(), ReadError> {
-        let mut buffer = std::mem::take(&mut self.open);
-        buffer.extend_from_slice(data);
-        let mut at = 0;
-        while let Some(head) = buffer[at..].first_chunk::<RECORD_HEAD_BYTES>() {
-            let (key_len, value_len) = (u32_at(head, 0) as usize, u32_at(head, 4) as usize);
-            if key_len + value_len > RECORD_BYTES_MAX {
-                return damaged("a record exceeds the maximum size");
+    fn records(&mut self, mut data: &[u8], sink: &mut impl Sink) -> Result<(), ReadError> {
+        let mut open = std::mem::take(&mut self.open);
+        while !data.is_empty() {
+            let whole = if open.is_empty() { data.split_off(..record_bytes(data)?) } else { None };
+            if whole.is_none() {
+                // Only a record that spans blocks is copied. Its size is known once its head is complete.
+                let missing = (record_bytes(&open)? - open.len()).min(data.len());
+                open.extend_from_slice(data.split_off(..missing).expect("it has that many"));
             }
-            let Some(record) = buffer[at + RECORD_HEAD_BYTES..].get(..key_len + value_len) else { break };
-            let (key, value) = record.split_at(key_len);
-            self.record(key, value, sink)?;
-            at += RECORD_HEAD_BYTES + record.len();
+            let record = whole.unwrap_or(&open);
+            if record.len() == record_bytes(record)? {
+                let (key, value) = record[RECORD_HEAD_BYTES..].split_at(u32_at(record, 0) as usize);
+                self.record(key, value, sink)?;
+                open.clear();
+            }
         }
-        buffer.drain(..at);
-        self.open = buffer;
+        self.open = open;
         Ok(())
     }
 
