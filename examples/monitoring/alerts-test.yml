@@ -114,6 +114,18 @@ tests:
           - exp_labels: { severity: warning, job: raftlet, cluster: a }
             exp_annotations: { summary: "Cluster a was restored, and runs no scheduled requests, so etcd leases don't expire" }
       - { eval_time: 15m, alertname: RaftletSchedulePaused, exp_alerts: [] }
+  - name: Only a certificate that expires soon is reported
+    interval: 1m
+    input_series:
+      - { series: 'raftlet_tls_certificate_expiry_timestamp_seconds{job="raftlet", instance="soon"}', values: 86400x20 }
+      - { series: 'raftlet_tls_certificate_expiry_timestamp_seconds{job="raftlet", instance="late"}', values: 8640000x20 }
+      - { series: 'raftlet_tls_certificate_expiry_timestamp_seconds{job="raftlet", instance="none"}', values: 0x20 }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: RaftletCertificateExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, job: raftlet, instance: soon }
+            exp_annotations: { summary: "The TLS certificate of node soon expires in less than 14 days" }
   - name: Quotas are checked for each module, and only a shared cluster needs them
     interval: 1m
     input_series:

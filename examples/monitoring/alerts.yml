@@ -54,6 +54,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Cluster {{ $labels.cluster }} was restored, and runs no scheduled requests, so etcd leases don't expire"
+      - alert: RaftletCertificateExpires
+        expr: (raftlet_tls_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The TLS certificate of node {{ $labels.instance }} expires in less than 14 days"
       - alert: RaftletQuotaFills
         expr: max by (job, cluster, module) (raftlet_store_bytes / (raftlet_store_quota_bytes > 0)) > 0.8
         for: 10m

@@ -276,6 +276,10 @@ fn validate(pki: &Pki, backups: &Path) -> [Value; 3] {
     let unconfined = kubernetes.apply("plain", plain.replace("RuntimeDefault", "Unconfined").as_bytes());
     assert!(!unconfined.status.success() && text(&unconfined).contains("restricted"), "{}", text(&unconfined));
 
+    // A symbolic link would break when the chart is copied.
+    let alerts = ["helm/files", "../monitoring"]
+        .map(|dir| fs::read_to_string(format!("{DEPLOY}/{dir}/alerts.yml")).expect("a file"));
+    assert!(alerts[0] == alerts[1], "copy examples/monitoring/alerts.yml into the chart");
     kubernetes.install(&json!({}));
     kubernetes.install(&json!({ "replicas": 5, "restore": { "from": "s3://b/p", "identitySecretName": "key" }, "backup": { "secretName": "s3" } }));
     for (values, cause) in [

@@ -79,8 +79,8 @@ struct Counted {
 
 impl Counted {
     fn begin(app: &App, path: &str, module: &str, is_unary: bool) -> Counted {
-        let grpc_type = if is_unary { "unary" } else { "bidi_stream" };
         let name = path.strip_prefix(module.trim_end_matches('/')).unwrap_or(path);
+        let grpc_type = grpc_type(name, is_unary);
         let labels = |name: &str| {
             let (service, method) = name.trim_start_matches('/').split_once('/').unwrap_or(("unknown", name));
             GrpcMethod { module: module.into(), grpc_service: service.into(), grpc_method: method.into(), grpc_type }
@@ -95,6 +95,18 @@ impl Counted {
     fn end(&mut self, status: &HeaderMap) {
         let code = status.get(STATUS).and_then(|code| code.to_str().ok()?.parse::<usize>().ok());
         self.code = code.and_then(|code| CODES.get(code).copied()).unwrap_or("Unknown");
+    }
+}
+
+/// The label of a call. Modules don't declare the types of their methods, so it depends on whether the request had ended when
+/// it was first read. etcd's methods get their declared type, because its dashboards select by it.
+fn grpc_type(method: &str, is_unary: bool) -> &'static str {
+    let is_etcd = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."].iter().any(|package| method.starts_with(package));
+    match method.rsplit('/').next().filter(|_| is_etcd) {
+        Some("Watch" | "LeaseKeepAlive") => "bidi_stream",
+        Some("Snapshot" | "Observe" | "RangeStream") => "server_stream",
+        None if !is_unary => "bidi_stream",
+        _ => "unary",
     }
 }
 
@@ -476,5 +488,14 @@ mod tests {
         assert_eq!(mapped(ProblemType::Timeout).unwrap(), ["14", "etcdserver: request timed out"]);
         assert_eq!(mapped(ProblemType::Overloaded), None, "it has no status");
         assert_eq!(mapped(ProblemType::ModuleTrap), None);
+    }
+
+    #[test]
+    fn the_type_of_an_etcd_call_does_not_depend_on_timing() {
+        let types = |method| [true, false].map(|has_ended| grpc_type(method, has_ended));
+        assert_eq!(types("/etcdserverpb.KV/Put"), ["unary"; 2]);
+        assert_eq!(types("/etcdserverpb.Lease/LeaseKeepAlive"), ["bidi_stream"; 2]);
+        assert_eq!(types("/v3electionpb.Election/Observe"), ["server_stream"; 2]);
+        assert_eq!(types("/shop.Cart/Watch"), ["unary", "bidi_stream"]);
     }
 }

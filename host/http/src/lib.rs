@@ -64,4 +64,4 @@ pub use status::{
     DiskStatus, HoldStatus, IdempotencyStatus, MaintenanceStatus, Member, MemberRole, MigrationStatus, ModuleStatus,
     QuarantineStatus, Status, UnreadyStatus,
 };
-pub use tls::{Authority, Certificates, RENEW_AFTER};
+pub use tls::{Authority, Certificates, RENEW_AFTER, certificate_expiry};

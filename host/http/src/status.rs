@@ -64,6 +64,9 @@ pub struct Status {
     /// machine's clock catches up.
     #[serde(default)]
     pub clock_ahead_ms: u64,
+    /// Whether scheduled requests are paused after a restore, until `raftlet schedule resume`.
+    #[serde(default)]
+    pub schedule_paused: bool,
     /// Total size of the write requests in flight on this node, in bytes.
     pub queue_bytes: u64,
     /// Why `/_/ready` returns 503, or null if the node is ready.

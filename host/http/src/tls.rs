@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -233,6 +233,12 @@ impl Certificates {
         let presented = self.clients.presented(chain).map(Arc::new);
         Ok((stream, presented))
     }
+}
+
+/// When the first certificate in this PEM file expires, in seconds since the Unix epoch. None if the file is unreadable.
+pub fn certificate_expiry(file: &Path) -> Option<u64> {
+    let certificate = CertificateDer::from_pem_file(file).ok()?;
+    x509_parser::parse_x509_certificate(&certificate).ok()?.1.validity().not_after.timestamp().try_into().ok()
 }
 
 fn written(files: [&PathBuf; 2]) -> Option<[SystemTime; 2]> {

@@ -83,6 +83,7 @@ pub struct Metrics {
     pub is_leader: Gauge<u64, AtomicU64>,
     pub ready: Gauge<u64, AtomicU64>,
     pub schedule_paused: Gauge<u64, AtomicU64>,
+    pub tls_certificate_expiry: Gauge<u64, AtomicU64>,
     memory_bytes: Gauge<u64, AtomicU64>,
     memory_limit_bytes: Gauge<u64, AtomicU64>,
     pub queue_bytes: Gauge<u64, AtomicU64>,
@@ -191,6 +192,11 @@ impl Metrics {
                 "schedule_paused",
                 "1 while scheduled requests are paused after a restore, otherwise 0",
                 &m.schedule_paused,
+            ),
+            (
+                "tls_certificate_expiry_timestamp_seconds",
+                "Unix time at which the first certificate in --tls-cert expires, or 0 without that file",
+                &m.tls_certificate_expiry,
             ),
             (
                 "memory_bytes",

@@ -14,7 +14,18 @@ const MARKER: &str = "<!-- The rest of this page is generated from the descripti
 const SECTIONS: [(&str, &[&str]); 8] = [
     (
         "Health",
-        &["ready", "is_leader", "term", "applied_index", "quarantined", "held", "audit", "log_lines", "schedule_"],
+        &[
+            "ready",
+            "is_leader",
+            "term",
+            "applied_index",
+            "quarantined",
+            "held",
+            "audit",
+            "log_lines",
+            "schedule_",
+            "tls_",
+        ],
     ),
     ("Client requests", &["http_", "read", "replays", "replies_", "unread_", "commands_"]),
     ("Write path", &["queue_", "batch", "bulk_", "commit_", "fsync_", "guest_", "apply_"]),

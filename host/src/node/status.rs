@@ -83,6 +83,7 @@ impl Service {
             boot_id: format!("{:016x}", self.group.batcher.boot()),
             uptime_seconds: self.process.started.elapsed().as_secs(),
             clock_ahead_ms: self.clock_ahead().as_millis() as u64,
+            schedule_paused: state.is_paused,
             queue_bytes: self.group.batcher.queue_bytes() as u64,
             unready: self.unready(),
             hold: hold_status(&health),
@@ -170,6 +171,8 @@ impl Service {
         m.is_leader.set(u64::from(raft.role == "leader"));
         m.ready.set(u64::from(self.check_readiness().is_ok()));
         m.schedule_paused.set(u64::from(state.is_paused));
+        let certificate = self.process.config.security.tls_cert.as_deref();
+        m.tls_certificate_expiry.set(certificate.and_then(raftlet_http::certificate_expiry).unwrap_or(0));
         m.snapshots.purged_index.set(raft.purged_index.unwrap_or(0));
         m.queue_bytes.set(self.group.batcher.queue_bytes() as u64);
         let values = |mount @ Mount { map, idempotency, .. }: &Mount| {

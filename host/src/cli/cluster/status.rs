@@ -237,6 +237,11 @@ fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
             first.node_id
         ));
     }
+    if first.schedule_paused {
+        text.push_str(
+            "\nThe cluster was restored, so scheduled requests are paused until you run `raftlet schedule resume`.",
+        );
+    }
     for ModuleStatus { name, path, digest, .. } in &first.modules {
         if built_in_digest(name).is_some_and(|own| own != *digest) {
             text.push_str(&format!(
@@ -313,6 +318,7 @@ mod tests {
         assert!(line("2 ").contains("http://127.0.0.1:8081 leader ready"));
         assert_eq!(line("3 "), "3 http://127.0.0.1:8082 unreachable - - - - - - - -");
         assert!(text.contains("\nNode 3 is unreachable: refused") && !text.contains("knows no leader"));
+        assert!(to_table(&Status { schedule_paused: true, ..first }, &seen).contains("raftlet schedule resume"));
         let headless = status(1, None, 7);
         assert!(to_table(&headless, &seen).contains("\nNode 1 knows no leader."));
     }
