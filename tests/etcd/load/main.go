@@ -66,24 +66,29 @@ func newKey() []byte {
 	return fmt.Appendf(nil, "/load/%016x", rand.Uint64())
 }
 
-// incompressible returns a buffer from which the values are cut.
-func incompressible() []byte {
-	buffer := make([]byte, *bytesMax)
+// noise is far larger than the window of any compression, so values don't compress even next to each other.
+var noise = sync.OnceValue(func() []byte {
+	buffer := make([]byte, 16<<20+*bytesMax)
 	must(cryptorand.Read(buffer))
 	return buffer
+})
+
+func newValue() []byte {
+	size := *bytesMin + rand.IntN(*bytesMax-*bytesMin+1)
+	return noise()[rand.IntN(len(noise())-size):][:size]
 }
 
 // write puts new keys in a closed loop, and returns the number of writes per second.
 func write(ctx context.Context, pool []*grpc.ClientConn) float64 {
 	var started atomic.Int64
 	var running sync.WaitGroup
+	noise()
 	start := time.Now()
 	for writer := range *writers {
 		running.Go(func() {
-			kv, buffer := pb.NewKVClient(pool[writer%len(pool)]), incompressible()
+			kv := pb.NewKVClient(pool[writer%len(pool)])
 			for time.Since(start) < *duration && started.Add(1) <= *writesMax {
-				size := *bytesMin + rand.IntN(*bytesMax-*bytesMin+1)
-				must(kv.Put(ctx, &pb.PutRequest{Key: newKey(), Value: buffer[:size]}))
+				must(kv.Put(ctx, &pb.PutRequest{Key: newKey(), Value: newValue()}))
 			}
 		})
 	}
@@ -144,7 +149,7 @@ func fanOut(ctx context.Context, pool []*grpc.ClientConn) float64 {
 	}
 	created.Wait()
 
-	kv, value := pb.NewKVClient(connect(ctx, 0)), incompressible()
+	kv, value := pb.NewKVClient(connect(ctx, 0)), newValue()
 	start := time.Now()
 	for range watchedWrites {
 		must(kv.Put(ctx, &pb.PutRequest{Key: key, Value: value}))
