@@ -136,6 +136,28 @@ fn the_newest_backup_of_a_store_becomes_a_new_cluster() {
 }
 
 #[test]
+fn a_module_is_restored_from_its_own_newest_backup_in_a_store() {
+    let (store, cluster) = (Store::start(), start());
+    let (mut environment, place) = (store.environment(), place("modules"));
+    cluster.cli(&["module", "deploy", "kv", "--at", "/a"]);
+    for value in [b"1", b"2", b"3"] {
+        assert!(cluster.client(1).put("/a/kv/k", value).expect("an answer").is_success());
+        done(&cluster, &["save", &place, "--at=/a", "--keep=2", "--recipient", RECIPIENT], &environment);
+    }
+    cluster.client(1).put("/a/kv/k", b"lost").expect("an answer");
+    done(&cluster, &["save", &place, "--keep=1"], &environment);
+    assert_eq!(done(&cluster, &["list", &place, "--at=/a"], &environment).matches(".snapshot.age").count(), 2);
+
+    let identity = cluster.directory().join("key.txt");
+    fs::write(&identity, IDENTITY).expect("it can be written");
+    environment.push(("RAFTLET_DIR".into(), cluster.data(1).display().to_string()));
+    let args = ["module", "restore", &place, "--at=/a", "--identity", identity.to_str().expect("text")].map(Into::into);
+    let mut restore = Process::start_in("restore", cluster.directory(), &args, &environment, Signal::KILL);
+    assert!(restore.wait(WITHIN).success(), "{}", restore.stderr());
+    assert_eq!(cluster.client(1).get("/a/kv/k").expect("an answer").body, b"3");
+}
+
+#[test]
 fn an_interrupted_upload_leaves_no_partial_backup_and_the_next_one_succeeds() {
     let (mut store, cluster) = (Store::start(), start());
     let environment = store.environment();

@@ -154,3 +154,16 @@ fn sessions_and_hooks_work_on_the_last_release() {
         check_hook(&cluster);
     }
 }
+
+#[test]
+fn a_javascript_module_is_told_about_each_restore() {
+    let cluster = start("members-js", None);
+    let file = cluster.directory().join("members.snapshot").display().to_string();
+    cluster.cli(&["snapshot", "save", &file, "--at=/"]);
+    let floor = || send(&cluster, "GET /counter-floor", &[], "").json().as_u64().expect("a number");
+    for _ in 0..2 {
+        let before = floor();
+        cluster.cli(&["module", "restore", &file]);
+        assert!((before + 1..1 << 53).contains(&floor()));
+    }
+}

@@ -1,13 +1,15 @@
 //! Custom modules, both well-behaved and hostile.
 
 use std::collections::BTreeSet;
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Outcome;
 use raftlet_tests::process::run;
-use raftlet_tests::{Client, Cluster, paths, seed};
+use raftlet_tests::{Client, Cluster, paths, seed, wait};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 const WITHIN: Duration = raftlet_tests::wait::LONG;
 
@@ -200,4 +202,36 @@ fn hostile_queries_get_errors() {
     }
     cluster.wait_converged();
     assert_eq!(cluster.status(1).map(|s| s.term), term, "hostile queries caused an election");
+}
+
+#[test]
+fn clients_leave_file_descriptors_for_modules_and_operators() {
+    const LIMIT: u64 = 500;
+    /// What the node doesn't reserve for itself.
+    const SHARED: usize = 300;
+    let mut options = Options::calm();
+    options.args.push("--admin-listen=127.0.0.1:0".into());
+    let cluster = Cluster::start_with(1, options);
+    for name in ["counter", "counter2", "hostile", "later", "ranges", "watch"] {
+        cluster.cli(&["module", "deploy", &paths::guest(name).display().to_string(), "--at", &format!("/{name}")]);
+    }
+    let status = cluster.client(1).get("/_/status").expect("a status").json();
+    let (pid, admin) = (cluster.pid(1), status["admin_address"].as_str().expect("an admin listener").to_owned());
+    let limit = Rlimit { current: Some(LIMIT), maximum: Some(LIMIT) };
+    prlimit(Pid::from_raw(pid as i32), Resource::Nofile, limit).expect("the limit can be lowered");
+    let count = |kind: &str| {
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the node runs").flatten();
+        open.filter(|file| file.path().read_link().is_ok_and(|target| target.to_string_lossy().contains(kind))).count()
+    };
+    let (own_sockets, images) = (count("socket:"), count("memfd:"));
+    assert!(images >= 7, "each module holds a descriptor");
+
+    let clients: Vec<_> = (0..SHARED).map(|_| TcpStream::connect(cluster.address(1)).expect("it is queued")).collect();
+    let used = || count("socket:") - own_sockets + images;
+    wait::until("the clients have their share", WITHIN, || (used() + 2 >= SHARED).then_some(()));
+    let file = cluster.directory().join("all.snapshot");
+    let saved = run(&["snapshot", "save", &file.display().to_string(), "--admin", &admin], WITHIN);
+    assert!(saved.status.success(), "{saved:?}");
+    assert!(used() <= SHARED + 2, "{} descriptors, of which {images} are for modules", used());
+    drop(clients);
 }

@@ -302,7 +302,12 @@ fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
     for (path, request, cause) in [
         ("/v3/kv/put", json!({ "key": STANDARD.encode("leader") }), "\"leader\""),
         ("/v3/lease/keepalive", json!({ "ID": 77 }), "still renews the lease 4d"),
+        // Shorter than the quiet period.
+        ("/v3/lease/keepalive", json!({ "ID": 78 }), "still renews the lease 4e"),
     ] {
+        if request["ID"] == 78 {
+            ask(&mut old.client, "/v3/lease/grant", &json!({ "ID": 78, "TTL": 6 }));
+        }
         let is_over = AtomicBool::new(false);
         let rejected = thread::scope(|scope| {
             scope.spawn(|| {

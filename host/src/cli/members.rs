@@ -9,7 +9,7 @@ use hyper::{HeaderMap, Method};
 use raftlet_raft::{Listed, seed};
 use serde_json::{Value, json};
 
-use super::hints::Name;
+use super::hints::{Name, Rejected};
 use super::local::AdminArgs;
 use super::on_this_thread;
 use super::out::{complain, say, say_lines, table};
@@ -93,7 +93,13 @@ impl TransferArgs {
     pub fn run(self) -> anyhow::Result<()> {
         let target =
             format!("/_/nodes/transfer-leadership{}", self.id.map(|id| format!("?to={id}")).unwrap_or_default());
-        show(on_this_thread(self.node.ask(Method::POST, &target, HeaderMap::new(), Vec::new()))?)
+        match on_this_thread(self.node.ask(Method::POST, &target, HeaderMap::new(), Vec::new())) {
+            Err(error) if matches!(error.downcast_ref(), Some(Rejected { status: 405, .. })) => bail!(
+                "this node runs a release before 0.4.0, which lacks this command; a leader also hands over when it is \
+                 stopped with SIGTERM"
+            ),
+            members => show(members?),
+        }
     }
 }
 

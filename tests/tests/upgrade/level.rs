@@ -133,3 +133,28 @@ fn a_new_cluster_waits_for_a_node_with_the_old_binary() {
     cluster.restart_all();
     assert!(cluster.client(3).put("/kv/a", b"1").expect("an answer").is_success());
 }
+
+#[test]
+fn new_commands_keep_an_old_cluster_usable_and_say_what_it_lacks() {
+    if !is_raised() {
+        return;
+    }
+    let mut cluster = Cluster::start_with(3, options(Release::Old));
+    assert!(cluster.client(1).put("/kv/a", b"1").expect("an answer").is_success());
+    let file = cluster.directory().join("kv.snapshot").display().to_string();
+    assert!(raftlet(&cluster, 1, &["snapshot", "save", &file, "--at=/"]).status.success());
+    let restored = raftlet(&cluster, 1, &["module", "restore", &file]);
+    assert!(restored.status.success() && restored.stderr.contains("was not told"), "{restored:?}");
+    let transferred = raftlet(&cluster, 1, &["node", "transfer-leadership"]);
+    assert!(transferred.stderr.contains("before 0.4.0"), "{transferred:?}");
+
+    replace(&mut cluster, 1, Release::New);
+    assert!(raftlet(&cluster, 1, &["module", "restore", &file, "--at=/copy"]).status.success());
+    cluster.ids().for_each(|id| cluster.kill(id));
+    let recovered = run(&["node", "recover", "--accept-loss", "--dir", &cluster.data(1).display().to_string()], WITHIN);
+    assert!(recovered.status.success(), "{recovered:?}");
+    cluster.set_program(1, &Release::Old.program());
+    cluster.restart(1);
+    cluster.wait_ready(1);
+    assert_eq!(cluster.client(1).get("/copy/kv/a").expect("an answer").body, b"1");
+}

@@ -63,5 +63,11 @@ app.on(['GET', 'POST'], '/api/echo/:id', async (c) => {
   const [user, authorization, type] = ['x-user', 'authorization', 'content-type'].map((name) => c.req.header(name) ?? null);
   return c.json({ user, authorization, type, body: await c.req.text() });
 });
+app.get('/counter-floor', (c) => c.json(c.env.store.get('counter-floor') ?? 0));
+
+/** @param {{ store: import('raftlet').Store, counterFloor: number }} env */
+export function afterRestore({ store, counterFloor }) {
+  store.put('counter-floor', counterFloor);
+}
 
 export default app;
