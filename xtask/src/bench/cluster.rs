@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use xshell::{Shell, cmd};
 
 use super::scenarios::Side;
@@ -195,7 +195,11 @@ impl Cluster {
     pub fn deploy_etcd_modules(&self, sh: &Shell, programs: &Programs, numbers: Range<u32>) -> Result<()> {
         let (raftlet, directory) = (&programs.raftlet, &self.directory);
         for name in numbers.map(|number| format!("etcd-{number}")) {
-            cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --dir {directory}").read()?;
+            let deploy =
+                cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --dir {directory}");
+            // Each deployment warns that the module has no quota.
+            let done = deploy.ignore_status().output()?;
+            ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
         }
         Ok(())
     }
