@@ -1,7 +1,6 @@
 //! Implements the admin API ([`Admin`]) on top of the Raft group: backups, modules, membership, tokens and scheduled
 //! requests.
 
-use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use raftlet_program::{
 };
 use raftlet_raft::identity::random;
 use raftlet_raft::{MemberChange, secret};
-use raftlet_state::snapshot::{BACKUP_BYTES_MAX, write_module, write_without_uploads};
+use raftlet_state::snapshot::{BACKUP_BYTES_MAX, Paced, write_module, write_without_uploads};
 use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -87,12 +86,13 @@ impl Operator {
     async fn write_backup(
         &self,
         last: LogId,
-        write: impl FnOnce(&mut File) -> Option<io::Result<u64>> + Send + 'static,
+        write: impl FnOnce(&mut Paced) -> Option<io::Result<u64>> + Send + 'static,
     ) -> Result<Backup, String> {
         let dir = self.service.process.config.dir.clone();
         let written = tokio::task::spawn_blocking(move || {
-            let mut file = tempfile::tempfile_in(dir)?;
-            write(&mut file).ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
+            let file = tempfile::tempfile_in(dir)?;
+            let written = write(&mut Paced::new(file.try_clone()?));
+            written.ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
         });
         let written = written.await.map_err(|e| e.to_string())?;
         let (file, bytes) = written.map_err(|e| format!("the backup can't be written: {e}"))?;

@@ -76,7 +76,9 @@ async fn receive(
         }
         if pending.len() >= WRITE_BYTES || frame.is_none() {
             let (file, piece) = (file.clone(), std::mem::take(&mut pending));
-            let written = tokio::task::spawn_blocking(move || (&*file).write_all(&piece)).await;
+            // Synced at once, or the kernel would later write the whole file in a burst that stalls the log's syncs.
+            let write = move || (&*file).write_all(&piece).and_then(|()| file.sync_data());
+            let written = tokio::task::spawn_blocking(write).await;
             written.map_err(io::Error::other).flatten().map_err(not_stored)?;
         }
         progress.send_replace(RestoreProgress { phase: "receiving", bytes: Some(bytes) });

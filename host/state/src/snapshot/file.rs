@@ -63,7 +63,7 @@ fn begin(path: &Path, space: Option<Arc<SpaceCheck>>) -> io::Result<Paced> {
 }
 
 /// A file that is synced every [`SYNC_BYTES`] and dropped from the page cache, because it won't be read soon.
-pub(super) struct Paced {
+pub struct Paced {
     file: File,
     space: Option<Arc<SpaceCheck>>,
     written: u64,
@@ -71,6 +71,11 @@ pub(super) struct Paced {
 }
 
 impl Paced {
+    /// For a temporary file, whose writes must not stall the log either.
+    pub fn new(file: File) -> Paced {
+        Paced { file, space: None, written: 0, synced: 0 }
+    }
+
     fn sync(&mut self) -> io::Result<()> {
         failpoint!("snapshot.before-sync", io);
         self.file.sync_data()?;

@@ -55,6 +55,7 @@ use raftlet_entry::{BatchId, FIRST_LEVEL, LogId, NodeId, SnapshotMeta, StoredMem
 use read::ReadError;
 
 pub use dir::{Gap, Incoming, Snapshots};
+pub use file::Paced;
 pub use load::Loaded;
 pub use module_backup::{BACKUP_BYTES_MAX, read_module, write_module};
 pub use parts::{Content, Part};
