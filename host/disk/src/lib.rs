@@ -1,15 +1,18 @@
-//! Disk utilities: crash-safe file writes (`durable.rs`), free-space monitoring (`space.rs`), file ownership for
-//! commands that run as root (`owner.rs`), and failpoints for tests (`failpoint.rs`).
+//! Disk utilities: crash-safe file writes (`durable.rs`), free-space monitoring (`space.rs`), gradual freeing of
+//! large files (`scratch.rs`), file ownership for commands that run as root (`owner.rs`), and failpoints for tests
+//! (`failpoint.rs`).
 
 mod durable;
 pub mod failpoint;
 #[cfg(target_os = "linux")]
 mod owner;
+mod scratch;
 mod space;
 
 pub use durable::{checked, create_durably, read_checked, temporary, write_checked, write_durably};
 #[cfg(target_os = "linux")]
 pub use owner::make_files_for_owner;
+pub use scratch::{FREE_BYTES, ScratchFile, truncate_gradually};
 pub use space::{Growth, Shortage, Space, SpaceState};
 
 /// Advises the kernel to drop a range of the file from the page cache. A `length` of `None` extends to the end of the

@@ -15,6 +15,7 @@ use raftlet_http::{
 };
 use raftlet_machine::{Header, Method, OPERATOR, Request};
 
+use raftlet_disk::ScratchFile;
 use raftlet_entry::{LogId, ReadAt as _};
 use raftlet_program::schedule::{self, Place, ScheduledRequest};
 use raftlet_program::{
@@ -90,7 +91,7 @@ impl Operator {
     ) -> Result<Backup, String> {
         let dir = self.service.process.config.dir.clone();
         let written = tokio::task::spawn_blocking(move || {
-            let file = tempfile::tempfile_in(dir)?;
+            let file = ScratchFile::from(tempfile::tempfile_in(dir)?);
             let written = write(&mut Paced::new(file.try_clone()?));
             written.ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
         });
@@ -195,7 +196,7 @@ impl Admin for Operator {
         ];
         let (bytes_max, remedy) = limits.into_iter().min().expect("there are three");
         let file = tempfile::tempfile_in(&config.dir).map_err(|e| format!("this node can't store the backup: {e}"))?;
-        Ok(BackupFile { file, bytes_max, remedy })
+        Ok(BackupFile { file: file.into(), bytes_max, remedy })
     }
 
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal> {

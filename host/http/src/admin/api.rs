@@ -33,7 +33,7 @@ pub enum ModuleChange {
 
 /// An empty, unnamed file for a backup that is being received.
 pub struct BackupFile {
-    pub file: std::fs::File,
+    pub file: raftlet_disk::ScratchFile,
     pub bytes_max: u64,
     /// What to do about a larger backup.
     pub remedy: &'static str,

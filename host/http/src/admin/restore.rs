@@ -12,6 +12,7 @@ use futures_util::stream;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_TYPE;
+use raftlet_disk::ScratchFile;
 use raftlet_program::RestoreProgress;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -77,7 +78,7 @@ async fn receive(
         if pending.len() >= WRITE_BYTES || frame.is_none() {
             let (file, piece) = (file.clone(), std::mem::take(&mut pending));
             // Synced at once, or the kernel would later write the whole file in a burst that stalls the log's syncs.
-            let write = move || (&*file).write_all(&piece).and_then(|()| file.sync_data());
+            let write = move || (&**file).write_all(&piece).and_then(|()| file.sync_data());
             let written = tokio::task::spawn_blocking(write).await;
             written.map_err(io::Error::other).flatten().map_err(not_stored)?;
         }
@@ -89,6 +90,19 @@ async fn receive(
     if bytes > bytes_max {
         return Err(format!("the backup has {bytes} bytes, but the limit is {bytes_max}; {remedy}"));
     }
-    // SAFETY: the file has no name, so nothing else can change it.
-    unsafe { memmap2::Mmap::map(&*file) }.map(Bytes::from_owner).map_err(not_stored)
+    // SAFETY: the file has no name, so nothing else can change it, and it is truncated only after the map is dropped.
+    let map = unsafe { memmap2::Mmap::map(&**file) }.map_err(not_stored)?;
+    Ok(Bytes::from_owner(Mapped { map, _file: file }))
+}
+
+/// The fields are dropped in this order.
+struct Mapped {
+    map: memmap2::Mmap,
+    _file: Arc<ScratchFile>,
+}
+
+impl AsRef<[u8]> for Mapped {
+    fn as_ref(&self) -> &[u8] {
+        &self.map
+    }
 }

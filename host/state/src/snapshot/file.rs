@@ -12,15 +12,12 @@ use std::time::Duration;
 use super::pace::lower_priority;
 use super::read::ReadError;
 use super::space::SpaceCheck;
-use raftlet_disk::failpoint;
+use raftlet_disk::{failpoint, truncate_gradually};
 
 /// The suffix of a file that is still being written.
 pub(super) const BUILDING: &str = ".building";
 /// A file is synced after this many bytes, which bounds how long the log's own syncs have to wait.
 const SYNC_BYTES: u64 = 1 << 20;
-/// A deleted file is truncated in steps of this size, which bounds how long the log's syncs have to wait. A file system
-/// that is mounted with `discard` takes tens of milliseconds to free a few hundred megabytes.
-const FREE_BYTES: u64 = 4 << 20;
 /// How often to check whether a deleted file still has readers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLS_MAX: u32 = 60;
@@ -150,12 +147,7 @@ impl Unlinked {
         if found.nlink() > 0 || !is_open_once(file) {
             return Ok(0);
         }
-        let mut left = found.len();
-        while left > 0 {
-            left = left.saturating_sub(FREE_BYTES);
-            file.set_len(left)?;
-            file.sync_data()?;
-        }
+        truncate_gradually(file)?;
         Ok(found.len())
     }
 }
@@ -221,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    const BYTES: usize = 2 * FREE_BYTES as usize + 1;
+    const BYTES: usize = 2 * raftlet_disk::FREE_BYTES as usize + 1;
 
     fn made(dir: &Path) -> PathBuf {
         let path = dir.join("old");
