@@ -4,17 +4,22 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
+use std::time::Duration;
 
 use age::secrecy::ExposeSecret as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::process::run;
+use raftlet_tests::proxy::Flow;
 use raftlet_tests::{Client, Cluster, Launcher, etcd, http, paths, wait};
 use serde_json::{Value, json};
 
 fn start(nodes: u64) -> Cluster {
-    let mut options = Options::calm();
+    start_with(nodes, Options::calm())
+}
+
+fn start_with(nodes: u64, mut options: Options) -> Cluster {
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let cluster = etcd::start(nodes, options);
     let deployed = cluster.try_cli(&["module", "deploy", "etcd", "--at", "/a"]);
@@ -41,6 +46,13 @@ fn put(client: &mut Client, key: &str, value: &[u8]) -> u64 {
 fn get(client: &mut Client, at: &str, key: &str) -> (Vec<u8>, Value) {
     let mut found = ask(client, &format!("{at}/v3/kv/range"), &json!({ "key": STANDARD.encode(key) }));
     (STANDARD.decode(found["kvs"][0]["value"].as_str().unwrap_or_default()).expect("base64"), found["header"].take())
+}
+
+/// A megabyte that can't be compressed.
+fn value(seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; 1_000_000];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    bytes
 }
 
 fn text(path: &Path) -> &str {
@@ -199,11 +211,6 @@ fn a_large_backup_is_restored_while_leadership_changes() {
     const VALUES: u64 = 70;
     let cluster = start(3);
     let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
-    let value = |seed| {
-        let mut bytes = vec![0; 1_000_000];
-        fastrand::Rng::with_seed(seed).fill(&mut bytes);
-        bytes
-    };
     (0..VALUES).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
     put(&mut client, "0", b"lost");
@@ -246,6 +253,30 @@ fn a_large_backup_is_restored_while_leadership_changes() {
     for at in [0, VALUES - 1] {
         assert!(get(&mut cluster.client(3), "/a", &at.to_string()).0 == value(at), "key {at}");
     }
+    cluster.wait_converged();
+}
+
+#[test]
+fn a_restore_leaves_no_voter_behind() {
+    let cluster = start_with(3, Options { proxied: true, ..Options::calm() });
+    let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
+    (0..40).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    cluster.wait_converged();
+    let leader = cluster.leader();
+    let slow = if leader == 3 { 2 } else { 3 };
+    cluster.network().set_one_way(leader, slow, Flow::Slow { latency: Duration::ZERO, bytes_per_second: 8 << 20 });
+    let applied = |node| cluster.status(node).and_then(|status| status.applied_index).expect("the node runs");
+    let mut lag = 0;
+    std::thread::scope(|scope| {
+        let restoring = scope.spawn(|| cluster.cli(&["module", "restore", text(&file), "--at", "/a"]));
+        wait::until("the restore has ended", wait::LONG, || {
+            lag = lag.max(applied(leader).saturating_sub(applied(slow)));
+            restoring.is_finished().then_some(())
+        });
+    });
+    // Two rounds of four chunks, and a few other entries.
+    assert!(lag <= 12, "node {slow} was {lag} entries behind");
     cluster.wait_converged();
 }
 

@@ -1,4 +1,4 @@
-//! Deploys and removes modules in a running cluster. `restore.rs` restores them.
+//! Deploys and removes modules in a running cluster. `restore.rs` restores them, and `upload.rs` logs their bytes.
 //!
 //! A deployment has three phases: the module's bytes are written to the log in chunks, every voter compiles them in the
 //! background, and a single entry then switches all nodes to the new module. This file only proposes entries. Their
@@ -8,23 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::select_all;
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
 use super::settings::{changed, check_size};
-use raftlet_entry::{BatchId, Kind, LEVEL};
+use raftlet_entry::{BatchId, Kind};
 use raftlet_machine::limits::counter_floor;
 use raftlet_program::{ChangeError, Compiler, Credential, Declared, Description, Feature, Limits, Program, Settings};
 use raftlet_raft::clock::now_ms;
 use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
-    Activation, CHUNK_BYTES, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange,
-    Removal, Retained, ScheduleChange, State, TokenChange, Uploads, View, check_path, check_settings,
+    Activation, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange, Removal,
+    Retained, ScheduleChange, State, TokenChange, View, check_path, check_settings,
 };
 
 /// How long a proposal waits for a leader.
@@ -36,14 +34,10 @@ pub(super) const ATTEMPTS: u32 = 20;
 /// How long a deployment waits for all voters to compile the module. After that, a quorum is enough.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a change to be applied, including the first step of its migration.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a restore, which loads the whole backup.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(1_800);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How many chunks of an upload are in the log and not yet applied. Other modules' writes queue behind them.
-const CHUNKS_AT_ONCE: usize = 4;
-/// Further deployments and restores on this node wait for these.
-const UPLOADS_PER_NODE_MAX: usize = 8;
 
 pub struct Deployer {
     pub(super) consensus: Arc<Consensus>,
@@ -354,45 +348,8 @@ impl Deployer {
         }
     }
 
-    /// Waits until this node may start another upload. The cluster keeps a limited number, and evicts the oldest. So
-    /// each node uses only its share of them, from the upload until the entry that consumes it.
-    pub(super) async fn upload_slot(&self) -> SemaphorePermit<'_> {
-        let level = self.view.borrow().level;
-        let nodes = self.view.borrow().membership.nodes().count();
-        let share = (Uploads::capacity(level) / nodes.max(1)).clamp(1, UPLOADS_PER_NODE_MAX);
-        let permits = (Uploads::capacity(LEVEL) / share) as u32;
-        self.upload_slots.acquire_many(permits).await.expect("it is never closed")
-    }
-
-    /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns the id for the entry
-    /// that will use the upload, or None if it has to start again. `report` gets the number of bytes so far.
-    pub(super) async fn upload(&self, bytes: &[u8], report: impl Fn(u64)) -> Result<Option<BatchId>, String> {
-        let (first, count) = (self.new_id(), bytes.len().div_ceil(CHUNK_BYTES));
-        let id = |chunk: usize| BatchId { sequence: first.sequence + chunk as u64, ..first };
-        let (mut arrived, mut stalls) = (0, 0);
-        while arrived < count {
-            let mut proposed = Vec::new();
-            for (at, chunk) in bytes.chunks(CHUNK_BYTES).enumerate().skip(arrived).take(CHUNKS_AT_ONCE) {
-                // Copied, because a slice would keep the whole upload alive for as long as the log caches the entry.
-                proposed.push(self.propose(id(at), Kind::ModuleChunk, Bytes::copy_from_slice(chunk)).await?);
-            }
-            let end = arrived + proposed.len();
-            let has_arrived = |state: &State| state.uploads.arrived(first) >= end;
-            let state = self.applied(APPLY_TIMEOUT, select_all(proposed).map(drop), has_arrived).await?;
-            // After a lost chunk, the next round continues with that one. Chunks that arrive out of turn are harmless:
-            // they start another upload, which expires.
-            let before = std::mem::replace(&mut arrived, state.uploads.arrived(first));
-            stalls = if arrived > before { 0 } else { stalls + 1 };
-            if arrived == 0 || stalls == ATTEMPTS {
-                return Ok(None);
-            }
-            report(bytes.len().min(arrived * CHUNK_BYTES) as u64);
-        }
-        Ok(Some(id(count)))
-    }
-
     /// Waits until `is_done` holds or `lost` resolves, and returns the state at that moment.
-    async fn applied(
+    pub(super) async fn applied(
         &self,
         within: Duration,
         lost: impl Future<Output = ()>,

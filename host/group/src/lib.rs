@@ -57,6 +57,7 @@ mod restore;
 mod settings;
 mod ticker;
 mod upgrade;
+mod upload;
 
 /// Delay between attempts to get the commit index from the leader.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(50);

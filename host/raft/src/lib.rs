@@ -409,8 +409,7 @@ impl Consensus {
     /// it, those that are still compiling, and those that are unreachable.
     pub async fn prepare(&self, id: BatchId, activation: &Activation) -> (Vec<NodeId>, Vec<NodeId>, Vec<NodeId>) {
         let (mut ready, mut busy, mut away) = (Vec::new(), Vec::new(), Vec::new());
-        let others = self.status().members.into_iter().filter(|(id, _, votes)| *votes && id != self.raft.node_id());
-        for (node, ..) in others {
+        for node in self.other_voters() {
             match self.calls.call(node, Call::Prepare { id, activation: activation.clone() }).await {
                 Ok(PeerReply::Done) => ready.push(node),
                 Ok(_) => busy.push(node),
@@ -418,6 +417,33 @@ impl Consensus {
             }
         }
         (ready, busy, away)
+    }
+
+    /// The other voters.
+    pub fn other_voters(&self) -> Vec<NodeId> {
+        self.status()
+            .members
+            .into_iter()
+            .filter(|(id, _, votes)| *votes && id != self.raft.node_id())
+            .map(|(id, ..)| id)
+            .collect()
+    }
+
+    /// The last entry that all modules on this node have applied.
+    pub fn settled(&self) -> u64 {
+        self.audit.report(&[]).applied.unwrap_or(0)
+    }
+
+    /// Asks another node for its [`Consensus::settled`]. Returns 0 if it is slow to respond, and None if it is down or has
+    /// suspended apply.
+    pub async fn settled_on(&self, node: NodeId) -> Option<u64> {
+        match self.calls.call(node, Call::Audit { at: Vec::new() }).await {
+            Ok(PeerReply::Report(report)) if !report.quarantined && !report.held && report.doubt.is_none() => {
+                report.applied
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Some(0),
+            _ => None,
+        }
     }
 
     /// A human-readable reason why this node hasn't joined a cluster, or hasn't finished bootstrapping one.

@@ -1,0 +1,143 @@
+//! Writes a module or a backup to the log in chunks, slowly enough that no voter falls behind.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select_all};
+use raftlet_entry::{BatchId, Kind, LEVEL, NodeId};
+use raftlet_state::{CHUNK_BYTES, State, Uploads};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Deployer;
+use super::deploy::{APPLY_TIMEOUT, ATTEMPTS};
+
+/// How many chunks of an upload are in the log and not yet applied. Other modules' writes queue behind them.
+const CHUNKS_AT_ONCE: usize = 4;
+/// Further deployments and restores on this node wait for these.
+const UPLOADS_PER_NODE_MAX: usize = 8;
+/// How many completed rounds of chunks a voter may lack when the next one begins.
+const ROUNDS_BEHIND_MAX: usize = 1;
+/// A voter that doesn't catch up within `CATCH_UP_TIMEOUT` is ignored for `IGNORED_FOR`, so that it can't stop an upload.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const IGNORED_FOR: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Deployer {
+    /// Waits until this node may start another upload. The cluster keeps a limited number, and evicts the oldest. So
+    /// each node uses only its share of them, from the upload until the entry that consumes it.
+    pub(super) async fn upload_slot(&self) -> SemaphorePermit<'_> {
+        let level = self.view.borrow().level;
+        let nodes = self.view.borrow().membership.nodes().count();
+        let share = (Uploads::capacity(level) / nodes.max(1)).clamp(1, UPLOADS_PER_NODE_MAX);
+        let permits = (Uploads::capacity(LEVEL) / share) as u32;
+        self.upload_slots.acquire_many(permits).await.expect("it is never closed")
+    }
+
+    /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns the id for the entry
+    /// that will use the upload, or None if it has to start again. `report` gets the number of bytes so far.
+    pub(super) async fn upload(&self, bytes: &[u8], report: impl Fn(u64)) -> Result<Option<BatchId>, String> {
+        let (first, count) = (self.new_id(), bytes.len().div_ceil(CHUNK_BYTES));
+        let id = |chunk: usize| BatchId { sequence: first.sequence + chunk as u64, ..first };
+        let (mut arrived, mut stalls, mut pacer) = (0, 0, Pacer::default());
+        while arrived < count {
+            let consensus = &self.consensus;
+            pacer.begin_round(consensus.settled(), consensus.other_voters(), |node| consensus.settled_on(node)).await;
+            let mut proposed = Vec::new();
+            for (at, chunk) in bytes.chunks(CHUNK_BYTES).enumerate().skip(arrived).take(CHUNKS_AT_ONCE) {
+                // Copied, because a slice would keep the whole upload alive for as long as the log caches the entry.
+                proposed.push(self.propose(id(at), Kind::ModuleChunk, Bytes::copy_from_slice(chunk)).await?);
+            }
+            let end = arrived + proposed.len();
+            let has_arrived = |state: &State| state.uploads.arrived(first) >= end;
+            let state = self.applied(APPLY_TIMEOUT, select_all(proposed).map(drop), has_arrived).await?;
+            // After a lost chunk, the next round continues with that one. Chunks that arrive out of turn are harmless:
+            // they start another upload, which expires.
+            let before = std::mem::replace(&mut arrived, state.uploads.arrived(first));
+            stalls = if arrived > before { 0 } else { stalls + 1 };
+            if arrived == 0 || stalls == ATTEMPTS {
+                return Ok(None);
+            }
+            report(bytes.len().min(arrived * CHUNK_BYTES) as u64);
+        }
+        Ok(Some(id(count)))
+    }
+}
+
+/// Flow control for an upload. Raft advances at the speed of the fastest quorum, so a slower voter would fall further and
+/// further behind, and the requests of its clients would time out.
+#[derive(Default)]
+struct Pacer {
+    /// This node's progress at the beginning of the latest rounds.
+    rounds: VecDeque<u64>,
+    is_begun: bool,
+    ignored_until: BTreeMap<NodeId, Instant>,
+}
+
+impl Pacer {
+    /// Waits until the voters are close to this node, which has applied `own`. `applied` asks one for its progress, and
+    /// returns None if it is useless to wait for it.
+    async fn begin_round<F: Future<Output = Option<u64>>>(
+        &mut self,
+        own: u64,
+        mut voters: Vec<NodeId>,
+        applied: impl Fn(NodeId) -> F,
+    ) {
+        // A small upload never waits.
+        if std::mem::replace(&mut self.is_begun, true) {
+            self.rounds.push_back(own);
+        }
+        if self.rounds.len() <= ROUNDS_BEHIND_MAX {
+            return;
+        }
+        let (needed, applied) = (self.rounds.pop_front(), &applied);
+        voters.retain(|node| self.ignored_until.get(node).is_none_or(|until| *until <= Instant::now()));
+        let wait_for = async |node| {
+            let caught_up = async {
+                while applied(node).await.is_some_and(|index| Some(index) < needed) {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err().then_some(node)
+        };
+        let late = join_all(voters.into_iter().map(wait_for)).await;
+        self.ignored_until.extend(late.into_iter().flatten().map(|node| (node, Instant::now() + IGNORED_FOR)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROUND: Duration = Duration::from_millis(100);
+    const ROUNDS: u32 = 1_000;
+
+    /// Uploads one entry per round, to a voter whose progress depends on the time. Returns the duration, and the most rounds
+    /// that the voter lacked when one began.
+    async fn upload(voter: impl Fn(Duration) -> Option<u64>) -> (Duration, u64) {
+        let (mut pacer, began, mut lag) = (Pacer::default(), Instant::now(), 0);
+        for round in 0..u64::from(ROUNDS) {
+            pacer.begin_round(round, vec![2], |_| async { voter(began.elapsed()) }).await;
+            lag = lag.max(round.saturating_sub(voter(began.elapsed()).unwrap_or(0)));
+            sleep(ROUND).await;
+        }
+        (began.elapsed(), lag)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_has_the_speed_of_the_slowest_voter() {
+        for round_ms in [1, 100, 110, 300, 4_000] {
+            let (took, lag) = upload(|time| Some(time.as_millis() as u64 / round_ms)).await;
+            assert!(lag <= ROUNDS_BEHIND_MAX as u64, "{round_ms} ms: {lag} rounds behind");
+            assert!(took <= ROUND.max(Duration::from_millis(round_ms)) * ROUNDS, "{round_ms} ms: {took:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_voter_that_is_down_or_stuck_does_not_stop_an_upload() {
+        assert_eq!(upload(|_| None).await.0, ROUND * ROUNDS);
+        assert!(upload(|_| Some(0)).await.0 <= ROUND * ROUNDS * 5 / 4);
+    }
+}
