@@ -63,10 +63,13 @@ impl Replica {
 
     pub(super) fn apply_or_skip(&mut self, entry: &Entry, pass: Pass) -> Result<Option<Response>, LocalFault> {
         let State { cluster, mounts, .. } = &mut self.state;
-        let Routed { now, id, links, mut outcome, created, tasks } =
+        let Routed { now, id, links, mut outcome, created, mut tasks, is_tick } =
             route(cluster, mounts, &*self.tools.compiler, entry, pass)?;
         if let Some((at, mount)) = created {
             mounts.insert(at, Arc::new(mount));
+        }
+        if is_tick {
+            tasks.extend((0..mounts.len()).map(|at| (at, Task::Tick)));
         }
         let mut effects = Effects { links, ..Effects::new(false) };
         for (at, task) in tasks {

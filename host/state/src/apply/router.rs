@@ -32,6 +32,8 @@ pub(super) struct Routed {
     pub created: Option<(usize, Mount)>,
     /// At most one task per module, with the module's position.
     pub tasks: Vec<(usize, Task)>,
+    /// Instead of `tasks`, each module that has a due request at this entry must get a [`Task::Tick`]. Others may.
+    pub is_tick: bool,
 }
 
 struct Router<'a> {
@@ -54,7 +56,7 @@ pub(super) fn route(
 ) -> Result<Routed, LocalFault> {
     let proposal = cluster.advance(entry);
     let (now, id) = (cluster.context(), proposal.map(|proposal| proposal.header.id));
-    let routed = Routed { now, id, links: Vec::new(), outcome: None, created: None, tasks: Vec::new() };
+    let routed = Routed { now, id, links: Vec::new(), outcome: None, created: None, tasks: Vec::new(), is_tick: false };
     let mut router = Router { cluster, mounts, compiler, routed };
     match proposal {
         Some(proposal) if pass == Pass::Skip => router.skip(proposal),
@@ -71,7 +73,7 @@ impl Router<'_> {
         match header.kind {
             Kind::Batch => self.batch(bytes),
             Kind::Tick if self.cluster.is_paused => {}
-            Kind::Tick => self.routed.tasks.extend((0..self.mounts.len()).map(|at| (at, Task::Tick))),
+            Kind::Tick => self.routed.is_tick = true,
             Kind::Checkpoint => {}
             Kind::ModuleChunk => self.cluster.uploads.add(header.id, bytes, time_ms, level),
             Kind::ActivateModule => self.deploy(header.id, bytes),

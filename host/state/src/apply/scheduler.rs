@@ -70,6 +70,8 @@ pub(super) struct Scheduler {
     queues: Vec<Queue>,
     /// The positions of the queues that have tasks and no job, by their turn.
     waiting: BTreeMap<u64, usize>,
+    /// The positions of the queues that have tasks or a job.
+    busy: BTreeSet<usize>,
     /// The positions of the queues that have changed since the state was last published.
     unpublished: BTreeSet<usize>,
     /// The sum of [`Queue::bytes`].
@@ -159,6 +161,7 @@ impl Scheduler {
             state: State::default(),
             queues: Vec::new(),
             waiting: BTreeMap::new(),
+            busy: BTreeSet::new(),
             unpublished: BTreeSet::new(),
             queued_bytes: 0,
             tickets: 0,
@@ -177,7 +180,7 @@ impl Scheduler {
     /// This node can't apply the entry, and must stop.
     pub fn commit(&mut self, entry: &Entry, pass: Pass, routed_at: Instant) -> Result<(), LocalFault> {
         let before = self.state.context();
-        let Routed { now, id, links, outcome, created, mut tasks } =
+        let Routed { now, id, links, outcome, created, mut tasks, is_tick } =
             route(&mut self.state.cluster, &self.state.mounts, &*self.tools.compiler, entry, pass)?;
         self.output.is_changed = true;
         self.output.wakes_all |= created.is_some() || matches!(outcome, Some(Outcome::Change(_)));
@@ -187,14 +190,9 @@ impl Scheduler {
             self.queues.insert(at, queue);
             self.index_queues();
         }
-        // Most ticks concern no module, and shouldn't wake a thread.
-        let may_be_due = |at: usize| {
-            self.unpublished.contains(&at)
-                || self.state.mounts.next_due(at).is_some_and(|next| next.time_ms <= now.time_ms)
-        };
-        let is_needless =
-            |at: usize| self.queues[at].is_idle() && !(may_be_due(at) && self.queues[at].mount.is_due(now.time_ms));
-        tasks.retain(|(at, task)| !matches!(task, Task::Tick) || !is_needless(*at));
+        if is_tick {
+            tasks.extend(self.may_be_due(now.time_ms).map(|at| (at, Task::Tick)));
+        }
         self.buffer.push(now.log_id, id, 1 + tasks.len());
         let finished = self.buffer.complete(now.log_id.index, None, links, outcome);
         self.report(finished);
@@ -202,6 +200,15 @@ impl Scheduler {
             self.enqueue(QueuedTask { task, now, before, routed_at, position, id });
         }
         Ok(())
+    }
+
+    /// The positions of the modules that have a due request, or could have one after their pending tasks. Most ticks concern
+    /// few modules, and shouldn't wake a thread for the others.
+    fn may_be_due(&self, now_ms: u64) -> impl Iterator<Item = usize> {
+        let candidates: BTreeSet<usize> =
+            self.state.mounts.due(now_ms).chain(self.unpublished.union(&self.busy).copied()).collect();
+        let current = candidates.into_iter().take_while(|at| *at < self.state.mounts.len());
+        current.filter(move |at| !self.queues[*at].is_idle() || self.queues[*at].mount.is_due(now_ms))
     }
 
     fn new_queue(&mut self, mount: Arc<Mount>) -> Queue {
@@ -213,6 +220,7 @@ impl Scheduler {
     fn index_queues(&mut self) {
         let waiting = self.queues.iter().enumerate().filter(|(_, queue)| queue.is_waiting());
         self.waiting = waiting.map(|(at, queue)| (queue.turn, at)).collect();
+        self.busy = (0..self.queues.len()).filter(|at| !self.queues[*at].is_idle()).collect();
         self.queued_bytes = self.queues.iter().map(|queue| queue.bytes).sum();
         self.unpublished = (0..self.state.mounts.len()).collect();
     }
@@ -234,6 +242,7 @@ impl Scheduler {
         if queue.is_idle() {
             queue.turn = turn;
             self.waiting.insert(turn, at);
+            self.busy.insert(at);
         }
         if matches!(queued.task, Task::Tick) {
             queue.last_tick = index;
@@ -301,6 +310,9 @@ impl Scheduler {
         (queue.bytes, self.queued_bytes) = (queue.bytes - bytes + left, self.queued_bytes - bytes + left);
         tasks.into_iter().rev().for_each(|queued| queue.tasks.push_front(queued));
         self.waiting.extend(queue.is_waiting().then_some((turn, at)));
+        if queue.is_idle() {
+            self.busy.remove(&at);
+        }
         let Some(last) = completed.last().map(|completed| completed.index) else { return };
         for barrier in self.barriers.iter_mut().filter(|barrier| barrier.state.applied_index() >= last) {
             if let Some(at) = barrier.queues.iter().position(|queue| *queue == id) {
@@ -458,7 +470,7 @@ impl Scheduler {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.queues.iter().all(Queue::is_idle)
+        self.busy.is_empty()
     }
 
     /// Whether a job could have to wait if another one occupied the only thread.

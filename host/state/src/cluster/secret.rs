@@ -66,10 +66,14 @@ impl State {
     /// tried first.
     pub fn signer(&self, first: usize, name: &str, signature: u128) -> Option<usize> {
         let cluster = self.secret.open?;
-        let others = (0..self.mounts.len()).filter(|at| *at != first);
-        std::iter::once(first).chain(others).find(|at| {
+        let has_signed = |at: &usize| {
             let secret = of_module(cluster, self.mounts[*at].path(), self.mounts[*at].taken).named(name);
             secret.0.first_chunk().copied().map(u128::from_be_bytes) == Some(signature)
+        };
+        // A signature doesn't name its module, so all must be tried. A client sends the same cookies again and again.
+        Some(first).filter(has_signed).or_else(|| {
+            let hash = cluster.key.derive(&[b"signer", name.as_bytes(), &signature.to_le_bytes()]);
+            self.mounts.signer(hash.0, || (0..self.mounts.len()).find(has_signed))
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::{Index, IndexMut};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use raftlet_program::schedule::{self, Place};
 
@@ -12,11 +12,13 @@ use super::activation::{PATH_BYTES_MAX, ROOT};
 
 /// Copies of the list share chunks of this many modules.
 const CHUNK: usize = 16;
+/// The cache of signers is emptied at this size, about 1 MB.
+const SIGNERS_MAX: usize = 14_000;
 
 #[derive(Clone, Default)]
 pub struct Mounts {
     /// All but the last are full.
-    chunks: Vec<Arc<[Slot]>>,
+    chunks: Vec<Arc<Chunk>>,
     paths: Arc<[Box<str>]>,
     summary: Arc<Summary>,
 }
@@ -27,6 +29,20 @@ struct Summary {
     /// The position of each host name's module.
     hosts: OnceLock<HashMap<String, usize>>,
     request_headers: OnceLock<Arc<[String]>>,
+    signers: Mutex<HashMap<[u8; 32], Option<usize>>>,
+}
+
+#[derive(Clone)]
+struct Chunk {
+    slots: Vec<Slot>,
+    /// The earliest scheduled request of these modules.
+    next_due: OnceLock<Option<Place>>,
+}
+
+impl Chunk {
+    fn next_due(&self) -> Option<Place> {
+        *self.next_due.get_or_init(|| self.slots.iter().filter_map(Slot::next_due).min())
+    }
 }
 
 #[derive(Clone)]
@@ -34,6 +50,12 @@ struct Slot {
     mount: Arc<Mount>,
     /// The module's earliest scheduled request.
     next_due: OnceLock<Option<Place>>,
+}
+
+impl Slot {
+    fn next_due(&self) -> Option<Place> {
+        *self.next_due.get_or_init(|| schedule::next(&self.mount.map))
+    }
 }
 
 impl Mounts {
@@ -46,7 +68,7 @@ impl Mounts {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Mount>> + Clone {
-        self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|slot| &slot.mount)
+        self.chunks.iter().flat_map(|chunk| &chunk.slots).map(|slot| &slot.mount)
     }
 
     /// The module, if there is exactly one.
@@ -91,15 +113,48 @@ impl Mounts {
         self.summary.request_headers.get_or_init(|| BTreeSet::from_iter(all()).into_iter().cloned().collect()).clone()
     }
 
-    /// The earliest scheduled request of the module at this position.
-    pub(crate) fn next_due(&self, at: usize) -> Option<Place> {
-        let Slot { mount, next_due } = &self.chunks[at / CHUNK][at % CHUNK];
-        *next_due.get_or_init(|| schedule::next(&mount.map))
+    /// The position of the module that has made a signature, which is identified by a hash. `search` finds it out, and its
+    /// result is kept until a module's key may have changed.
+    pub(crate) fn signer(&self, hash: [u8; 32], search: impl FnOnce() -> Option<usize>) -> Option<usize> {
+        let signers = || self.summary.signers.lock().expect("no code panics under this lock");
+        if let Some(known) = signers().get(&hash) {
+            return *known;
+        }
+        let (signer, mut signers) = (search(), signers());
+        if signers.len() == SIGNERS_MAX {
+            signers.clear();
+        }
+        signers.insert(hash, signer);
+        signer
+    }
+
+    /// The earliest scheduled request of the modules that meet a condition.
+    pub(crate) fn next_due(&self, counts: impl Fn(&Mount) -> bool) -> Option<Place> {
+        let mut earliest = None;
+        for chunk in &self.chunks {
+            if chunk.next_due().is_some_and(|due| earliest.is_none_or(|earliest| due < earliest)) {
+                let slots = chunk.slots.iter().filter(|slot| counts(&slot.mount));
+                earliest = slots.filter_map(Slot::next_due).chain(earliest).min();
+            }
+        }
+        earliest
+    }
+
+    /// The positions of the modules that have a scheduled request that is due.
+    pub(crate) fn due(&self, now_ms: u64) -> impl Iterator<Item = usize> {
+        let is_due = move |next: Option<Place>| next.is_some_and(|next| next.time_ms <= now_ms);
+        let chunks = self.chunks.iter().enumerate().filter(move |(_, chunk)| is_due(chunk.next_due()));
+        let slots = chunks.flat_map(|(number, chunk)| (number * CHUNK..).zip(&chunk.slots));
+        slots.filter(move |(_, slot)| is_due(slot.next_due())).map(|(at, _)| at)
     }
 
     /// Replaces a module's state with a later one. Cheaper than assigning to it.
     pub(crate) fn set(&mut self, at: usize, mount: Arc<Mount>) {
-        if !(Arc::ptr_eq(&self[at].reach, &mount.reach) && Arc::ptr_eq(&self[at].module, &mount.module)) {
+        let old = &self[at];
+        if !(Arc::ptr_eq(&old.reach, &mount.reach)
+            && Arc::ptr_eq(&old.module, &mount.module)
+            && old.taken == mount.taken)
+        {
             self.summary = Arc::default();
         }
         *self.mount_mut(at) = mount;
@@ -116,7 +171,9 @@ impl Mounts {
     }
 
     fn mount_mut(&mut self, at: usize) -> &mut Arc<Mount> {
-        let slot = &mut Arc::make_mut(&mut self.chunks[at / CHUNK])[at % CHUNK];
+        let chunk = Arc::make_mut(&mut self.chunks[at / CHUNK]);
+        let slot = &mut chunk.slots[at % CHUNK];
+        chunk.next_due.take();
         slot.next_due.take();
         &mut slot.mount
     }
@@ -126,7 +183,7 @@ impl Index<usize> for Mounts {
     type Output = Arc<Mount>;
 
     fn index(&self, at: usize) -> &Arc<Mount> {
-        &self.chunks[at / CHUNK][at % CHUNK].mount
+        &self.chunks[at / CHUNK].slots[at % CHUNK].mount
     }
 }
 
@@ -143,7 +200,10 @@ impl FromIterator<Arc<Mount>> for Mounts {
     fn from_iter<I: IntoIterator<Item = Arc<Mount>>>(mounts: I) -> Self {
         let slots: Vec<Slot> = mounts.into_iter().map(|mount| Slot { mount, next_due: OnceLock::new() }).collect();
         Mounts {
-            chunks: slots.chunks(CHUNK).map(Arc::from).collect(),
+            chunks: slots
+                .chunks(CHUNK)
+                .map(|slots| Arc::new(Chunk { slots: slots.to_vec(), next_due: OnceLock::new() }))
+                .collect(),
             paths: slots.iter().map(|slot| slot.mount.path().into()).collect(),
             summary: Arc::default(),
         }
@@ -176,7 +236,7 @@ mod tests {
             schedule::put(&mut store, due_ms, &ScheduledRequest::new("job".into(), request));
         }
         let reach = Arc::new(Reach::of(&[&format!("h{host}")], false));
-        Arc::new(Mount { reach, ..mount(&format!("/{number}"), store.finish().0) })
+        Arc::new(Mount { reach, taken: due_ms, ..mount(&format!("/{number}"), store.finish().0) })
     }
 
     /// Also fills the caches, which the next change must reset.
@@ -184,7 +244,15 @@ mod tests {
         assert!(list.iter().map(Arc::as_ptr).eq(model.iter().map(Arc::as_ptr)));
         for (at, mount) in model.iter().enumerate() {
             assert_eq!(list.serving(&format!("{}/x", mount.path())), Some((at, "/x")));
-            assert_eq!(list.next_due(at), schedule::next(&mount.map));
+        }
+        for now_ms in 0..4 {
+            assert!(list.due(now_ms).eq((0..model.len()).filter(|at| model[*at].is_due(now_ms))));
+            let counts = |mount: &Mount| !mount.is_due(now_ms);
+            let expected = model.iter().filter(|mount| counts(mount)).filter_map(|mount| schedule::next(&mount.map));
+            assert_eq!(list.next_due(counts), expected.min());
+            let search = || model.iter().position(|mount| mount.taken == now_ms);
+            assert_eq!(list.signer([now_ms as u8; 32], search), search());
+            assert_eq!(list.signer([now_ms as u8; 32], || panic!("the result is known")), search());
         }
         for host in (0..60).map(|host| format!("h{host}")) {
             let first = model.iter().find(|mount| mount.reach.names().any(|name| *name == host));
@@ -209,6 +277,9 @@ mod tests {
                     (Ok(at), 0) => assert!(Arc::ptr_eq(&list.remove(at), &model.remove(at))),
                     (Ok(at), 1) => (list[at], model[at]) = (new.clone(), new),
                     (Ok(at), _) => {
+                        // A restore keeps the code and the host names.
+                        let (reach, module) = (model[at].reach.clone(), model[at].module.clone());
+                        let new = if action == 2 { Arc::new(Mount { reach, module, ..Mount::clone(&new) }) } else { new };
                         model[at] = new.clone();
                         list.set(at, new);
                     }

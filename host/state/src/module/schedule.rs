@@ -46,14 +46,7 @@ impl State {
     /// The earliest scheduled request. A module that has yet to run an earlier tick is excluded, so that it gets one at a
     /// time.
     pub fn next_due(&self) -> Option<Place> {
-        let mut earliest = None;
-        for (at, mount) in self.mounts.iter().enumerate() {
-            let Some(due) = self.mounts.next_due(at) else { continue };
-            if earliest.is_none_or(|earliest| due < earliest) && mount.lag.is_none_or(|lag| !lag.has_tick) {
-                earliest = Some(due);
-            }
-        }
-        earliest.filter(|_| !self.is_paused)
+        self.mounts.next_due(|mount| mount.lag.is_none_or(|lag| !lag.has_tick)).filter(|_| !self.is_paused)
     }
 }
 
