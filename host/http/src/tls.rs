@@ -18,13 +18,14 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
+use rustls::server::Acceptor;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::{TLS12, TLS13};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::client_certificate::{ClientCertificates, Presented};
@@ -50,15 +51,21 @@ const PLAIN_TEXT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain
 /// The server certificates of one port.
 pub struct Certificates {
     source: Source,
-    /// The current configuration for each local address that clients connect to.
-    made: Mutex<HashMap<IpAddr, Cached>>,
+    /// The current configuration for each local address and server name that clients connect to. All names that the
+    /// certificates don't cover share the empty one.
+    made: Mutex<HashMap<(IpAddr, Option<String>), Cached>>,
     pub(super) clients: Arc<ClientCertificates>,
 }
+
+/// Returns the names in the certificate for a client that asks for this server name (SNI).
+type Names = dyn Fn(Option<&str>) -> Vec<String> + Send + Sync;
 
 enum Source {
     Cluster {
         authority: Box<dyn Fn() -> Result<Authority, String> + Send + Sync>,
-        names: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+        /// The CA in use, and since when. After a key rotation, clients have until [`RENEW_AFTER`] to trust the new one.
+        signer: Mutex<Option<(Instant, Box<Authority>)>>,
+        names: Box<Names>,
     },
     Files {
         certificate: PathBuf,
@@ -132,13 +139,14 @@ impl Authority {
 }
 
 impl Certificates {
-    /// Generates certificates for `names`, `localhost` and the local address. `authority` is called only when a client
-    /// connects, because a node that hasn't joined a cluster has no CA yet.
+    /// Generates certificates for `localhost`, the local address, and what `names` returns for the client's server name
+    /// (SNI). `authority` is called only when a client connects, because a node that hasn't joined a cluster has no CA yet.
     pub fn of_cluster(
         authority: impl Fn() -> Result<Authority, String> + Send + Sync + 'static,
-        names: impl Fn() -> Vec<String> + Send + Sync + 'static,
+        names: impl Fn(Option<&str>) -> Vec<String> + Send + Sync + 'static,
     ) -> Certificates {
-        let source = Source::Cluster { authority: Box::new(authority), names: Box::new(names) };
+        let source =
+            Source::Cluster { authority: Box::new(authority), signer: Mutex::default(), names: Box::new(names) };
         Certificates { source, made: Mutex::default(), clients: Arc::default() }
     }
 
@@ -154,36 +162,46 @@ impl Certificates {
     pub fn from_files(certificate: PathBuf, key: PathBuf) -> Result<Certificates, String> {
         let source = Source::Files { certificate, key };
         let certificates = Certificates { source, made: Mutex::default(), clients: Arc::default() };
-        certificates.make(IpAddr::from([0; 4]))?;
+        certificates.make(IpAddr::from([0; 4]), Vec::new())?;
         Ok(certificates)
     }
 
-    fn make(&self, address: IpAddr) -> Result<Cached, String> {
-        let names = self.names();
-        let (config, written) = match &self.source {
-            Source::Cluster { authority, .. } => (authority()?.sign(&names, address)?, None),
+    fn make(&self, address: IpAddr, names: Vec<String>) -> Result<Cached, String> {
+        let (config, at, written) = match &self.source {
+            Source::Cluster { authority, signer, .. } => {
+                let mut signer = signer.lock().expect("no code panics under this lock");
+                signer.take_if(|(since, _)| since.elapsed() >= RENEW_AFTER);
+                let (since, authority) = match &*signer {
+                    Some(present) => present,
+                    None => signer.insert((Instant::now(), Box::new(authority()?))),
+                };
+                (authority.sign(&names, address)?, *since, None)
+            }
             Source::Files { certificate, key } => {
                 let wrong = |e: &dyn std::fmt::Display| format!("{}, {}: {e}", certificate.display(), key.display());
                 let written = written([certificate, key]);
                 let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
                 let private = PrivateKeyDer::from_pem_file(key)
                     .map_err(|e| format!("can't read a PEM private key from --tls-key {}: {e}", key.display()))?;
-                (config(chain.map_err(|e| wrong(&e))?, private).map_err(|e| wrong(&e))?, written)
+                (config(chain.map_err(|e| wrong(&e))?, private).map_err(|e| wrong(&e))?, Instant::now(), written)
             }
         };
-        Ok(Cached { config, at: Instant::now(), written, names, logged_error: None })
+        Ok(Cached { config, at, written, names, logged_error: None })
     }
 
-    fn names(&self) -> Vec<String> {
-        if let Source::Cluster { names, .. } = &self.source { names() } else { Vec::new() }
-    }
-
-    fn config(&self, address: IpAddr) -> Result<Arc<ServerConfig>, String> {
-        // A certificate from files is the same for all addresses.
-        let address = if matches!(self.source, Source::Files { .. }) { IpAddr::from([0; 4]) } else { address };
+    fn config(&self, address: IpAddr, server_name: Option<&str>) -> Result<Arc<ServerConfig>, String> {
+        let (key, names) = match &self.source {
+            Source::Cluster { names, .. } => {
+                let names = names(server_name);
+                let covered = |asked| names.iter().find(|name| *name == asked).cloned().unwrap_or_default();
+                ((address, server_name.map(covered)), names)
+            }
+            // A certificate from files is the same for all clients.
+            Source::Files { .. } => ((IpAddr::from([0; 4]), None), Vec::new()),
+        };
         let mut made = self.made.lock().expect("no code panics under this lock");
         let is_new = |made: &mut Cached| match &self.source {
-            Source::Cluster { names, .. } => made.at.elapsed() < RENEW_AFTER && made.names == names(),
+            Source::Cluster { .. } => made.at.elapsed() < RENEW_AFTER && made.names == names,
             Source::Files { certificate, key } => {
                 made.at.elapsed() < CHECK_INTERVAL || {
                     made.at = Instant::now();
@@ -191,14 +209,16 @@ impl Certificates {
                 }
             }
         };
-        let Some(present) = made.get_mut(&address) else {
-            let new = self.make(address)?;
+        let Some(present) = made.get_mut(&key) else {
+            let new = self.make(address, names)?;
             let config = new.config.clone();
-            made.insert(address, new);
+            // Forgets the names of removed modules.
+            made.retain(|_, made| made.at.elapsed() < RENEW_AFTER);
+            made.insert(key, new);
             return Ok(config);
         };
         if !is_new(present) {
-            match self.make(address) {
+            match self.make(address, names) {
                 Ok(new) => *present = new,
                 // Only one of the two files may have been replaced so far.
                 Err(why) if present.logged_error.as_ref() != Some(&why) => {
@@ -227,8 +247,9 @@ impl Certificates {
         socket: Socket,
         address: IpAddr,
     ) -> io::Result<(TlsStream<Socket>, Option<Arc<Presented>>)> {
-        let config = self.config(address).map_err(io::Error::other)?;
-        let stream = TlsAcceptor::from(config).accept(socket).await?;
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
+        let config = self.config(address, handshake.client_hello().server_name()).map_err(io::Error::other)?;
+        let stream = handshake.into_stream(config).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let presented = self.clients.presented(chain).map(Arc::new);
         Ok((stream, presented))
@@ -352,7 +373,7 @@ mod tests {
         let said = Arc::new(AtomicUsize::new(0));
         let look = || {
             certificates.made.lock().unwrap().values_mut().for_each(|made| made.at -= CHECK_INTERVAL);
-            certificates.config(IpAddr::from([127, 0, 0, 1])).unwrap();
+            certificates.config(IpAddr::from([127, 0, 0, 1]), None).unwrap();
             said.load(Relaxed)
         };
         let _counted = tracing::subscriber::set_default(Counter(said.clone()));
@@ -363,5 +384,19 @@ mod tests {
         assert_eq!(look(), 1);
         write(false);
         assert_eq!(look(), 2, "it was sound in between");
+    }
+
+    #[test]
+    fn all_names_share_one_ca_and_unknown_names_one_certificate() {
+        let asked = Arc::new(AtomicUsize::new(0));
+        let counter = asked.clone();
+        let authority = move || Authority::of(&[counter.fetch_add(1, Relaxed) as u8; 32]);
+        let names =
+            |name: Option<&str>| name.filter(|name| name.starts_with("known")).map(Into::into).into_iter().collect();
+        let certificates = Certificates::of_cluster(authority, names);
+        for name in (0..20).flat_map(|number| [format!("known{}", number % 3), format!("other{number}")]) {
+            certificates.config(IpAddr::from([127, 0, 0, 1]), Some(&name)).unwrap();
+        }
+        assert_eq!((asked.load(Relaxed), certificates.made.lock().unwrap().len()), (1, 4));
     }
 }

@@ -42,9 +42,13 @@ impl Callers {
         let callers = self.clone();
         let is_guarded = self.config.security.asks_for_tokens(address);
         let group = self.group.clone();
-        let of_modules = move || {
+        let of_modules = move |server_name: Option<&str>| {
             let state = group.view.borrow().clone();
-            state.mounts.iter().flat_map(|mount| mount.reach.names().map(|name| name.to_string())).collect()
+            match server_name {
+                Some(name) => state.at_host(name).map(|_| name.to_owned()).into_iter().collect(),
+                // A client may verify a name that it doesn't send, as nginx does by default.
+                None => state.mounts.iter().flat_map(|mount| mount.reach.names().cloned()).collect(),
+            }
         };
         let certificates = certificates(&self.config, address, of_modules)?;
         let certificates = certificates.map(|certificates| certificates.with_clients(self.clients.clone()));
@@ -115,11 +119,11 @@ pub fn client_certificates(
     Ok(Arc::new(ClientCertificates::new(ca)))
 }
 
-/// The listener's certificates, or `None` without TLS. `of_modules` returns the current host names of the modules.
+/// The listener's certificates, or `None` without TLS. `of_modules` returns the modules' host names for a server name.
 pub fn certificates(
     config: &NodeConfig,
     address: SocketAddr,
-    of_modules: impl Fn() -> Vec<String> + Send + Sync + 'static,
+    of_modules: impl Fn(Option<&str>) -> Vec<String> + Send + Sync + 'static,
 ) -> anyhow::Result<Option<Certificates>> {
     let security = &config.security;
     if !security.has_tls(address) {
@@ -131,7 +135,7 @@ pub fn certificates(
     }
     let dir = config.dir.clone();
     let own: Vec<String> = config.settings.limits.allowed_hosts.names().map(str::to_owned).collect();
-    let names = move || own.iter().cloned().chain(of_modules()).collect();
+    let names = move |server_name: Option<&str>| own.iter().cloned().chain(of_modules(server_name)).collect();
     let newest = move || Authority::of(secret::of_member(&dir).map_err(|e| e.to_string())?.in_use());
     Ok(Some(Certificates::of_cluster(newest, names)))
 }

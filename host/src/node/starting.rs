@@ -42,7 +42,7 @@ pub async fn make_startable(
         // Duplicate the socket, so that the real server can take it over later.
         let listener = rustix::io::fcntl_dupfd_cloexec(clients, 0)?;
         let listener = TcpListener::from_std(listener.into())?;
-        let authenticator = Authenticator::new(certificates(config, config.listen, Vec::new)?, false, |_| None);
+        let authenticator = Authenticator::new(certificates(config, config.listen, |_| Vec::new())?, false, |_| None);
         let server = Server::start(
             listener,
             Arc::new(authenticator),

@@ -1,7 +1,9 @@
 //! TLS of the client and admin listeners with real nodes, checked with OpenSSL's implementation: protocol versions (`versions.rs`),
-//! which client certificates match which token (`issuers.rs`), and how they select an etcd tenant and its user (`tenants.rs`).
+//! the names in generated certificates (`names.rs`), which client certificates match which token (`issuers.rs`), and
+//! how they select an etcd tenant and its user (`tenants.rs`).
 
 mod issuers;
+mod names;
 mod tenants;
 mod versions;
 

@@ -196,7 +196,7 @@ async fn generated_certificates_match_the_local_address() {
     let key = [7; 32];
     let own = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new(vec!["a".into()]).unwrap().self_signed(&own).unwrap().der().clone();
-    let certificates = Certificates::of_cluster(move || Authority::of(&key), || vec!["db.example".into()]);
+    let certificates = Certificates::of_cluster(move || Authority::of(&key), |_| vec!["db.example".into()]);
     let authenticator = authenticator(true, Some(certificates), hash(&certificate));
     let rig = Rig::behind(authenticator, HttpLimits::default()).await;
     // Another node of the cluster has signed the same authority's certificate itself.

@@ -1,0 +1,40 @@
+//! The host names in the certificates that a node generates.
+
+use std::process::Stdio;
+
+use super::*;
+
+#[test]
+fn a_generated_certificate_has_the_name_that_the_client_asks_for_and_no_other_modules() {
+    let pki = Pki::new();
+    let dir = format!("--dir={}", pki.path("data"));
+    let [port, peer] = [(); 2].map(|()| Reserved::any().expect("a free port"));
+    let (listen, peer_listen) = (format!("--listen={}", port.address()), format!("--peer-listen={}", peer.address()));
+    let flags = ["--bootstrap", "--tls", "--allowed-hosts=own.example", "--admin-listen=127.0.0.1:0"];
+    let args: Vec<OsString> =
+        ["node", "start", &dir, &listen, &peer_listen].iter().chain(&flags).map(Into::into).collect();
+    let _node = Process::start_in("node", pki.0.path(), &args, &[], Signal::KILL);
+    let deploy = |name: &str, host: &str| {
+        let args = ["module", "deploy", "kv", &dir, &format!("--at=/{name}"), &format!("--host={host}")];
+        run(&args, wait::LONG).status.success()
+    };
+    wait::until("the node is ready", wait::LONG, || deploy("a", "a.example").then_some(()));
+    assert!(deploy("b", "b.example"));
+    let covered = |server_name: &[&str]| {
+        let verifies = |name: &&str| {
+            let mut client = pki.command("openssl");
+            client.args(["s_client", "-connect", &port.address().to_string(), "-CAfile", "data/ca.pem"]);
+            client.args(["-verify_return_error", "-verify_hostname", &format!("{name}.example")]).args(server_name);
+            client.stdin(Stdio::null()).output().expect("openssl starts").status.success()
+        };
+        ["own", "a", "b", "c"].into_iter().filter(verifies).collect::<Vec<_>>()
+    };
+    wait::until("ca.pem is written", wait::LONG, || Path::new(&pki.path("data/ca.pem")).exists().then_some(()));
+    assert_eq!(covered(&["-servername", "A.example"]), ["own", "a"]);
+    assert_eq!(covered(&["-servername", "c.example"]), ["own"]);
+    assert_eq!(covered(&["-noservername"]), ["own", "a", "b"]);
+    assert!(deploy("b", "c.example"));
+    assert_eq!(covered(&["-servername", "b.example"]), ["own"]);
+    assert_eq!(covered(&["-servername", "c.example"]), ["own", "c"]);
+    assert_eq!(covered(&["-noservername"]), ["own", "a", "c"]);
+}
