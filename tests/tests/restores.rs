@@ -138,11 +138,21 @@ fn a_tenant_that_is_created_from_a_backup_is_never_empty() {
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a", "--force"]);
     cluster.cli(&["module", "deploy", "etcd", "--at", "/b", "--limit", "idempotency_keys_max=1"]);
     cluster.cli(&["module", "remove", "--at", "/b"]);
-    let rejected = cluster.try_cli(&["module", "restore", text(&file), "--at", "/b"]);
+    cluster.cli(&["token", "create", "--name", "of-b", "--role", "read", "--path", "/b"]);
+    let rejected = cluster.try_cli(&["module", "restore", text(&file), "--at", "/b", "--revoke-tokens"]);
+    assert!(cluster.cli(&["token", "list"]).contains("of-b"));
     assert!(
         rejected.stderr.contains("idempotency") && !cluster.cli(&["module", "list"]).contains("/b"),
         "{rejected:?}"
     );
+
+    cluster.cli(&["module", "deploy", "--at", "/a", "--host", "a.example", "--host-only"]);
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a", "--force"]);
+    cluster.cli(&["token", "create", "--name", "of-a", "--role", "read", "--path", "/a"]);
+    cluster.cli(&["module", "remove", "--at", "/a"]);
+    let restored = cluster.try_cli(&["module", "restore", text(&file), "--at", "/a", "--revoke-tokens"]);
+    assert!(restored.stderr.contains("--host a.example --host-only"), "{restored:?}");
+    assert!(!cluster.cli(&["token", "list"]).contains("of-a"));
     cluster.wait_converged();
 }
 
@@ -254,6 +264,43 @@ fn a_large_backup_is_restored_while_leadership_changes() {
         assert!(get(&mut cluster.client(3), "/a", &at.to_string()).0 == value(at), "key {at}");
     }
     cluster.wait_converged();
+}
+
+#[test]
+fn a_restore_is_rejected_if_the_tenant_fails_to_keep_its_users() {
+    let cluster = start(1);
+    let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    for role in 0..400 {
+        ask(&mut client, "/a/v3/auth/role/add", &json!({ "name": role.to_string() }));
+    }
+    ask(&mut client, "/a/v3/auth/role/add", &json!({ "name": "root" }));
+    ask(&mut client, "/a/v3/auth/user/add", &json!({ "name": "root", "options": { "no_password": true } }));
+    ask(&mut client, "/a/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }));
+    ask(&mut client, "/a/v3/auth/enable", &json!({}));
+    let mut is_open =
+        || client.request("POST", "/a/v3/kv/put", &[], br#"{"key":"aw=="}"#).expect("a response").is_success();
+    for (fuel, succeeds) in [(500_000, false), (100_000_000, true)] {
+        let [batch, command] = ["batch", "command"].map(|unit| format!("--limit=fuel_per_{unit}={fuel}"));
+        cluster.cli(&["module", "deploy", "--at", "/a", &batch, &command]);
+        let restored = cluster.try_cli(&["module", "restore", text(&file), "--at", "/a"]);
+        assert!(
+            if succeeds { restored.status.success() } else { restored.stderr.contains("what it keeps") },
+            "{restored:?}"
+        );
+        assert!(!is_open());
+    }
+}
+
+#[test]
+fn a_backup_leaves_the_log_its_disk_reserve() {
+    let mut cluster = start(1);
+    let file = cluster.directory().join("a.snapshot");
+    (0..3).for_each(|at| _ = put(&mut cluster.client(1), &at.to_string(), &value(at)));
+    cluster.kill(1);
+    cluster.restart_as(1, &[cluster.arguments(1, false), vec!["--disk-free-min=1000000GiB".into()]].concat());
+    let saved = cluster.try_cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    assert!(saved.stderr.contains("too little free disk space"), "{saved:?}");
 }
 
 #[test]

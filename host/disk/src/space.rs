@@ -161,8 +161,7 @@ impl Space {
     /// # Errors
     /// There is too little space. The message contains no changing measurements, so that callers can log it once.
     pub fn check_room(&self, bytes: u64, makes_room: bool) -> Result<(), String> {
-        let SpaceState { free_bytes, shortage, .. } = self.state();
-        match shortage {
+        match self.state().shortage {
             Some(Shortage::Quota { used_bytes, quota_bytes })
                 if makes_room && used_bytes.saturating_add(bytes) <= quota_bytes + quota_bytes / 2 => {}
             Some(Shortage::Disk { .. }) => return Err("the disk is nearly full (--disk-free-min)".into()),
@@ -171,7 +170,15 @@ impl Space {
             }
             None | Some(Shortage::Growth { .. }) => {}
         }
-        if free_bytes < bytes.saturating_add(self.limits.free_min_bytes / 2) {
+        self.check_reserve(bytes)
+    }
+
+    /// Checks only that half of the reserve remains for the log. A backup is worth taking during a shortage too.
+    ///
+    /// # Errors
+    /// As for [`Space::check_room`].
+    pub fn check_reserve(&self, bytes: u64) -> Result<(), String> {
+        if self.state().free_bytes < bytes.saturating_add(self.limits.free_min_bytes / 2) {
             return Err(format!("writing {bytes} bytes would leave too little free disk space (--disk-free-min)"));
         }
         Ok(())

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
 use raftlet_state::snapshot::{BACKUP_BYTES_MAX, read_module};
-use raftlet_state::{Active, Creation, Deployed, RestoreOrder};
+use raftlet_state::{Active, Creation, Deployed, Reach, RestoreOrder};
 use tokio::sync::watch;
 
 use super::deploy::{ATTEMPTS, check_command_number};
@@ -21,7 +21,7 @@ pub struct CheckedBackup {
     pub module: Bytes,
     pub store_bytes: u64,
     /// The host names that the module had.
-    pub hosts: Vec<String>,
+    pub reach: Reach,
 }
 
 impl Deployer {
@@ -59,11 +59,11 @@ impl Deployer {
         if let Some(deployed) = deployed.filter(|deployed| deployed.name == order.name) {
             order.check_migration(head.migration.as_ref(), deployed.schema)?;
         }
-        Ok(CheckedBackup { order, module, store_bytes, hosts: head.reach.names().cloned().collect() })
+        Ok(CheckedBackup { order, module, store_bytes, reach: head.reach })
     }
 
     /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`]. At an unused path, `new` is the
-    /// module to create.
+    /// module to create, and `before_creation` runs as late as possible before that.
     ///
     /// # Errors
     /// As for [`Deployer::deploy`].
@@ -73,13 +73,19 @@ impl Deployer {
         backup: &Bytes,
         (new, basis): (Option<NewModule>, Option<u64>),
         progress: &watch::Sender<RestoreProgress>,
+        before_creation: impl Future<Output = Result<(), String>>,
     ) -> Result<Arc<Deployed>, ChangeError> {
         let is_large = backup.len() as u64 > BACKUP_BYTES_MAX;
         let _turn = if is_large { Some(self.large_restore.lock().await) } else { None };
         let is_atomic = self.view.borrow().has(Feature::LargeRestores);
         let basis = match new {
-            Some(new) if is_atomic => return self.create_from_backup(new, order, backup, progress).await,
-            Some(new) => self.deploy(new).await?.map(|created| created.index).or(basis),
+            Some(new) if is_atomic => {
+                return self.create_from_backup(new, order, backup, progress, before_creation).await;
+            }
+            Some(new) => {
+                before_creation.await?;
+                self.deploy(new).await?.map(|created| created.index).or(basis)
+            }
             None => basis,
         };
         let _slot = self.upload_slot().await;
@@ -97,6 +103,7 @@ impl Deployer {
         order: &RestoreOrder,
         backup: &Bytes,
         progress: &watch::Sender<RestoreProgress>,
+        before_creation: impl Future<Output = Result<(), String>>,
     ) -> Result<Arc<Deployed>, ChangeError> {
         self.founded().await?;
         let mut activation = self.activation(&new)?;
@@ -106,10 +113,18 @@ impl Deployer {
         activation.limits = activation.limits.at_least(&program.description().limits, &new.chosen);
         let created = (Active { activation: activation.clone(), module: new.module.clone() }, program);
         let rehearsal = self.rehearse_restore(order.clone(), backup.clone(), Some(created)).await?;
+        let upload_module = async || {
+            let id = self.upload_all(&new.module, |_| {}).await?;
+            self.prepare(id, &activation, false).await.map(|()| id)
+        };
         // The backup comes last, because a large upload expires soon.
-        let id = self.upload_all(&new.module, |_| {}).await?;
-        self.prepare(id, &activation, false).await?;
+        let mut id = upload_module().await?;
         let backup = self.upload_all(backup, reporter(progress)).await?;
+        // If that took long, the module's upload has expired or was evicted.
+        if self.view.borrow().uploads.whole(id).is_none() {
+            id = upload_module().await?;
+        }
+        before_creation.await?;
         progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
         let creation = Creation { activation, reach, backup, order: RestoreOrder { rehearsal, ..order.clone() } };
         self.change_at(id, Kind::CreateFromBackup, creation.to_bytes(), new.basis).await

@@ -20,9 +20,12 @@ const CHUNKS_AT_ONCE: usize = 4;
 const UPLOADS_PER_NODE_MAX: usize = 8;
 /// How many completed rounds of chunks a voter may lack when the next one begins.
 const ROUNDS_BEHIND_MAX: usize = 1;
-/// A voter that doesn't catch up within `CATCH_UP_TIMEOUT` is ignored for `IGNORED_FOR`, so that it can't stop an upload.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-const IGNORED_FOR: Duration = Duration::from_secs(30);
+/// So that a voter can't stop an upload, it is ignored if it makes no progress for `STALL_TIMEOUT`, or doesn't catch up within
+/// `CATCH_UP_TIMEOUT`. The latter is well below the time after which an idle upload expires.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// For how long, after consecutive timeouts. At first only briefly, because the voter must catch up on that time too.
+const IGNORED_SECONDS: [u64; 3] = [1, 8, 60];
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Deployer {
@@ -73,7 +76,8 @@ struct Pacer {
     /// This node's progress at the beginning of the latest rounds.
     rounds: VecDeque<u64>,
     is_begun: bool,
-    ignored_until: BTreeMap<NodeId, Instant>,
+    /// The voters whose last wait has timed out: how many did in a row, and until when they are ignored.
+    late: BTreeMap<NodeId, (usize, Instant)>,
 }
 
 impl Pacer {
@@ -93,17 +97,27 @@ impl Pacer {
             return;
         }
         let (needed, applied) = (self.rounds.pop_front(), &applied);
-        voters.retain(|node| self.ignored_until.get(node).is_none_or(|until| *until <= Instant::now()));
-        let wait_for = async |node| {
-            let caught_up = async {
-                while applied(node).await.is_some_and(|index| Some(index) < needed) {
-                    sleep(POLL_INTERVAL).await;
+        voters.retain(|node| self.late.get(node).is_none_or(|(_, until)| *until <= Instant::now()));
+        let catches_up = async |node| {
+            let (mut highest, mut advanced_at) = (None, Instant::now());
+            while let Some(index) = applied(node).await.filter(|index| Some(*index) < needed) {
+                if Some(index) > highest {
+                    (highest, advanced_at) = (Some(index), Instant::now());
+                } else if advanced_at.elapsed() >= STALL_TIMEOUT {
+                    return false;
                 }
-            };
-            timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err().then_some(node)
+                sleep(POLL_INTERVAL).await;
+            }
+            true
         };
-        let late = join_all(voters.into_iter().map(wait_for)).await;
-        self.ignored_until.extend(late.into_iter().flatten().map(|node| (node, Instant::now() + IGNORED_FOR)));
+        let results = join_all(voters.iter().map(|node| timeout(CATCH_UP_TIMEOUT, catches_up(*node)))).await;
+        for (node, result) in voters.into_iter().zip(results) {
+            let timeouts = self.late.remove(&node).map_or(0, |(timeouts, _)| timeouts);
+            if result != Ok(true) {
+                let seconds = IGNORED_SECONDS[timeouts.min(IGNORED_SECONDS.len() - 1)];
+                self.late.insert(node, (timeouts + 1, Instant::now() + Duration::from_secs(seconds)));
+            }
+        }
     }
 }
 
@@ -133,6 +147,14 @@ mod tests {
             assert!(lag <= ROUNDS_BEHIND_MAX as u64, "{round_ms} ms: {lag} rounds behind");
             assert!(took <= ROUND.max(Duration::from_millis(round_ms)) * ROUNDS, "{round_ms} ms: {took:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_voter_is_awaited_again_after_a_stall() {
+        // It has half the speed, and pauses from the 10th to the 16th second.
+        let progress = |ms: u64| (ms.min(10_000) + ms.saturating_sub(16_000)) / 200;
+        let (_, lag) = upload(|time| Some(progress(time.as_millis() as u64))).await;
+        assert!(lag <= 15, "{lag} rounds behind");
     }
 
     #[tokio::test(start_paused = true)]

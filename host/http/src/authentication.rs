@@ -71,14 +71,14 @@ struct Known {
     credential: Credential,
     /// As its token describes it.
     caller: Caller,
-    /// The same with the name in its certificate, if the token is for any name.
-    renamed: Option<Caller>,
+    /// If the token is for any name: the same with the name in its certificate, and that certificate.
+    renamed: Option<(Caller, Arc<Presented>)>,
 }
 
 impl Identity {
     /// Returns `None` for an anonymous client.
     pub(super) fn caller(&self) -> Option<&Caller> {
-        self.0.as_ref().map(|known| known.renamed.as_ref().unwrap_or(&known.caller))
+        self.0.as_ref().map(|known| known.renamed.as_ref().map_or(&known.caller, |(caller, _)| caller))
     }
 }
 
@@ -112,7 +112,7 @@ impl Authenticator {
         let token = token(headers);
         let identify = || match &token {
             Some(token) => self.identify(*blake3::hash(token.as_bytes()).as_bytes()).map(Arc::new),
-            None => peer.certificate.as_deref().and_then(|presented| self.identify_certificate(presented)),
+            None => peer.certificate.as_ref().and_then(|presented| self.identify_certificate(presented)),
         };
         let known = identify();
         if known.is_some() || is_public {
@@ -128,9 +128,14 @@ impl Authenticator {
             if let known @ Some(_) = identify() {
                 return Ok(Identity(known));
             }
-            return Err(Problem::unauthorized(
-                "the token or client certificate is not valid for this cluster; it may have been revoked, or have expired",
-            ));
+            let is_barred = token.is_none()
+                && peer.certificate.as_deref().is_some_and(|presented| self.closest(presented).is_some());
+            return Err(Problem::unauthorized(if is_barred {
+                "a token for this client certificate, its name or its nearest CA was revoked, so a token for all names (`*`) \
+                 doesn't apply to it; an operator can create such a token again with `raftlet token create`"
+            } else {
+                "the token or client certificate is not valid for this cluster; it may have been revoked, or have expired"
+            }));
         }
         let anonymous = Identity(None);
         self.check(&anonymous, is_public).map(|()| anonymous)
@@ -142,9 +147,7 @@ impl Authenticator {
     /// The caller must end the stream or connection with this problem.
     pub(super) fn check(&self, identity: &Identity, is_public: bool) -> Result<(), Problem> {
         match identity.0.as_deref() {
-            // Compares the caller too, because the same certificate may have been registered again with other
-            // permissions.
-            Some(Known { credential, caller, .. }) if self.caller(credential).as_ref() == Some(caller) => Ok(()),
+            Some(known) if self.is_valid(known) => Ok(()),
             Some(_) => Err(Problem::unauthorized("the token or client certificate has been revoked")),
             None if is_public || !self.requires_credentials => Ok(()),
             None => Err(Problem::unauthorized(
@@ -153,25 +156,39 @@ impl Authenticator {
         }
     }
 
+    fn is_valid(&self, known: &Known) -> bool {
+        let present = match &known.renamed {
+            // The certificate may have got a token of its own, or may be barred.
+            Some((_, presented)) => self.token_of(presented),
+            None => self.identify(known.credential),
+        };
+        // Compares the caller too, because the same certificate may have been registered again with other permissions.
+        present.is_some_and(|present| (present.credential, &present.caller) == (known.credential, &known.caller))
+    }
+
     fn identify(&self, credential: Credential) -> Option<Known> {
         Some(Known { credential, caller: self.caller(&credential)?, renamed: None })
     }
 
     /// The most specific token that matches the certificate.
+    fn closest(&self, presented: &Presented) -> Option<Known> {
+        presented.credentials.iter().find_map(|credential| self.identify(*credential))
+    }
+
+    /// The same, unless it is for any name and a more specific one was revoked.
     fn token_of(&self, presented: &Presented) -> Option<Known> {
-        let known = presented.credentials.iter().find_map(|credential| self.identify(*credential))?;
-        let mut own = presented.credentials.iter().filter(|credential| presented.own_name(credential).is_none());
+        let known = self.closest(presented)?;
+        let mut closer = presented.credentials.iter().take_while(|credential| **credential != known.credential);
         let is_barred = presented.own_name(&known.credential).is_some()
-            && self.was_revoked.as_ref().is_some_and(|was_revoked| own.any(was_revoked));
+            && self.was_revoked.as_ref().is_some_and(|was_revoked| closer.any(was_revoked));
         (!is_barred).then_some(known)
     }
 
-    fn identify_certificate(&self, presented: &Presented) -> Option<Arc<Known>> {
+    fn identify_certificate(&self, presented: &Arc<Presented>) -> Option<Arc<Known>> {
         let known = self.token_of(presented)?;
         self.certificates.as_ref()?.clients.note_use(presented, known.credential, &known.caller);
-        let renamed =
-            presented.own_name(&known.credential).map(|name| Caller { name: name.into(), ..known.caller.clone() });
-        Some(Arc::new(Known { renamed, ..known }))
+        let rename = |name: &str| (Caller { name: name.into(), ..known.caller.clone() }, presented.clone());
+        Some(Arc::new(Known { renamed: presented.own_name(&known.credential).map(rename), ..known }))
     }
 
     /// The scope of a caller that its client certificate identifies.

@@ -6,7 +6,7 @@
 //! 2. its name under one issuer, from the CA that signed it up to the root;
 //! 3. its name under any CA in `--client-ca`;
 //! 4. any name under one issuer. The caller then has the certificate's name instead of the token's. This doesn't apply to
-//!    a certificate whose own token was revoked, or revoking would grant access.
+//!    a certificate for which a more specific token was revoked, or revoking would grant access.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

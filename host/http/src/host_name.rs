@@ -100,7 +100,9 @@ pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Resul
     let Some(scope) = app.authenticator.scope_of_certificate(&parts.headers, peer) else { return Ok(()) };
     let (module, below) = (scope.module(), format!("{}{path}", scope.module()));
     let is_deployed = app.api.prefix(&below).is_some_and(|prefix| prefix == module);
-    if !is_deployed && !scope.is_prefix() && module != "/" && path.starts_with("/etcdserverpb.") {
+    let is_of_etcd = |path: &str| path.starts_with("/etcdserverpb.");
+    // A scope can also be a service or a method of the module at `/`.
+    if !is_deployed && !scope.is_prefix() && module != "/" && is_of_etcd(path) && !is_of_etcd(module) {
         return Err(Problem::not_allowed(format!("this certificate is for {module}, where no module is deployed")));
     }
     let is_listed = is_deployed && !app.api.methods(&below).is_empty();

@@ -7,7 +7,7 @@ use raftlet_http::{ModuleChange, ModuleSpec};
 use raftlet_program::{ChangeError, Feature, Limits, SHARED, Scope};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::BACKUP_BYTES_MAX;
-use raftlet_state::{ROOT, ReachChange, Retained, State, TokenChange};
+use raftlet_state::{ROOT, Reach, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
 use super::shown::module_status;
@@ -95,9 +95,9 @@ impl Plan<'_> {
             ModuleChange::Restore { backup, revoke_tokens, progress } => {
                 self.check_path(&state)?;
                 let tenants_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
-                let CheckedBackup { order, module, store_bytes, hosts } =
+                let CheckedBackup { order, module, store_bytes, reach } =
                     deployer.read_backup(path, backup.clone(), tenants_bytes_max).await?;
-                warnings.extend(lost_hosts(&state, path, &hosts).filter(|_| is_new));
+                warnings.extend(lost_hosts(&state, path, &reach).filter(|_| is_new));
                 // Before the backup is replicated, and before a module is created for it.
                 let bytes_max = self.limits(&state, &[])?.store_bytes_max;
                 if (1..store_bytes).contains(&bytes_max) {
@@ -109,10 +109,13 @@ impl Plan<'_> {
                 }
                 let spec = ModuleSpec { module, ..ModuleSpec::default() };
                 let new = is_new.then(|| self.new_module(&state, spec, basis)).transpose()?;
-                if is_new && revoke_tokens {
-                    revoked = self.revoke_tokens().await?;
-                }
-                Some(deployer.restore(&order, &backup, (new, basis), &progress).await?)
+                let revoke = async {
+                    if revoke_tokens {
+                        revoked = self.revoke_tokens().await?;
+                    }
+                    Ok(())
+                };
+                Some(deployer.restore(&order, &backup, (new, basis), &progress, revoke).await?)
             }
         };
         let now = self.group.view.borrow().clone();
@@ -249,11 +252,14 @@ fn lost_maintenance(before: &State, after: &State, path: &str) -> Option<&'stati
 }
 
 /// Warns if a module is created from a backup whose host names now lead nowhere. A backup doesn't grant them, because it may come from a tenant.
-fn lost_hosts(state: &State, path: &str, hosts: &[String]) -> Option<String> {
-    let unused = hosts.iter().filter(|host| state.at_host(host).is_none());
+fn lost_hosts(state: &State, path: &str, reach: &Reach) -> Option<String> {
+    let unused = reach.names().filter(|host| state.at_host(host).is_none());
     let flags: String = unused.map(|host| format!(" --host {}", host.escape_default())).collect();
+    let only = if reach.is_by_host_only() { " --host-only" } else { "" };
     (!flags.is_empty()).then(|| {
-        format!("the backup's host names were not restored; add them with `raftlet module deploy --at {path}{flags}`")
+        format!(
+            "the backup's host names were not restored; add them with `raftlet module deploy --at {path}{flags}{only}`"
+        )
     })
 }
 
@@ -270,7 +276,8 @@ fn missing_quota(state: &State, path: &str) -> Option<String> {
 
 /// Warns if the module at this path wasn't told that it was restored.
 fn unannounced_restore(state: &State, path: &str) -> Option<String> {
-    let (reason, remedy) = match state.mount(path)?.module.program.description().has_restore {
+    let about = state.mount(path)?.module.program.description();
+    let (reason, remedy) = match about.has_restore {
         _ if !state.has(Feature::Lifecycle) => (
             "the cluster is below feature level 4",
             "run `raftlet cluster upgrade`, deploy the module's current version",
@@ -278,9 +285,11 @@ fn unannounced_restore(state: &State, path: &str) -> Option<String> {
         false => ("it was built before 0.4.0", "deploy its current version"),
         true => return None,
     };
+    let users = ". Its users and its authentication are now as in the backup: check `etcdctl auth status` before its clients return";
+    let users = if about.name == "etcd" { users } else { "" };
     Some(format!(
         "the module at {path} was not told about the restore, because {reason}. {}. To prevent that, {remedy}, and restore \
-         again",
+         again{users}",
         crate::restore::COUNTERS_GO_BACK
     ))
 }

@@ -89,10 +89,11 @@ impl Operator {
         last: LogId,
         write: impl FnOnce(&mut Paced) -> Option<io::Result<u64>> + Send + 'static,
     ) -> Result<Backup, String> {
-        let dir = self.service.process.config.dir.clone();
+        let (dir, space) = (self.service.process.config.dir.clone(), self.group.space.clone());
         let written = tokio::task::spawn_blocking(move || {
             let file = ScratchFile::from(tempfile::tempfile_in(dir)?);
-            let written = write(&mut Paced::new(file.try_clone()?));
+            let written =
+                write(&mut Paced::new(file.try_clone()?, Box::new(move |bytes, _| space.check_reserve(bytes))));
             written.ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
         });
         let written = written.await.map_err(|e| e.to_string())?;

@@ -22,6 +22,20 @@ impl Node<'_> {
         name
     }
 
+    /// Checks that this command ends a watch of the client. It needs the client `writer`.
+    fn assert_ends_watch(&self, client: &str, command: &str) {
+        let output = self.pki.path("watch.out");
+        drop(fs::remove_file(&output));
+        let mut watch = self.grpc(client, "Watch/Watch", b"\x0a\x03\x0a\x01k");
+        let mut watch = watch.args(["--no-buffer", "--output", &output]).spawn().expect("curl starts");
+        let seen = || fs::read(&output).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
+        wait::until("the watch is open", wait::LONG, || seen().contains("\r\n\r\n\0").then_some(()));
+        self.must(command);
+        assert_eq!(self.put("writer", &[]), 0);
+        wait::until("the watch ends", wait::LONG, || watch.try_wait().expect("it is our child"));
+        assert_eq!(grpc_status(&seen()), Some(UNAUTHENTICATED), "{command}: {}", seen());
+    }
+
     #[track_caller]
     fn assert_tokens(&self, expected: &[(&str, Option<&str>)]) {
         // In parallel, because each rejection takes a second.
@@ -95,15 +109,7 @@ fn the_most_specific_token_wins_and_revoking_it_ends_open_calls() {
     }
     for (name, _) in tokens.into_iter().rev() {
         node.assert_tokens(&[("app", Some(name))]);
-        let output = pki.path(&format!("{name}.out"));
-        let mut watch = node.grpc("app", "Watch/Watch", b"\x0a\x03\x0a\x01k");
-        let mut watch = watch.args(["--no-buffer", "--output", &output]).spawn().expect("curl starts");
-        let seen = || fs::read(&output).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
-        wait::until("the watch is open", wait::LONG, || seen().contains("\r\n\r\n\0").then_some(()));
-        node.must(&format!("token revoke {name}"));
-        assert_eq!(node.put("writer", &[]), 0);
-        wait::until("the watch ends", wait::LONG, || watch.try_wait().expect("it is our child"));
-        assert_eq!(grpc_status(&seen()), Some(UNAUTHENTICATED), "{name}: {}", seen());
+        node.assert_ends_watch("app", &format!("token revoke {name}"));
     }
     node.assert_tokens(&[("app", None)]);
 }
@@ -157,4 +163,36 @@ fn tokens_of_the_last_release_keep_working_and_issuers_need_feature_level_4() {
     node.assert_tokens(&tokens);
     node.must(bind);
     node.assert_tokens(&[("named", Some("bound"))]);
+}
+
+#[test]
+fn a_token_for_all_names_yields_to_a_closer_one_even_after_that_is_revoked() {
+    let pki = Pki::new();
+    pki.intermediate("sub", "ca");
+    for (name, issuer) in [("writer", "ca"), ("app", "ca"), ("team", "sub")] {
+        pki.issue(name, name, issuer, EC);
+    }
+    pki.bundle("clients", &["ca", "sub"]);
+    let node = Node::start(&pki);
+    node.create("all", "--certificate-name * --certificate-issuer ca.pem");
+    for (client, closer) in [("app", "app --certificate-issuer ca.pem"), ("team", "* --certificate-issuer sub.pem")] {
+        let create = format!("token create --name closer --role write --certificate-name {closer}");
+        node.assert_ends_watch(client, &create);
+        node.assert_ends_watch(client, "token revoke closer");
+        let response = text(&node.curl(client, 0, "/version").output().expect("curl starts"));
+        assert!(response.contains("was revoked, so a token for all names"), "{client}: {response}");
+    }
+}
+
+#[test]
+fn a_certificate_can_be_scoped_to_a_service_of_the_etcd_module() {
+    let pki = Pki::new();
+    pki.issue("app", "app", "ca", EC);
+    pki.bundle("clients", &["ca"]);
+    let node = Node::start(&pki);
+    for (path, status) in [("/etcdserverpb.KV/", 0), ("/etcdserverpb.KV/Put", 0), ("/etcdserverpb.Lease/", 7)] {
+        node.create("app", &format!("--certificate-name app --path {path}"));
+        assert_eq!(node.put("app", &[]), status, "{path}");
+        node.must("token revoke app");
+    }
 }

@@ -127,7 +127,7 @@ impl ClusterState {
             EntryPayload::Normal(proposal) => {
                 self.set_clock(log_id.leader_id.term, proposal.header.time_ms);
                 if self.has(Feature::LargeRestores) {
-                    self.uploads.expire_large(self.time_ms);
+                    self.uploads.expire(self.time_ms);
                 }
                 self.leader_settled = self.leader_settled.max(proposal.header.digest_index);
                 Some(proposal)

@@ -82,9 +82,10 @@ impl Uploads {
         self.0.push(Arc::new(upload));
     }
 
-    /// Frees the memory of large backups whose restore was abandoned.
-    pub(crate) fn expire_large(&mut self, now_ms: u64) {
-        self.0.retain(|upload| upload.time_ms.saturating_add(LARGE_KEPT_MS) > now_ms || !upload.is_large());
+    /// Frees the memory of abandoned uploads, even if no further one begins.
+    pub(crate) fn expire(&mut self, now_ms: u64) {
+        let is_younger = |upload: &Upload, kept_ms| upload.time_ms.saturating_add(kept_ms) > now_ms;
+        self.0.retain(|upload| is_younger(upload, LARGE_KEPT_MS) || is_younger(upload, KEPT_MS) && !upload.is_large());
     }
 
     /// How many chunks have arrived of the upload that began with the entry `first`.
@@ -143,10 +144,12 @@ mod tests {
         let (mut uploads, chunk) = (Uploads::default(), Bytes::from(vec![0; 1 << 20]));
         (0..1_000).for_each(|sequence| uploads.add(id(0, sequence), &chunk, 0, 4));
         (1..100).for_each(|boot| uploads.add(id(boot, 0), &chunk, 0, 4));
-        uploads.expire_large(LARGE_KEPT_MS - 1);
+        uploads.expire(LARGE_KEPT_MS - 1);
         assert_eq!(uploads.arrived(id(0, 0)), 1_000);
-        uploads.expire_large(LARGE_KEPT_MS);
+        uploads.expire(LARGE_KEPT_MS);
         assert_eq!([0, 99].map(|boot| uploads.arrived(id(boot, 0))), [0, 1]);
+        uploads.expire(KEPT_MS);
+        assert_eq!(uploads, Uploads::default());
     }
 
     #[test]

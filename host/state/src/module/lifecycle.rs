@@ -65,13 +65,13 @@ pub fn check_settings(program: &dyn Program, names: &[&str], level: u32) -> Resu
 }
 
 impl Mount {
-    /// What the module wants to remember of the data that a restore replaces.
-    pub(super) fn before_restore(&self, now: &EntryContext) -> Result<Vec<u8>, LocalFault> {
+    /// What the module wants to remember of the data that a restore replaces. The inner error is the module's.
+    pub(super) fn before_restore(&self, now: &EntryContext) -> Result<Result<Vec<u8>, String>, LocalFault> {
         if !self.module.program.description().has_restore {
-            return Ok(Vec::new());
+            return Ok(Ok(Vec::new()));
         }
         let store = Box::new(Overlay::new(self.map.clone()));
-        Ok(self.module.program.before_restore(&self.step_context(now, u64::MAX), store)?.0.unwrap_or_default())
+        Ok(self.module.program.before_restore(&self.step_context(now, u64::MAX), store)?.0.map_err(shortened))
     }
 
     /// After a loss of quorum, the data is like that of a backup: clients may have seen later writes.

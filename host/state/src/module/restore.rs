@@ -158,7 +158,15 @@ impl Mount {
             }
         }
         if now.has(Feature::Lifecycle) {
-            let live = self.before_restore(now)?;
+            let live = match self.before_restore(now)? {
+                Ok(live) => live,
+                Err(why) => {
+                    return Ok(Err(format!(
+                        "the module failed to read what it keeps of its present data, such as etcd's users: {why}. Nothing has \
+                         changed; raise the limit that it has reached, or remove the module and restore again to keep nothing"
+                    )));
+                }
+            };
             if let Err(why) = restored.notify(now, Notice::Restored { live: &live }, effects)? {
                 return Ok(Err(format!(
                     "the module failed when it was told about the restore: {why}. Nothing has changed; deploy a corrected \

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::pace::lower_priority;
 use super::read::ReadError;
-use super::space::SpaceCheck;
+use super::space::{HasSpace, SpaceCheck};
 use raftlet_disk::{failpoint, truncate_gradually};
 
 /// The suffix of a file that is still being written.
@@ -68,9 +68,11 @@ pub struct Paced {
 }
 
 impl Paced {
-    /// For a temporary file, whose writes must not stall the log either.
-    pub fn new(file: File) -> Paced {
-        Paced { file, space: None, written: 0, synced: 0 }
+    /// For a temporary file, whose writes must not stall the log or fill the disk either.
+    pub fn new(file: File, has_space: HasSpace) -> Paced {
+        let space = SpaceCheck::default();
+        space.install(has_space);
+        Paced { file, space: Some(Arc::new(space)), written: 0, synced: 0 }
     }
 
     fn sync(&mut self) -> io::Result<()> {
