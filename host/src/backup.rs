@@ -41,7 +41,8 @@ pub enum BackupError {
     #[error("{0} is encrypted; pass its private key with --identity FILE")]
     Encrypted(String),
     #[error(
-        "{} is not a Raftlet backup; `raftlet snapshot save` creates one, and `raftlet etcd import` reads etcd's snapshots",
+        "{} is not a Raftlet backup; if it is compressed, decompress it first. `raftlet snapshot save` creates one, and \
+         `raftlet etcd import` reads etcd's snapshots",
         .0.display()
     )]
     OtherFormat(PathBuf),

@@ -293,12 +293,35 @@ fn a_restore_is_rejected_if_the_tenant_fails_to_keep_its_users() {
 }
 
 #[test]
+fn a_restore_does_not_bring_back_a_tenant_that_is_removed_meanwhile() {
+    let cluster = start(1);
+    let file = cluster.directory().join("a.snapshot");
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    let status: Value = cluster.client(1).get("/_/status").expect("a response").json();
+    let mut admin = TcpStream::connect(status["admin_address"].as_str().expect("an address")).expect("the node runs");
+    admin.set_read_timeout(Some(wait::LONG)).expect("a time");
+    let backup = std::fs::read(&file).expect("it was saved");
+    let request = http::encode("POST", "/_/modules/restore?at=/a", &[("accept", "application/x-ndjson")], &backup);
+    let (start, end) = request.split_at(request.len() - 1);
+    admin.write_all(start).expect("sent");
+    let mut lines = BufReader::new(&admin).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.contains("receiving")));
+    cluster.cli(&["module", "remove", "--at", "/a"]);
+    (&admin).write_all(end).expect("sent");
+    let last = lines.find(|line| line.contains(r#""error""#) || line.contains(r#""result""#)).expect("a result");
+    assert!(last.contains("another command has removed") && !cluster.cli(&["module", "list"]).contains("/a"), "{last}");
+}
+
+#[test]
 fn a_backup_leaves_the_log_its_disk_reserve() {
     let mut cluster = start(1);
     let file = cluster.directory().join("a.snapshot");
     (0..3).for_each(|at| _ = put(&mut cluster.client(1), &at.to_string(), &value(at)));
     cluster.kill(1);
     cluster.restart_as(1, &[cluster.arguments(1, false), vec!["--disk-free-min=1000000GiB".into()]].concat());
+    wait::until("the node responds", wait::LONG, || {
+        cluster.try_cli(&["module", "list"]).status.success().then_some(())
+    });
     let saved = cluster.try_cli(&["snapshot", "save", text(&file), "--at", "/a"]);
     assert!(saved.stderr.contains("too little free disk space"), "{saved:?}");
 }

@@ -113,6 +113,13 @@ fn a_token_grants_its_role_and_path_until_it_is_revoked() {
         (now != before && now.matches("BEGIN CERTIFICATE").count() == 2).then_some(())
     });
     assert_eq!(status(runtime.block_on(async { node.client(&token).get("/kv/ci/a").await })), 200);
+    for authorities in 3..5 {
+        assert!(node.raftlet(&["node", "rekey"]).status.success());
+        wait::until("the file has the new authority too", WITHIN, || {
+            (fs::read_to_string(&ca).ok()?.matches("BEGIN CERTIFICATE").count() == authorities).then_some(())
+        });
+        assert_eq!(status(runtime.block_on(async { node.client(&token).get("/kv/ci/a").await })), 200);
+    }
     let list = node.raftlet(&["token", "list"]).stdout;
     assert!(list.contains("/kv/ci/") && list.contains("/kv/team-1 ") && !list.contains(&token), "{list}");
     let backup = node.directory.path().join("backup");

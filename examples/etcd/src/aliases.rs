@@ -1,13 +1,14 @@
 //! etcd's equivalents of the host's errors and metric names. Clients compare error messages, and dashboards and alerts
 //! look for metric names.
 
-pub const ERRORS: [(&str, &str); 6] = [
+pub const ERRORS: [(&str, &str); 7] = [
     ("no-leader", "14 etcdserver: request timed out"),
     ("lagging", "14 etcdserver: request timed out"),
     ("timeout", "14 etcdserver: request timed out"),
     ("overloaded", "8 etcdserver: too many requests"),
     ("shutting-down", "14 etcdserver: server stopped"),
     ("too-large", "3 etcdserver: request is too large"),
+    ("store-full", "8 etcdserver: mvcc: database space exceeded"),
 ];
 
 pub const METRICS: [(&str, &str); 8] = [

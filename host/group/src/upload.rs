@@ -20,8 +20,8 @@ const CHUNKS_AT_ONCE: usize = 4;
 const UPLOADS_PER_NODE_MAX: usize = 8;
 /// How many completed rounds of chunks a voter may lack when the next one begins.
 const ROUNDS_BEHIND_MAX: usize = 1;
-/// So that a voter can't stop an upload, it is ignored if it makes no progress for `STALL_TIMEOUT`, or doesn't catch up within
-/// `CATCH_UP_TIMEOUT`. The latter is well below the time after which an idle upload expires.
+/// So that a voter can't stop an upload, it is ignored if it is down, makes no progress for `STALL_TIMEOUT`, or doesn't catch up
+/// within `CATCH_UP_TIMEOUT`. The latter is well below the time after which an idle upload expires.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// For how long, after consecutive timeouts. At first only briefly, because the voter must catch up on that time too.
@@ -100,15 +100,17 @@ impl Pacer {
         voters.retain(|node| self.late.get(node).is_none_or(|(_, until)| *until <= Instant::now()));
         let catches_up = async |node| {
             let (mut highest, mut advanced_at) = (None, Instant::now());
-            while let Some(index) = applied(node).await.filter(|index| Some(*index) < needed) {
-                if Some(index) > highest {
-                    (highest, advanced_at) = (Some(index), Instant::now());
-                } else if advanced_at.elapsed() >= STALL_TIMEOUT {
+            loop {
+                let index = applied(node).await;
+                if index >= needed {
+                    return true;
+                } else if index > highest {
+                    (highest, advanced_at) = (index, Instant::now());
+                } else if index.is_none() || advanced_at.elapsed() >= STALL_TIMEOUT {
                     return false;
                 }
                 sleep(POLL_INTERVAL).await;
             }
-            true
         };
         let results = join_all(voters.iter().map(|node| timeout(CATCH_UP_TIMEOUT, catches_up(*node)))).await;
         for (node, result) in voters.into_iter().zip(results) {
@@ -133,7 +135,13 @@ mod tests {
     async fn upload(voter: impl Fn(Duration) -> Option<u64>) -> (Duration, u64) {
         let (mut pacer, began, mut lag) = (Pacer::default(), Instant::now(), 0);
         for round in 0..u64::from(ROUNDS) {
-            pacer.begin_round(round, vec![2], |_| async { voter(began.elapsed()) }).await;
+            let ask = async |_| {
+                let index = voter(began.elapsed());
+                // Dialing a frozen node fails only after a while.
+                sleep(Duration::from_secs(index.is_none().into())).await;
+                index
+            };
+            pacer.begin_round(round, vec![2], &ask).await;
             lag = lag.max(round.saturating_sub(voter(began.elapsed()).unwrap_or(0)));
             sleep(ROUND).await;
         }
@@ -159,7 +167,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_voter_that_is_down_or_stuck_does_not_stop_an_upload() {
-        assert_eq!(upload(|_| None).await.0, ROUND * ROUNDS);
+        assert!(upload(|_| None).await.0 <= ROUND * ROUNDS * 21 / 20);
         assert!(upload(|_| Some(0)).await.0 <= ROUND * ROUNDS * 5 / 4);
     }
 }

@@ -101,7 +101,11 @@ struct Operator {
 impl Operator {
     /// Fails if the token has been revoked since the request began.
     fn check(&self) -> Result<(), Problem> {
-        self.authenticator.check(&self.identity, false)
+        self.authenticator.check(&self.identity, false).map_err(|problem| {
+            let detail =
+                "`raftlet node rekey` also revokes the credentials of running commands, which can then be repeated";
+            Problem::unauthorized(format!("{}; {detail}", problem.detail))
+        })
     }
 
     /// The request's body. It may arrive slowly, so the token is checked again.

@@ -166,6 +166,11 @@ impl ClientCertificates {
         (is_used || *credential == named(&caller.name)) && self.has_several_cas()
     }
 
+    /// Whether this token is for all names under a CA in this node's `--client-ca`.
+    pub fn is_for_any_name(&self, credential: &Credential) -> bool {
+        self.ca.iter().flat_map(ClientCa::keys).any(|issuer| issued(ANY_NAME, issuer) == *credential)
+    }
+
     /// Checks a new token against this node's `--client-ca`. Returns a note for the operator, if there is something to know.
     ///
     /// # Errors
@@ -178,6 +183,11 @@ impl ClientCertificates {
                  --certificate-issuer FILE, or accept all of them with --any-issuer",
                 keys.len()
             )),
+            CertificateMatch::Name(name) | CertificateMatch::AnyIssuer(name) | CertificateMatch::Issued(name, _)
+                if name != ANY_NAME && name.contains(ANY_NAME) =>
+            {
+                Ok(Some("the name is compared literally; only `*` by itself stands for every name"))
+            }
             CertificateMatch::Name(_) => Ok(Some(
                 "this token also trusts any CA that is added to --client-ca later; --certificate-issuer restricts a token to one CA",
             )),

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use memchr::memmem;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, SerialNumber,
@@ -119,6 +120,13 @@ impl Authority {
     /// The CA certificate for clients to trust. Its signature differs each time it is derived, which doesn't matter.
     pub fn pem(&self) -> &str {
         &self.pem
+    }
+
+    /// Whether this PEM file has the CA's certificate.
+    pub fn is_in(&self, pem: &[u8]) -> bool {
+        let has_key =
+            |certificate: CertificateDer<'_>| memmem::find(&certificate, self.issuer.key().public_key_raw()).is_some();
+        CertificateDer::pem_slice_iter(pem).flatten().any(has_key)
     }
 
     fn sign(&self, names: &[String], address: IpAddr) -> Result<Arc<ServerConfig>, String> {

@@ -118,6 +118,9 @@ impl SnapshotCommand {
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let backups = BackupDir::of(&args.directory, args.at.as_deref())?.list().await?;
+    if backups.is_empty() && args.at.is_none() {
+        super::out::complain("note: there is no backup of the whole cluster; --at PATH lists those of a module");
+    }
     let row = |(name, bytes): (backup::Name, u64)| {
         [
             name.time(),

@@ -91,7 +91,11 @@ impl TokenCommand {
                 } else {
                     let tokens = tokens.as_array().map_or(&[][..], Vec::as_slice);
                     say_lines(listed(tokens));
-                    advice(tokens).into_iter().chain(issuer_advice(tokens)).for_each(complain);
+                    advice(tokens)
+                        .into_iter()
+                        .chain(issuer_advice(tokens))
+                        .chain(any_name_advice(tokens))
+                        .for_each(complain);
                 }
                 Ok(())
             }
@@ -175,16 +179,24 @@ fn advice(tokens: &[Value]) -> Option<String> {
 
 /// Names the tokens that accept their certificate name from several CAs, if the node knows of any.
 fn issuer_advice(tokens: &[Value]) -> Option<String> {
-    let unbound = tokens.iter().filter(|token| token["trusts_several_cas"] == true);
-    let mut names: Vec<&str> = unbound.filter_map(|token| token["name"].as_str()).collect();
+    let names = names_with(tokens, "trusts_several_cas")?;
+    Some(format!(
+        "warning: every CA in --client-ca can issue certificates for these tokens: {names}. To restrict one to a single CA, revoke it and \
+         create it again with --certificate-issuer"
+    ))
+}
+
+fn any_name_advice(tokens: &[Value]) -> Option<String> {
+    let names = names_with(tokens, "any_certificate_name")?;
+    Some(format!("note: these tokens accept every certificate of their CA: {names}"))
+}
+
+/// The names of the tokens that have this flag, if there are any.
+fn names_with(tokens: &[Value], flag: &str) -> Option<String> {
+    let mut names: Vec<&str> =
+        tokens.iter().filter(|token| token[flag] == true).filter_map(|token| token["name"].as_str()).collect();
     names.sort_unstable();
-    (!names.is_empty()).then(|| {
-        format!(
-            "warning: every CA in --client-ca can issue certificates for these tokens: {}. To restrict one to a single CA, revoke it and \
-             create it again with --certificate-issuer",
-            names.join(", ")
-        )
-    })
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ const USE_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Token uses are written to the log once per this many polls.
 const POLLS_PER_FLUSH: u32 = 60;
+/// How many earlier CAs `ca.pem` has at most.
+const OLD_AUTHORITIES_MAX: usize = 8;
 
 pub struct Callers {
     group: Arc<Group>,
@@ -140,13 +142,19 @@ pub fn certificates(
     Ok(Some(Certificates::of_cluster(newest, names)))
 }
 
-/// The keys whose CAs clients should trust: the current one and, while nodes may still present certificates from before
-/// a rotation, the previous one.
+/// The keys whose CAs clients should trust: the current one and, while nodes may still present certificates from before a rotation,
+/// the previous one. After rotations in quick succession, those that are still in the file stay too.
 fn trusted(dir: &Path) -> Result<Vec<secret::Key>, String> {
     let keys = secret::of_member(dir).map_err(|e| e.to_string())?;
-    let is_new = secret::age(dir).is_some_and(|age| age < RENEW_AFTER);
-    let before = keys.old.last().filter(|_| is_new);
-    Ok([keys.in_use()].into_iter().chain(before).copied().collect())
+    let mut trusted = vec![*keys.in_use()];
+    if secret::age(dir).is_some_and(|age| age < RENEW_AFTER) {
+        let file = std::fs::read(dir.join(AUTHORITY)).unwrap_or_default();
+        let is_in_file = |key: &&secret::Key| Authority::of(key).is_ok_and(|authority| authority.is_in(&file));
+        let mut others = keys.valid[1..].iter().chain(keys.old.iter().rev()).take(OLD_AUTHORITIES_MAX);
+        trusted.extend(others.next());
+        trusted.extend(others.filter(is_in_file));
+    }
+    Ok(trusted)
 }
 
 fn authority(key: &secret::Key) -> Result<String, String> {

@@ -92,7 +92,13 @@ impl Plan<'_> {
                 }
                 Some(deployer.remove(path).await?)
             }
-            ModuleChange::Restore { backup, revoke_tokens, progress } => {
+            ModuleChange::Restore { backup, replaces, revoke_tokens, progress } => {
+                if replaces.is_some() && replaces != state.mount(path).map(|mount| mount.taken) {
+                    let why = format!(
+                        "another command has removed or restored the module at {path}; this one changed nothing"
+                    );
+                    return Err(why.into());
+                }
                 self.check_path(&state)?;
                 let tenants_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
                 let CheckedBackup { order, module, store_bytes, reach } =
@@ -101,9 +107,11 @@ impl Plan<'_> {
                 // Before the backup is replicated, and before a module is created for it.
                 let bytes_max = self.limits(&state, &[])?.store_bytes_max;
                 if (1..store_bytes).contains(&bytes_max) {
+                    let module = if is_new { " MODULE" } else { "" };
                     let why = format!(
                         "the backup has {store_bytes} bytes of data, but the module is limited to {bytes_max} \
-                         (store_bytes_max); raise store_bytes_max first"
+                         (store_bytes_max); raise store_bytes_max first, with `raftlet module deploy{module} --at {path} \
+                         --limit store_bytes_max=SIZE`"
                     );
                     return Err(why.into());
                 }
@@ -123,6 +131,10 @@ impl Plan<'_> {
         warnings.extend(lost_maintenance(&state, &now, path).map(Into::into));
         warnings.extend(missing_quota(&now, path).filter(|_| self.tenant.is_none() && done.is_some()));
         warnings.extend(unannounced_restore(&now, path).filter(|_| is_restore));
+        if is_restore && now.is_paused {
+            warnings
+                .push("scheduled requests are paused, so leases don't expire until `raftlet schedule resume`".into());
+        }
         let is_new_or_gone = is_new || now.mount(path).is_none();
         let tokens = tokens(&now, path).into_iter().filter(|_| is_new_or_gone && self.tenant.is_none());
         Ok(json!({

@@ -186,7 +186,9 @@ impl Admin for Operator {
         Ok(done.to_string().into_bytes())
     }
 
-    fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String> {
+    async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String> {
+        // So that an earlier removal isn't taken for one during the restore. Without a quorum, the restore fails later.
+        drop(self.applied_now().await);
         let (config, state) = (&self.service.process.config, self.group.view.borrow().clone());
         let plan = Plan { group: &self.group, quota_bytes: config.settings.disk.quota_bytes, path, tenant };
         let by_level = if state.has(Feature::LargeRestores) { u64::MAX } else { BACKUP_BYTES_MAX };
@@ -197,7 +199,7 @@ impl Admin for Operator {
         ];
         let (bytes_max, remedy) = limits.into_iter().min().expect("there are three");
         let file = tempfile::tempfile_in(&config.dir).map_err(|e| format!("this node can't store the backup: {e}"))?;
-        Ok(BackupFile { file: file.into(), bytes_max, remedy })
+        Ok(BackupFile { file: file.into(), bytes_max, remedy, replaces: state.mount(path).map(|mount| mount.taken) })
     }
 
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal> {
@@ -311,6 +313,7 @@ impl Admin for Operator {
                 "name": caller.name, "role": caller.access.name(), "groups": caller.groups, "path": caller.path.path(),
                 "prefix": caller.path.is_prefix(), "created_ms": created_ms, "used_ms": used_ms,
                 "trusts_several_cas": self.client_certificates.trusts_several_cas(credential, caller),
+                "any_certificate_name": self.client_certificates.is_for_any_name(credential),
             })
         };
         json!(state.tokens.iter().map(token).collect::<Vec<_>>()).to_string().into_bytes()

@@ -175,6 +175,8 @@ fn a_token_for_all_names_yields_to_a_closer_one_even_after_that_is_revoked() {
     pki.bundle("clients", &["ca", "sub"]);
     let node = Node::start(&pki);
     node.create("all", "--certificate-name * --certificate-issuer ca.pem");
+    assert!(node.must("token list").stderr.contains("accept every certificate of their CA: all\n"));
+    assert!(node.create("pattern", "--certificate-name t* --certificate-issuer ca.pem").stderr.contains("literally"));
     for (client, closer) in [("app", "app --certificate-issuer ca.pem"), ("team", "* --certificate-issuer sub.pem")] {
         let create = format!("token create --name closer --role write --certificate-name {closer}");
         node.assert_ends_watch(client, &create);

@@ -93,3 +93,17 @@ fn every_certificate_of_a_trusted_ca_is_an_etcd_user_of_one_tenant() {
     node.must("token revoke kamaji");
     assert_eq!(node.put("root", &[]), UNAUTHENTICATED);
 }
+
+#[test]
+fn a_large_write_beyond_the_quota_gets_the_error_of_etcd() {
+    let pki = Pki::new();
+    pki.issue("app", "app", "ca", EC);
+    pki.bundle("clients", &["ca"]);
+    let node = Node::start(&pki);
+    node.must("module deploy etcd --at /small --limit store_bytes_max=1MiB");
+    node.must("token create --name app --role write --path /small --certificate-name app");
+    // A value of 2^20 bytes.
+    let request = [&b"\x0a\x01k\x12\x80\x80\x40"[..], &vec![7; 1 << 20]].concat();
+    let response = text(&node.grpc("app", "KV/Put", &request).output().expect("curl starts"));
+    assert!(grpc_status(&response) == Some(8) && response.contains("mvcc: database space exceeded"), "{response}");
+}

@@ -25,6 +25,8 @@ pub enum ModuleChange {
     /// Replaces the module's data with that of a backup.
     Restore {
         backup: Bytes,
+        /// See [`BackupFile::replaces`].
+        replaces: Option<u64>,
         /// See [`ModuleSpec::revoke_tokens`].
         revoke_tokens: bool,
         progress: watch::Sender<RestoreProgress>,
@@ -37,6 +39,8 @@ pub struct BackupFile {
     pub bytes_max: u64,
     /// What to do about a larger backup.
     pub remedy: &'static str,
+    /// If a module is at the path when the restore begins, the entry that created or last restored it.
+    pub replaces: Option<u64>,
 }
 
 /// A module to deploy. Whatever isn't specified keeps its current value.
@@ -66,7 +70,7 @@ pub trait Admin: Send + Sync + 'static {
     /// Changes the module at `path`. `tenant` is the caller's scope, if the caller is a tenant's operator.
     async fn change(&self, path: &str, change: ModuleChange, tenant: Option<&Scope>) -> Result<Vec<u8>, ChangeError>;
     /// Prepares to receive a backup for the module at `path`.
-    fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String>;
+    async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String>;
     /// Sends a POST for `to` to the module at `path`, with the header that marks it as an operator's.
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal>;
     /// Lists the modules, or only those in `scope`.

@@ -177,7 +177,8 @@ const ROUTES: &[Route] = &[
         "Raise the cluster's feature level. This can't be undone. Returns the new `level`."),
         |_| Ok(Operation::Upgrade)),
     (("GET", "/_/tokens", JSON,
-        "List the tokens. Each has `name`, `role`, `groups`, `path`, `created_ms` and `used_ms`. The secrets are \
+        "List the tokens. Each has `name`, `role`, `groups`, `path`, `created_ms` and `used_ms`, and \
+         `any_certificate_name` is true if it accepts every certificate of a CA in `--client-ca`. The secrets are \
          not stored, and can't be listed."),
         |_| Ok(Operation::ListTokens)),
     (("POST", "/_/tokens?name=&role=&path=&group=&certificate_name=&certificate_issuer=", JSON,

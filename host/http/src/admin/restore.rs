@@ -33,12 +33,13 @@ pub(super) async fn answer(
     (at, revoke_tokens, shows_progress): (String, bool, bool),
     body: Incoming,
 ) -> Result<Response, Problem> {
-    let file = node.backup_file(&at, operator.scope.as_ref()).map_err(Problem::not_deployed)?;
+    let file = node.backup_file(&at, operator.scope.as_ref()).await.map_err(Problem::not_deployed)?;
+    let replaces = file.replaces;
     let (progress, seen) = watch::channel(RestoreProgress { phase: "receiving", bytes: Some(0) });
     let restore = Box::pin(async move {
         let backup = receive(body, file, &progress).await.map_err(Problem::not_deployed)?;
         progress.send_replace(RestoreProgress { phase: "verifying", bytes: None });
-        operator.change(&node, &at, ModuleChange::Restore { backup, revoke_tokens, progress }).await
+        operator.change(&node, &at, ModuleChange::Restore { backup, replaces, revoke_tokens, progress }).await
     });
     if !shows_progress {
         return restore.await.map(super::json);
@@ -61,7 +62,7 @@ pub(super) async fn answer(
 /// Writes the body to the file, and maps that into memory.
 async fn receive(
     mut body: Incoming,
-    BackupFile { file, bytes_max, remedy }: BackupFile,
+    BackupFile { file, bytes_max, remedy, .. }: BackupFile,
     progress: &watch::Sender<RestoreProgress>,
 ) -> Result<Bytes, String> {
     let (file, mut bytes, mut pending) = (Arc::new(file), 0, Vec::new());

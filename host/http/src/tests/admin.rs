@@ -34,8 +34,13 @@ impl Admin for Snapshots {
         }
     }
 
-    fn backup_file(&self, _: &str, _: Option<&Scope>) -> Result<BackupFile, String> {
-        Ok(BackupFile { file: tempfile::tempfile().unwrap().into(), bytes_max: 10, remedy: "shrink it" })
+    async fn backup_file(&self, _: &str, _: Option<&Scope>) -> Result<BackupFile, String> {
+        Ok(BackupFile {
+            file: tempfile::tempfile().unwrap().into(),
+            bytes_max: 10,
+            remedy: "shrink it",
+            replaces: None,
+        })
     }
 
     async fn ask_module(&self, path: &str, to: &str, body: Bytes, _: Option<&Scope>) -> Result<Answer, Refusal> {

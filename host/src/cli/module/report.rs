@@ -50,7 +50,9 @@ pub fn print_change(done: &Value) -> anyhow::Result<()> {
     }
     if let Some(names) = names("tokens") {
         let which = if module.is_some() { "this module" } else { "the next module at this path" };
-        say(format_args!("these tokens give access to {which}: {names}; `raftlet token revoke NAME` revokes one"));
+        say(format_args!(
+            "these tokens give access to {which}: {names}; if no other module needs one, revoke it with `raftlet token revoke NAME`"
+        ));
     }
     Ok(())
 }

@@ -54,9 +54,14 @@ impl RestoreArgs {
         let backup = readable(&key.of(place(file, &at).await?), &backup::temp_dir()).await?;
         let content = mapped(&backup).with_context(|| format!("can't read {}", backup.named.display()))?;
         // The node reports what is wrong with an unreadable backup.
+        let saved = raftlet_state::snapshot::header(&backup.path).map(|header| header.mounts).unwrap_or_default();
+        ensure!(
+            saved.len() < 2,
+            "the backup must contain exactly one module, but this is one of a whole cluster; create it with `raftlet snapshot \
+             save --at PATH`"
+        );
         if sources.is_default("at")
-            && let Ok(header) = raftlet_state::snapshot::header(&backup.path)
-            && let [saved] = &header.mounts[..]
+            && let [saved] = &saved[..]
             && saved.activation.path != at
         {
             let modules: Vec<ModuleStatus> = serde_json::from_value(ask(&node, Method::GET, "").await?)?;
