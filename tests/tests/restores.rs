@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::process::run;
 use raftlet_tests::proxy::Flow;
-use raftlet_tests::{Client, Cluster, Launcher, etcd, http, paths, wait};
+use raftlet_tests::{Client, Cluster, Launcher, clocks, etcd, http, paths, wait};
 use serde_json::{Value, json};
 
 fn start(nodes: u64) -> Cluster {
@@ -310,6 +310,24 @@ fn a_restore_does_not_bring_back_a_tenant_that_is_removed_meanwhile() {
     (&admin).write_all(end).expect("sent");
     let last = lines.find(|line| line.contains(r#""error""#) || line.contains(r#""result""#)).expect("a result");
     assert!(last.contains("another command has removed") && !cluster.cli(&["module", "list"]).contains("/a"), "{last}");
+}
+
+#[test]
+fn a_tenant_is_created_even_if_the_upload_of_its_code_has_expired() {
+    let cluster = start_with(1, Options { clocks: true, ..Options::calm() });
+    let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
+    (0..30).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
+    cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
+    let applied = || cluster.status(1).and_then(|status| status.applied_index).unwrap_or(0);
+    let before = applied();
+    std::thread::scope(|scope| {
+        let restoring = scope.spawn(|| cluster.cli(&["module", "restore", text(&file), "--at", "/b"]));
+        wait::until("the backup's upload has begun", wait::LONG, || {
+            (applied() > before + 20 || restoring.is_finished()).then_some(())
+        });
+        clocks::set(cluster.directory(), 1, 2 * 3_600_000);
+    });
+    assert!(get(&mut client, "/b", "29").0 == value(29));
 }
 
 #[test]
