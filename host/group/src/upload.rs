@@ -54,7 +54,8 @@ impl Deployer {
                 proposed.push(self.propose(id(at), Kind::ModuleChunk, Bytes::copy_from_slice(chunk)).await?);
             }
             let end = arrived + proposed.len();
-            let has_arrived = |state: &State| state.uploads.arrived(first) >= end;
+            // Or the upload has expired or was evicted.
+            let has_arrived = |state: &State| !(arrived..end).contains(&state.uploads.arrived(first));
             let state = self.applied(APPLY_TIMEOUT, select_all(proposed).map(drop), has_arrived).await?;
             // After a lost chunk, the next round continues with that one. Chunks that arrive out of turn are harmless:
             // they start another upload, which expires.
