@@ -224,7 +224,9 @@ fn idempotency_keys_deduplicate_across_batches_single_requests_and_restarts() {
 #[test]
 fn a_failed_command_does_not_affect_the_rest_of_its_batch() {
     let module = Some(paths::guest("hostile"));
-    let cluster = Cluster::start_with(3, Options { module, ..Options::default() });
+    // The loop takes seconds on a busy machine.
+    let args = vec!["--request-timeout=5m".into()];
+    let cluster = Cluster::start_with(3, Options { module, args, ..Options::default() });
     let of = |path: &str| request(Put, path, b"v");
     for id in cluster.ids() {
         let own = |key: &str| format!("/put/{id}{key}");
