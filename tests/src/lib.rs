@@ -7,6 +7,7 @@
 //! fault-injection tests (`RAFTLET_KILLS`, `RAFTLET_SOAK_SECONDS` and others; see `docs/internals/testing.md`).
 
 mod admin;
+pub mod bank;
 pub mod busy;
 pub mod checker;
 pub mod clock;

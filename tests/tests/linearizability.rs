@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use raftlet_tests::bank::Bank;
 use raftlet_tests::busy::Busy;
 use raftlet_tests::nemesis::{BASIC, Fault, Nemesis};
 use raftlet_tests::report::{Report, violation};
@@ -25,6 +26,7 @@ const PROGRESS_WITHIN: Duration = LONG;
 /// Small, so that a run of seconds makes several.
 const SNAPSHOT_LOG_BYTES: &str = "64KiB";
 
+/// A bank on SQL runs alongside.
 #[test]
 fn three_nodes_under_faults() {
     prove("three_nodes_under_faults", 3, seconds() * 2 / 3, &kinds());
@@ -62,6 +64,7 @@ fn prove(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
     let mut rng = seed::rng(name);
     let mut cluster = start(nodes);
     let busy = (name == "one_of_two_modules").then(|| Busy::start(&cluster));
+    let bank = (name == "three_nodes_under_faults").then(|| Bank::start(&cluster, &mut rng));
     let plan = Plan { clients: CLIENTS, retries: true, stale: false };
     println!("{name}: {plan:?}, {} kinds of faults", kinds.len());
     let load = Workload::start(&cluster, plan, &mut rng);
@@ -89,6 +92,9 @@ fn prove(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
     cluster.restart_all();
     load.wait_for_more(FIRST_OPERATIONS, PROGRESS_WITHIN);
     let (history, generations) = load.stop();
+    if let Some(bank) = bank {
+        bank.audit(&cluster);
+    }
     let digest = cluster.wait_converged();
     let report = Report { name, cluster: &cluster, nemesis: &nemesis, history: &history };
     report.print(lasted, generations, &digest);

@@ -6,12 +6,14 @@ import { dirname, relative, resolve, sep } from 'node:path';
 import { fileURLToPath } from 'node:url';
 import { decode } from '@jridgewell/sourcemap-codec';
 import { context, transform } from 'esbuild';
+import { readMigrations } from './sql-migrations.js';
 /**
  * @typedef {{ name: string, version: string, main: string, level: string }} Project
  * @typedef {{ source: string, contract: string, positions: string, importsCrypto: boolean }} Bundle
  */
 
 const CRYPTO = 'raftlet:machine/crypto@0.1.0';
+const SQL = 'raftlet:machine/sql@0.1.0';
 const sdk = dirname(fileURLToPath(import.meta.url));
 
 /**
@@ -21,6 +23,22 @@ const sdk = dirname(fileURLToPath(import.meta.url));
 const hostCrypto = {
   name: 'host-crypto',
   setup: (build) => build.onResolve({ filter: /^\.\/primitives\.js$/ }, ({ resolveDir }) => (resolveDir === sdk ? { path: CRYPTO, external: true, sideEffects: false } : undefined)),
+};
+
+/**
+ * Provides the project's migrations, and the host's interface `sql` if it has any.
+ * @type {import('esbuild').Plugin}
+ */
+const database = {
+  name: 'database',
+  setup(build) {
+    build.onResolve({ filter: /^raftlet-database$/ }, () => ({ path: '<database>', namespace: 'database' }));
+    build.onLoad({ filter: /./, namespace: 'database' }, () => {
+      const migrations = readMigrations();
+      const sql = migrations ? `export * as sql from '${SQL}';` : 'export const sql = undefined;';
+      return { contents: `${sql} export const migrations = ${JSON.stringify(migrations ?? [])};` };
+    });
+  },
 };
 
 /**
@@ -45,7 +63,7 @@ const contextOf = ({ name, version, main, level }, prelude) =>
     logOverride: { 'import-is-undefined': 'silent' },
     alias: { 'raftlet-app': resolve(main) },
     external: ['raftlet:*'],
-    plugins: level === '3' ? [] : [hostCrypto],
+    plugins: level === '3' ? [database] : [database, hostCrypto],
     define: { RAFTLET_PACKAGE: JSON.stringify({ name, version }), 'globalThis.RAFTLET_FEATURE_LEVEL': level },
   });
 
@@ -113,6 +131,7 @@ export class Bundler {
     // `keys` and `skip` also work without these functions, but then the host copies the values.
     if (/\.count(\?\.)?\(|store\.keys\(|[{,]\s*skip\s*[:,}]/.test(text)) contract = contract.replaceAll('@unstable(feature = level2)', '');
     if (importsCrypto) contract = contract.replaceAll('@unstable(feature = crypto)', '');
+    if (text.includes(`from "${SQL}"`)) contract = contract.replaceAll('@unstable(feature = sql)', '');
     const positions = positionsOf(JSON.parse(map));
     // Hono doesn't reveal whether the module has replaced its handler for unknown paths. Its own doc comments show such a call.
     const hasNotFound = /^(?! *\* ).*\.notFound\((?!\))/m.test(text);

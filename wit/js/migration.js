@@ -1,6 +1,7 @@
 // One step of a migration, and the hook after a restore. Built modules (`adapter.js`) and tests (`test.js`) share this code.
 import { beginReporting } from './exceptions.js';
 import { enter } from './globals.js';
+import { commit } from './sql.js';
 import { Store } from './store.js';
 import { toJson } from './values.js';
 /**
@@ -18,6 +19,7 @@ export async function migrationStep({ migrate }, host, batch, fromSchema, cursor
   if (typeof migrate !== 'function') throw new Error(`the module can't read data of schema ${fromSchema}: export a function migrate`);
   enter(batch, 0, host.setting);
   const next = await migrate(fromSchema, { store: new Store(host), cursor: cursor === undefined ? undefined : JSON.parse(cursor) });
+  commit(host);
   if (next === undefined || next === null || next === false) return undefined;
   // As a cursor, `store.page` would take it for the start, and every record would be converted again.
   if (next === '') throw new TypeError('migrate returned an empty string; return null to end the migration, or another cursor to continue it');
@@ -33,4 +35,5 @@ export async function restoreHook({ afterRestore }, host, batch) {
   beginReporting('afterRestore');
   enter(batch, 0, host.setting);
   await afterRestore({ store: new Store(host), counterFloor: Number(batch.firstCommand) });
+  commit(host);
 }

@@ -2,6 +2,7 @@
 import { advancePast, cursorOf, decodeKey, encodeKey, halves, keyOfCursor, rangesOf } from './keys.js';
 import { Problem } from './problem.js';
 import { deleting } from './session.js';
+import { endSavepoint, sqlOf } from './sql.js';
 import { decoder, utf8 } from './text.js';
 import { toJson } from './values.js';
 /**
@@ -33,6 +34,7 @@ export class Store {
   /** @param {Host} host */
   constructor(host) {
     this.#host = host;
+    this.sql = sqlOf(host);
   }
 
   /** @type {raftlet.Store['get']} */
@@ -160,19 +162,26 @@ export class Store {
     return this.savepoint(work);
   }
 
+  /** @type {raftlet.Store['transactionSync']} */
+  transactionSync(work) {
+    return this.savepoint(work);
+  }
+
   /** @type {raftlet.Store['savepoint']} */
   savepoint(work) {
     const host = this.#host;
     /** @type {[outer: Part | undefined, part: Part]} */
-    const [outer, part] = [host.part, { before: [], scheduled: [] }];
+    const [outer, part] = [host.part, { before: [], scheduled: [], outer: host.part }];
     const keep = (/** @type {any} */ value) => {
       host.part = outer;
+      endSavepoint(host, part, true);
       if (outer) outer.before = outer.before.concat(part.before);
       for (const request of part.scheduled) schedule(host, request);
       return value;
     };
     const undo = (/** @type {unknown} */ error) => {
       host.part = outer;
+      endSavepoint(host, part, false);
       for (const [key, value] of part.before.reverse()) value ? host.store.set(key, value) : host.store.delete(key);
       throw error;
     };

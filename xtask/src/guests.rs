@@ -41,6 +41,8 @@ const SERVICES: [Guest; 11] = [
 const PUBLIC: [Guest; 2] = [("members", "members", "members"), ("shop", "shop", "shop")];
 /// With the feature `host-crypto` too, which would make the others need feature level 4.
 const HOST_CRYPTO: [Guest; 2] = [("crypto-rust", "crypto_rust", "crypto-rust"), ("tickets", "tickets", "tickets")];
+/// With the feature `sql`.
+const SQL: [Guest; 2] = [("library", "library", "library"), ("sql", "sql", "sql")];
 /// Guests that the binary embeds, each with a sidecar that describes it.
 const EMBEDDED: [&str; 2] = ["kv", "etcd"];
 const EMBEDDED_DIR: &str = "host/modules";
@@ -72,6 +74,7 @@ pub fn build(sh: &Shell, options: &Options) -> Result<PathBuf> {
     let grpc = ["--features", "raftlet-machine/grpc"];
     cores.extend(compile(sh, &toolchain, &PUBLIC, &grpc, None)?);
     cores.extend(compile(sh, &toolchain, &HOST_CRYPTO, &grpc, None)?);
+    cores.extend(compile(sh, &toolchain, &SQL, &grpc, None)?);
     let out = sh.current_dir().join(OUT_DIR);
     sh.create_dir(&out)?;
     for (name, file) in cores {
@@ -139,7 +142,7 @@ const INLINE_THRESHOLD: u32 = 1_200;
 
 /// The stack as above, and this machine's directories are taken out of the file names that panics carry, so that every
 /// checkout builds the same bytes.
-fn rustflags(sh: &Shell, toolchain: &Toolchain) -> Result<Vec<String>> {
+pub fn rustflags(sh: &Shell, toolchain: &Toolchain) -> Result<Vec<String>> {
     let cargo_home = toolchain::cargo_home();
     let library = toolchain.sysroot.join("lib/rustlib/src/rust");
     let mut remaps = vec![
@@ -166,7 +169,9 @@ fn check_contract(core: &[u8]) -> Result<()> {
     // The SDK doesn't name the functions that came later: see `host/guest/src/inspect.rs`.
     let mut resolve = Resolve { all_features: true, ..Resolve::default() };
     resolve.push_str("machine.wit", include_str!("../../wit/wit/machine.wit"))?;
-    let later = "package raftlet:host; world later { import raftlet:machine/store@0.1.0; import raftlet:machine/crypto@0.1.0; }";
+    let later =
+        "package raftlet:host; world later { import raftlet:machine/store@0.1.0; import raftlet:machine/crypto@0.1.0;
+                 import raftlet:machine/sql@0.1.0; }";
     let package = resolve.push_str("later.wit", later)?;
     let world = resolve.select_world(&[package], None)?;
     let mut core = core.to_vec();

@@ -11,13 +11,14 @@ use crate::{needs, proof};
 const PACKAGE: &str = "wit/js";
 const EXAMPLE: &str = "examples/todo-js";
 const MANUAL: &str = "tests/manual";
+const SQL: &str = "tests/sql";
 /// The directories in which `npm test` runs. The SDK comes first, because the others need its dependencies.
-const TESTED: [&str; 3] = [PACKAGE, EXAMPLE, MANUAL];
+const TESTED: [&str; 4] = [PACKAGE, EXAMPLE, MANUAL, SQL];
 const STATUS_PAGE: &str = "host/http/src/page";
 const GUEST: &str = "tests/guests/members/js";
 /// (directory, file) of each module that tests run.
-const MODULES: [(&str, &str); 3] =
-    [(EXAMPLE, "todo-js.wasm"), (GUEST, "members-js.wasm"), ("wit/js/sample", "crypto-js.wasm")];
+const MODULES: [(&str, &str); 4] =
+    [(EXAMPLE, "todo-js.wasm"), (GUEST, "members-js.wasm"), ("wit/js/sample", "crypto-js.wasm"), (SQL, "sql-js.wasm")];
 
 /// `cargo xtask javascript`, for which a missing Node.js is an error.
 pub fn run(sh: &Shell) -> Result<()> {

@@ -1,7 +1,8 @@
 //! `cargo xtask ...`: the commands that developers and CI run. This file only reads the command line.
 //!
 //! - Tests and checks: `checks.rs` lists the steps, `suite.rs` runs the tests in Rust, `setup.rs` installs what they need.
-//! - Modules: `guests.rs` and `javascript.rs` build them, `toolchain.rs` finds their compiler, `bindings.rs` generates the SDK's bindings.
+//! - Modules: `guests.rs` and `javascript.rs` build them, `toolchain.rs` finds their compiler, `bindings.rs` generates the SDK's bindings,
+//!   and `sqlite.rs` builds SQLite.
 //! - Long fault-injection tests: `proof.rs`, `planted.rs` and `programs.rs`. `earlier.rs` checks out another commit for them.
 //! - Releases: `dist.rs` builds the binary, `package/` packages it, `bench/` compares it with etcd.
 
@@ -23,6 +24,7 @@ mod programs;
 mod proof;
 mod references;
 mod setup;
+mod sqlite;
 mod steps;
 mod suite;
 mod tally;
@@ -63,6 +65,8 @@ enum Command {
     Guests(guests::Options),
     /// Regenerate the SDK's bindings after a change to wit/wit/machine.wit
     Bindings,
+    /// Rebuild wit/sqlite/sqlite.wasm after a change to host/sqlite; needs clang-19 and wasi-libc
+    Sqlite,
     /// Test the JavaScript example and build it into target/guests/todo-js.wasm
     Javascript,
     /// Follow the tutorials in docs/start, and check their results
@@ -104,6 +108,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Setup => setup::run(&sh),
         Command::Guests(options) => guests::build(&sh, &options).map(drop),
         Command::Bindings => bindings::build(&sh),
+        Command::Sqlite => sqlite::build(&sh),
         Command::Javascript => javascript::run(&sh),
         Command::Tutorial => tutorial::run(&sh, &proof::target(&sh).join("debug")),
         Command::Instructions { accept } => instructions::run(&sh, accept),

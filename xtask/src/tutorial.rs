@@ -4,12 +4,12 @@
 //! |---|---|
 //! | `sh` | Runs the commands. `raftlet dev` and `cargo run` keep running until the tutorial ends |
 //! | `text` | Compares it with the output of the previous commands |
-//! | `rust`, `js`, `html`, `diff` | Writes it into the project |
+//! | `rust`, `js`, `html`, `sql`, `diff` | Writes it into the project |
 //! | `console` | Nothing. These steps need a release build, and other tests cover their commands |
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -27,9 +27,10 @@ struct Tutorial {
     last_step: fn(&Reader, &Shell) -> Result<()>,
 }
 
-const TUTORIALS: [Tutorial; 3] = [
+const TUTORIALS: [Tutorial; 4] = [
     Tutorial { page: "docs/start/tutorial-rust.md", example: Some("examples/seats"), last_step: Reader::edit },
     Tutorial { page: "docs/start/tutorial-logins.md", example: Some("examples/tickets"), last_step: |_, sh| buy(sh) },
+    Tutorial { page: "docs/start/tutorial-sql.md", example: Some("examples/library"), last_step: |_, _| Ok(()) },
     // Reloading works as it does for Rust, and would compile the JavaScript engine a second time.
     Tutorial { page: "docs/start/tutorial-javascript.md", example: None, last_step: |_, _| Ok(()) },
 ];
@@ -67,6 +68,10 @@ fn follow(sh: &Shell, binaries: &Path, toolchain: &Toolchain, tutorial: &Tutoria
             "text" => reader.compare(block)?,
             "rust" => reader.write_rust(sh, block)?,
             "js" => reader.write_js(sh, block)?,
+            "sql" => sh.write_file(
+                reader.dir.join(block.lines().next().unwrap_or_default().trim_start_matches("-- ")),
+                block,
+            )?,
             "diff" => reader.patch(sh, block)?,
             "html" => sh.write_file(reader.dir.join("src/page.html"), block)?,
             "console" => {}
@@ -146,7 +151,7 @@ impl Reader {
         let hold = ["-s", "-X", "POST", "http://localhost:8080/events/concert/seats/1?customer=bob"];
         while !String::from_utf8_lossy(&Command::new("curl").args(hold).output()?.stdout).contains("sorry") {
             ensure!(started.elapsed() < TIMEOUT, "the edited module was not deployed");
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(200));
         }
         println!("an edit was live {:.1?} after it was saved", started.elapsed());
         Ok(sh.write_file(&file, before)?)
@@ -243,8 +248,10 @@ fn buy(sh: &Shell) -> Result<()> {
 fn wait_for_node() -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
-        let ready = Command::new("curl").args(["-sf", "localhost:8080/_/ready"]).stdout(Stdio::null()).status()?;
-        if ready.success() {
+        // The module is compiled for minutes, and starting curl ten times a second would take a tenth of a core.
+        let mut curl = Command::new("curl");
+        curl.args(["-sf", "localhost:8080/_/ready"]).stdout(Stdio::null());
+        if TcpStream::connect("127.0.0.1:8080").is_ok() && curl.status()?.success() {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(100));

@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use raftlet_config::NodeConfig;
 use raftlet_entry::{LEVEL, Upgrade};
-use raftlet_program::{Compiler, Description, Limits, Settings};
+use raftlet_program::{Compiler, Description, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::secret::{self, Keys};
-use raftlet_state::{Activation, ROOT, Reach, View, check_settings, draw_secret};
+use raftlet_state::{Activation, ROOT, Reach, View, check_migrations, check_settings, draw_secret};
 
 use super::built_in::{KEY_VALUE_MODULE, read_module};
 use super::settings::changed;
@@ -76,8 +76,13 @@ fn check_founding_settings(module: &[u8], settings: &Settings, compiler: &dyn Co
 fn checked_module(path: &Path, compiler: &dyn Compiler) -> anyhow::Result<Cow<'static, [u8]>> {
     let bytes = read_module(path).with_context(|| format!("can't read the module {}", path.display()))?;
     // A new cluster starts at this binary's feature level.
+    let limits = Limits::default().of_engine(compiler.identity(LEVEL));
     compiler
-        .check(&bytes, Limits::default().of_engine(compiler.identity(LEVEL)))
+        .check(&bytes, limits)
+        .and_then(|level| match Feature::Sql.is_enabled_at(level) {
+            true => check_migrations(&*compiler.compile(&bytes, limits)?),
+            false => Ok(()),
+        })
         .map_err(|why| anyhow::anyhow!("the module {} can't be deployed: {why}", path.display()))?;
     Ok(bytes)
 }

@@ -22,7 +22,7 @@ use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
     Activation, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange, Removal,
-    Retained, ScheduleChange, State, TokenChange, View, check_path, check_settings,
+    Retained, ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
 };
 
 /// How long a proposal waits for a leader.
@@ -116,7 +116,9 @@ pub(super) fn check(
     let program = compiler.compile(module, limits)?;
     state.check_level(program.level_min(), MODULE_IMPORTS)?;
     let Description { name, schema, .. } = program.description();
-    present.map_or(Ok(()), |mount| mount.may_become(name, *schema)).map(|()| program.clone())
+    present
+        .map_or_else(|| check_migrations(&*program), |mount| mount.may_become(name, *schema))
+        .map(|()| program.clone())
 }
 
 impl Deployer {

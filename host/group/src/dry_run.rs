@@ -47,6 +47,8 @@ pub struct Report {
     pub keys_migrated: u64,
     /// A sample of those keys.
     pub keys: Vec<String>,
+    /// The SQL migrations that would be applied.
+    pub migrations: Vec<String>,
     /// Whether more steps would follow, interleaved with commands.
     pub more_steps: bool,
     /// Why a later step of the migration or of index maintenance would fail, if one would.
@@ -136,7 +138,8 @@ impl DryRun {
         let mut then = replica(&now);
         // Compile before the pause is measured, as a real deployment does.
         drop(compiler.compile(&module, limits)?);
-        let TakenOver { keys, took } = then.try_out(activation.clone(), module.clone()).map_err(fault)??;
+        let TakenOver { keys, took, migrations } =
+            then.try_out(activation.clone(), module.clone()).map_err(fault)??;
         let mount = then.state.mount(&path).expect("it has just taken over");
         let Description { name, version, schema, .. } = mount.module.program.description().clone();
         let mut report = Report {
@@ -146,6 +149,7 @@ impl DryRun {
             pause_ms: took.as_millis() as u64,
             keys_migrated: keys.len() as u64,
             keys: keys.iter().take(KEYS_SHOWN_MAX).map(|key| key.escape_ascii().to_string()).collect(),
+            migrations: migrations.values.iter().filter_map(|name| Some(name.as_str()?.into())).collect(),
             more_steps: mount.migration.is_some(),
             ..Report::default()
         };

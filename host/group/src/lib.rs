@@ -55,6 +55,7 @@ mod port;
 mod rehearsal;
 mod restore;
 mod settings;
+mod sql;
 mod ticker;
 mod upgrade;
 mod upload;

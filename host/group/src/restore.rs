@@ -8,7 +8,7 @@ use raftlet_entry::{BatchId, Kind};
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
 use raftlet_state::snapshot::{BACKUP_BYTES_MAX, read_module};
 use raftlet_state::{Active, Creation, Deployed, Reach, RestoreOrder};
-use tokio::sync::watch;
+use tokio::sync::{MutexGuard, watch};
 
 use super::deploy::{ATTEMPTS, check_command_number};
 use super::{Deployer, NewModule};
@@ -75,8 +75,7 @@ impl Deployer {
         progress: &watch::Sender<RestoreProgress>,
         before_creation: impl Future<Output = Result<(), String>>,
     ) -> Result<Arc<Deployed>, ChangeError> {
-        let is_large = backup.len() as u64 > BACKUP_BYTES_MAX;
-        let _turn = if is_large { Some(self.large_restore.lock().await) } else { None };
+        let _turn = self.turn_to_restore(backup).await;
         let is_atomic = self.view.borrow().has(Feature::LargeRestores);
         let basis = match new {
             Some(new) if is_atomic => {
@@ -130,7 +129,12 @@ impl Deployer {
         self.change_at(id, Kind::CreateFromBackup, creation.to_bytes(), new.basis).await
     }
 
-    async fn upload_all(&self, upload: &Bytes, report: impl Fn(u64)) -> Result<BatchId, String> {
+    /// Large uploads take turns.
+    pub(super) async fn turn_to_restore(&self, upload: &Bytes) -> Option<MutexGuard<'_, ()>> {
+        if upload.len() as u64 > BACKUP_BYTES_MAX { Some(self.large_restore.lock().await) } else { None }
+    }
+
+    pub(super) async fn upload_all(&self, upload: &Bytes, report: impl Fn(u64)) -> Result<BatchId, String> {
         for _ in 0..ATTEMPTS {
             if let Some(id) = self.upload(upload, &report).await? {
                 return Ok(id);
@@ -142,6 +146,6 @@ impl Deployer {
     }
 }
 
-fn reporter(progress: &watch::Sender<RestoreProgress>) -> impl Fn(u64) {
+pub(super) fn reporter(progress: &watch::Sender<RestoreProgress>) -> impl Fn(u64) {
     |bytes| _ = progress.send_replace(RestoreProgress { phase: "replicating", bytes: Some(bytes) })
 }

@@ -9,12 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftlet_machine::sql::wire::{Call, Response};
 use raftlet_machine::{Batch, Method, Request};
+use raftlet_program::database::SqlJob;
 use raftlet_program::{
     Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, Feature, Finding, KeyRange,
     Limits, LocalFault, MaintenanceCall, Notice, Program, Progress, QueryBounds, ReadStore, RecordChange, RequestId,
     Settings, StepContext, Stepped, ValidBatch,
 };
+use wasmtime::AsContextMut as _;
 
 use super::attempt::{Attempt, Job, Verdict};
 use super::component::{self, EntryPoint};
@@ -22,6 +25,7 @@ use super::engine::TICK;
 use super::host::Backing;
 use super::module::Module;
 use super::optional::Exports;
+use super::sql;
 
 /// How many times a batch is rerun without a failed command before the rest runs one by one.
 pub const CULPRITS_MAX: usize = 8;
@@ -128,6 +132,29 @@ impl Program for Module {
     ) -> Stepped<Vec<(u32, String)>> {
         let change = |exports: Exports<'_>| exports.change_records(changes, force).map(Ok);
         self.apply_entry_point().step(self.configuration(), context, store, false, change)
+    }
+
+    fn run_sql(&self, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<Response> {
+        let _slot = context.is_local.then(|| self.engine().query_slot());
+        let (mut limits, settings) = self.configuration();
+        let execute = |statements: &str, may_write| Call::Execute {
+            statements: statements.into(),
+            parameters: Vec::new(),
+            may_write,
+        };
+        let call = match job {
+            SqlJob::Migrate { baseline } => {
+                Call::Migrate { migrations: self.description().migrations.to_vec(), baseline }
+            }
+            SqlJob::Write(statements) => execute(statements, true),
+            SqlJob::Read { statements, more_fuel } => {
+                limits.fuel_per_batch = limits.fuel_per_batch.saturating_add(more_fuel).min(u64::MAX / 8);
+                execute(statements, false)
+            }
+        };
+        self.apply_entry_point().run_step((limits, settings), context, store, false, |store| {
+            sql::transaction(&mut store.as_context_mut(), &call).map(Ok)
+        })
     }
 
     fn query(

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use wasmtime::{Store, WasmBacktrace};
+use wasmtime::{AsContextMut as _, Store, WasmBacktrace};
 
 use super::component::EntryPoint;
 use super::fault::{End, classify};
@@ -11,6 +11,7 @@ use super::host::{self, Backing, HostState, Meter};
 use super::optional::Exports;
 use super::reply;
 use super::secrets::SecretSource;
+use super::sql::{self, Session};
 use raftlet_program::{
     CommandStore, Context, Failure, Feature, Limits, LocalFault, ModuleReplies, Settings, StepContext, Stepped,
     ValidBatch,
@@ -65,6 +66,7 @@ impl EntryPoint {
         let first_command = matches!(backing, Backing::Command(_)).then_some(job.context.first_command);
         let mut state = HostState::new(backing, job.limits, job.settings.clone(), run.to_vec(), budget);
         state.secrets = SecretSource::new(job.context.own, first_command);
+        state.sql = Session::new(self.sqlite.clone(), job.context.time_ms);
         state.quota.bytes_max = job.context.store_bytes_max;
         state.may_be_unready = Feature::Maintenance.is_enabled_at(job.context.level);
         state.tells_sizes = state.may_be_unready;
@@ -75,11 +77,17 @@ impl EntryPoint {
         }
         // An empty list means all positions, which saves a copy.
         let listed = if run.len() == job.count { &[] } else { run };
-        let result = prepared.and_then(|()| self.call(&mut store, job, listed)).map_err(|error| self.ended(error));
+        let result = prepared.and_then(|()| self.call(&mut store, job, listed));
+        let result = result.and_then(|replies| sql::finish(&mut store.as_context_mut()).map(|()| replies));
+        let result = result.map_err(|error| self.ended(error));
         let result = result.and_then(|replies| store.data().check_quota().map(|()| replies).map_err(Into::into));
         let left = store.get_fuel().map_err(|error| LocalFault(format!("{error:#}")))?;
         let mut trace = String::new();
         let verdict = match result {
+            // An earlier command may have opened the database. Like any other, the last one then only counts alone.
+            Ok(_) if run.len() > 1 && store.data().sql.was_used() && store.data().meter.has_overdrawn(left) => {
+                Verdict::Culprit(run.len() - 1, Failure::OutOfFuel)
+            }
             Ok(archive) => self.verdict(archive, &store.data().meter, &job.limits),
             Err(error) => {
                 trace = trace_of(&error, store.data().last_error.as_deref());
@@ -102,6 +110,26 @@ impl EntryPoint {
         has_backtrace: bool,
         call: impl FnOnce(Exports<'_>) -> wasmtime::Result<Result<T, String>>,
     ) -> Stepped<T> {
+        self.run_step((limits, settings), context, store, has_backtrace, |store| {
+            let mut exports = self.instantiate(store)?;
+            context.time_ms.map_or(Ok(()), |time_ms| exports.set_time(time_ms))?;
+            let result = call(exports)?;
+            if result.is_ok() {
+                sql::finish(&mut store.as_context_mut())?;
+            }
+            Ok(result)
+        })
+    }
+
+    /// Like [`EntryPoint::step`], without an instance of the module.
+    pub(super) fn run_step<T>(
+        &self,
+        (limits, settings): (Limits, Arc<Settings>),
+        context: &StepContext,
+        store: Box<dyn CommandStore>,
+        has_backtrace: bool,
+        call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<Result<T, String>>,
+    ) -> Stepped<T> {
         // A step blocks commands as a batch does, so it gets a batch's fuel.
         let fuel = limits.fuel_per_batch;
         let meter = Meter::begun(fuel);
@@ -110,13 +138,10 @@ impl EntryPoint {
         state.meter = meter;
         state.tells_sizes = context.time_ms.is_some();
         state.secrets = SecretSource::new(context.own, None);
+        state.sql = Session::new(self.sqlite.clone(), context.time_ms.unwrap_or(0));
         let mut store = Store::new(self.engine(), state);
         let prepared = host::bound(&mut store).and_then(|()| store.set_fuel(fuel));
-        let called = prepared.and_then(|()| {
-            let mut exports = self.instantiate(&mut store)?;
-            context.time_ms.map_or(Ok(()), |time_ms| exports.set_time(time_ms))?;
-            call(exports)
-        });
+        let called = prepared.and_then(|()| call(&mut store));
         let result = match called.map_err(|error| self.ended(error)) {
             Ok(result) => result,
             Err(error) => match classify(&error)? {

@@ -78,6 +78,8 @@ impl LiveCode {
     }
 
     pub fn cache_names(&self) -> HashSet<String> {
-        lock(&self.0).values().filter_map(|slot| Some(slot.code.upgrade()?.cache_name.clone())).collect()
+        let sqlite = |code: &Code| code.apply.sqlite.as_ref().map(|sqlite| sqlite.cache_name.clone());
+        let names = |code: Arc<Code>| sqlite(&code).into_iter().chain([code.cache_name.clone()]);
+        lock(&self.0).values().filter_map(|slot| slot.code.upgrade()).flat_map(names).collect()
     }
 }

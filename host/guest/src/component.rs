@@ -2,7 +2,9 @@
 //! the fuel prices and enforce the limits that `host.rs` defines.
 
 use std::mem;
+use std::sync::Arc;
 
+use raftlet_machine::sql::wire::Migration;
 use raftlet_machine::{Header, Method, Replies, Reply, Request};
 use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{
@@ -23,6 +25,7 @@ use super::host::{
 use super::module::ModuleError;
 use super::optional::Exports;
 use super::secrets;
+use super::sql::{self, Sqlite};
 
 /// The export `apply` or `query` of a linked component, ready to be instantiated.
 pub(super) struct EntryPoint {
@@ -34,6 +37,8 @@ pub(super) struct EntryPoint {
     is_typed: bool,
     /// Whether the module is instrumented to count its call depth.
     counts_depth: bool,
+    /// If the module imports `sql`.
+    pub(super) sqlite: Option<Arc<Sqlite>>,
 }
 
 /// The parameters of `apply` and `query` in each of the two worlds.
@@ -113,6 +118,8 @@ const HOOK: &str = "BEFORE";
 const LIMIT: &str = "LIMIT";
 /// Maps one of the host's error or metric names to the module's own.
 const WORD: &str = "WORD";
+/// Has the text of a SQL migration.
+const MIGRATION: &str = "MIGRATION";
 
 /// What `describe` returns.
 #[derive(ComponentType, Lift)]
@@ -160,6 +167,7 @@ impl EntryPoint {
         component: &Component,
         export: &str,
         counts_depth: bool,
+        sqlite: Option<Arc<Sqlite>>,
     ) -> Result<Self, ModuleError> {
         let mut linker = Linker::new(engine);
         link(&mut linker).map_err(|error| LocalFault(format!("{error:#}")))?;
@@ -168,7 +176,7 @@ impl EntryPoint {
         let missing = || ModuleError::MissingExports { names: export.into() };
         let (function, index) = component.get_export(None, export).ok_or_else(missing)?;
         let is_typed = matches!(function, ComponentItem::ComponentFunc(function) if function.params().len() == 2);
-        Ok(EntryPoint { pre, export: index, begin_required: export == "apply", is_typed, counts_depth })
+        Ok(EntryPoint { pre, export: index, begin_required: export == "apply", is_typed, counts_depth, sqlite })
     }
 
     /// Translates the error that ended a run, if the module counts its call depth.
@@ -220,7 +228,11 @@ impl EntryPoint {
         })();
         match checked {
             Ok(describe) => {
-                let mut description = Description::from(describe.call(&mut *store, ()).map_err(of_call)?.0);
+                let (mut described, has_sql) =
+                    (describe.call(&mut *store, ()).map_err(of_call)?.0, self.sqlite.is_some());
+                let migrations = described.routes.extract_if(.., |route| has_sql && route.method == MIGRATION);
+                let migrations = migrations.map(|route| Migration { name: route.path, sql: route.summary }).collect();
+                let mut description = Description { has_sql, migrations, ..described.into() };
                 Exports(instance, store).describe(&mut description);
                 Ok(Ok(description))
             }
@@ -290,7 +302,8 @@ fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     let mut text = linker.instance(TEXT)?;
     text.func_wrap("decode", decode)?;
     text.func_wrap("encode", encode)?;
-    crypto::link(linker)
+    crypto::link(linker)?;
+    sql::link(linker)
 }
 
 fn get(mut caller: Caller<'_>, (key,): (WasmList<u8>,)) -> wasmtime::Result<(Option<Vec<u8>>,)> {

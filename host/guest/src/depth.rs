@@ -30,11 +30,16 @@ const SLOT_BYTES: u64 = 8;
 /// A leaf function is always the top frame, so it is only counted if its cost exceeds this.
 const LEAF_BYTES: u64 = 4096;
 
-/// Returns the instrumented component.
+/// Returns the instrumented component or core module.
 ///
 /// # Errors
-/// The component is invalid.
+/// It is invalid.
 pub(super) fn count(component: &[u8]) -> Result<Vec<u8>, String> {
+    if Parser::is_core_wasm(component) {
+        let mut counted = Module::new();
+        let counting = Counting::default().parse_core_module(&mut counted, Parser::new(0), component);
+        return counting.map(|()| counted.finish()).map_err(|error| error.to_string());
+    }
     let mut counted = Component::new();
     let counting = Counting::default().parse_component(&mut counted, Parser::new(0), component);
     counting.map_err(|error| error.to_string())?;

@@ -19,7 +19,8 @@ use raftlet_program::{COUNTED, Compiler, Feature, Limits, LocalFault, MEMORY_BYT
 use super::code::LiveCode;
 use super::functions::Functions;
 use super::host::TABLE_ELEMENTS_MAX;
-use super::module::Module;
+use super::module::{Module, ModuleError};
+use super::sql::Sqlite;
 use super::{cache, depth};
 
 /// How often query deadlines are checked while queries run.
@@ -88,6 +89,8 @@ struct Shared {
     queries: Arc<Queries>,
     prepared: Mutex<Vec<Arc<Prepared>>>,
     live_code: LiveCode,
+    /// Compiled for the first module that uses it, with and without depth counting.
+    sqlite: [Mutex<Option<Arc<Sqlite>>>; 2],
 }
 
 /// One wasmtime engine for modules that count their call depth, and one for clusters below feature level 3, where
@@ -149,8 +152,8 @@ impl Engine {
         let version = ModuleVersionStrategy::WasmtimeVersion.as_str();
         let counted_identity = format!("wasmtime-{version} settings-{SETTINGS_VERSION}.{}{COUNTED}", depth::VERSION);
         let engines = Engines { counted: wasmtime, uncounted: OnceLock::new() };
-        let (prepared, live_code) = Default::default();
-        let shared = Shared { engines, pools, worker, code, counted_identity, queries, prepared, live_code };
+        let (prepared, live_code, sqlite) = Default::default();
+        let shared = Shared { engines, pools, worker, code, counted_identity, queries, prepared, live_code, sqlite };
         Ok(Engine { shared: Arc::new(shared) })
     }
 
@@ -175,6 +178,15 @@ impl Engine {
 
     pub(super) fn live_code(&self) -> &LiveCode {
         &self.shared.live_code
+    }
+
+    pub(super) fn sqlite(&self, limits: &Limits) -> Result<Arc<Sqlite>, ModuleError> {
+        let mut sqlite =
+            self.shared.sqlite[usize::from(limits.counts_depth)].lock().unwrap_or_else(PoisonError::into_inner);
+        match &*sqlite {
+            Some(compiled) => Ok(compiled.clone()),
+            None => Ok(sqlite.insert(Arc::new(Sqlite::compile(self, limits)?)).clone()),
+        }
     }
 
     /// Evicts code that isn't in use from the cache on disk. Only a deployment does this: while a node starts, it doesn't know
@@ -417,11 +429,12 @@ fn pool(slots: u32) -> PoolingAllocationConfig {
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(slots);
     // wit-component adds up to three helper modules to the real one, and JavaScript components have more.
-    pool.total_core_instances(slots * CORE_INSTANCES_MAX);
+    // SQLite needs one more of each.
+    pool.total_core_instances(slots * (CORE_INSTANCES_MAX + 1));
     pool.max_core_instances_per_component(CORE_INSTANCES_MAX);
-    pool.total_memories(slots * MEMORIES_MAX);
+    pool.total_memories(slots * (MEMORIES_MAX + 1));
     pool.max_memories_per_component(MEMORIES_MAX);
-    pool.total_tables(slots * TABLES_MAX);
+    pool.total_tables(slots * (TABLES_MAX + 1));
     pool.max_tables_per_component(TABLES_MAX);
     pool.max_tables_per_module(4);
     pool.table_elements(TABLE_ELEMENTS_MAX);

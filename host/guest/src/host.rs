@@ -12,6 +12,7 @@ use raftlet_program::{CommandStore, KeyRange, Limits, ReadStore, Settings};
 
 use super::fault::Stop;
 use super::secrets::SecretSource;
+use super::sql;
 
 pub(super) const STORE: &str = "raftlet:machine/store@0.1.0";
 pub(super) const LOG: &str = "raftlet:machine/log@0.1.0";
@@ -19,6 +20,7 @@ pub(super) const SETTINGS: &str = "raftlet:machine/settings@0.1.0";
 pub(super) const SCHEDULE: &str = "raftlet:machine/schedule@0.1.0";
 pub(super) const TEXT: &str = "raftlet:machine/text@0.1.0";
 pub(super) const CRYPTO: &str = "raftlet:machine/crypto@0.1.0";
+pub(super) const SQL: &str = "raftlet:machine/sql@0.1.0";
 pub(super) const TYPES: &str = "raftlet:machine/types@0.1.0";
 
 /// The base price of a host call. All prices affect responses: if you change one, increase `SETTINGS_VERSION` in
@@ -55,6 +57,7 @@ pub(super) struct HostState {
     pub settings: Arc<Settings>,
     pub secrets: SecretSource,
     pub quota: Quota,
+    pub sql: sql::Session,
     /// Whether the module can read `raftlet:sizes`.
     pub tells_sizes: bool,
     /// Whether the module may end a request with `raftlet:not-ready`.
@@ -129,6 +132,7 @@ impl HostState {
             settings,
             secrets,
             quota: Quota::default(),
+            sql: sql::Session::default(),
             tells_sizes: false,
             may_be_unready: false,
             memory_bytes: 0,
@@ -224,6 +228,11 @@ impl Meter {
     /// The position of the current command, or 0 before the first one.
     pub(super) fn position(&self) -> u32 {
         self.begun.checked_sub(1).map_or(0, |at| self.run[at])
+    }
+
+    /// Whether the last command has needed the fuel for serializing the responses, which only the last one gets.
+    pub(super) fn has_overdrawn(&self, left: u64) -> bool {
+        !self.is_over && self.given.saturating_sub(left) > self.allotted
     }
 
     /// Takes what the current command used off the budget. `left` is the fuel that remains.
@@ -366,6 +375,7 @@ pub(super) fn price_of_deleting(store: &dyn ReadStore, range: KeyRange<'_>, fuel
 }
 
 pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Result<(bool,)> {
+    sql::finish(&mut caller)?;
     let left = caller.get_fuel()?;
     let state = caller.data_mut();
     state.check_quota()?;
@@ -391,6 +401,7 @@ pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Re
 pub(super) fn rollback(mut caller: Caller<'_>, (): ()) -> wasmtime::Result<()> {
     charge(&mut caller, FUEL_CALL + FUEL_WRITE)?;
     caller.data_mut().writer()?.rollback();
+    caller.data_mut().sql.reset();
     Ok(())
 }
 

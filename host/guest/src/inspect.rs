@@ -10,11 +10,13 @@ use wasmtime::component::types::ComponentItem;
 use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
-use super::host::{CRYPTO, LOG, SCHEDULE, SETTINGS, STORE, TABLE_ELEMENTS_MAX, TEXT, TYPES};
+use super::host::{CRYPTO, LOG, SCHEDULE, SETTINGS, SQL, STORE, TABLE_ELEMENTS_MAX, TEXT, TYPES};
 use super::module::ModuleError;
 use raftlet_program::{Declared, Feature, Limits};
 
-const ALLOWED_IMPORTS: [&str; 7] = [STORE, LOG, SETTINGS, SCHEDULE, TEXT, CRYPTO, TYPES];
+const ALLOWED_IMPORTS: [&str; 8] = [STORE, LOG, SETTINGS, SCHEDULE, TEXT, CRYPTO, SQL, TYPES];
+/// Interfaces that came later, with the feature that each requires.
+const LATER_INTERFACES: [(&str, Feature); 2] = [(CRYPTO, Feature::HostCryptography), (SQL, Feature::Sql)];
 /// Store functions that were added after feature level 1, with the level that each requires.
 const LATER: [(&str, u32); 2] = [("count", 2), ("scan-heads", 2)];
 /// The functions that every module must export.
@@ -124,20 +126,24 @@ fn advice(import: &str) -> &'static str {
     } else if has("wasi") {
         "the module was built for WASI: build it for wasm32-unknown-unknown"
     } else {
-        "a module may only import raftlet:machine/store, log, settings, schedule, text, crypto and types @0.1.0"
+        "a module may only import raftlet:machine/store, log, settings, schedule, text, crypto, sql and types @0.1.0"
     }
 }
 
 /// The feature level that this component requires.
 pub(super) fn level_min(component: &Component) -> u32 {
     let (engine, all) = (component.engine(), component.component_type());
-    if all.get_import(engine, CRYPTO).is_some() {
-        return Feature::HostCryptography.level();
+    if let Some(level) = level_of_interfaces(|name| all.get_import(engine, name).is_some()) {
+        return level;
     }
     let Some(store) = all.get_import(engine, STORE) else { return 1 };
     let ComponentItem::ComponentInstance(store) = store.ty else { return 1 };
     let levels = LATER.iter().filter(|(name, _)| store.get_export(engine, name).is_some()).map(|(_, level)| *level);
     levels.max().unwrap_or(1)
+}
+
+fn level_of_interfaces(is_imported: impl Fn(&str) -> bool) -> Option<u32> {
+    LATER_INTERFACES.iter().filter(|(name, _)| is_imported(name)).map(|(_, feature)| feature.level()).max()
 }
 
 /// Rejects a component whose initial memory or tables exceed the limits. Parsing finds this at once, whereas compiling
@@ -190,10 +196,10 @@ pub(super) fn declared(module: &[u8]) -> Declared {
         Some((str::from_utf8(name).ok()?.to_owned(), u32::from_le_bytes(*schema)))
     });
     let found = inspect(module).ok();
-    let has_crypto = found.iter().flat_map(|found| &found.imports).any(|name| name == CRYPTO);
+    let level_min = level_of_interfaces(|name| found.iter().flat_map(|found| &found.imports).any(|own| own == name));
     let has_restore =
         found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(super::optional::RESTORE));
-    Declared { identity, level_min: if has_crypto { Feature::HostCryptography.level() } else { 1 }, has_restore }
+    Declared { identity, level_min: level_min.unwrap_or(1), has_restore }
 }
 
 /// The interfaces from which a core module imports functions that were added after feature level 1.
@@ -205,8 +211,7 @@ fn later_interfaces(core: &[u8]) -> Result<BTreeSet<&'static str>, ModuleError> 
             let import = import.map_err(not_wasm)?;
             interfaces.extend(match import.module {
                 STORE if LATER.iter().any(|(name, _)| *name == import.name) => Some(STORE),
-                CRYPTO => Some(CRYPTO),
-                _ => None,
+                other => LATER_INTERFACES.iter().map(|(name, _)| *name).find(|name| *name == other),
             });
         }
     }

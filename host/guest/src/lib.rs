@@ -2,7 +2,7 @@
 //! neither the store's implementation nor Raft.
 //!
 //! Reading order: `engine.rs` (configuration), `native.rs` (compilation), `module.rs` (validation), `host.rs` (fuel
-//! prices and limits), `apply.rs` (one batch), `attempt.rs` (one instance), `component.rs` (bindings).
+//! prices and limits), `apply.rs` (one batch), `attempt.rs` (one instance), `component.rs` (bindings), `sql/` (SQLite).
 
 mod apply;
 mod attempt;
@@ -22,6 +22,7 @@ pub mod native;
 mod optional;
 mod reply;
 mod secrets;
+mod sql;
 
 pub use apply::CULPRITS_MAX;
 pub use code::descriptors;
@@ -30,3 +31,4 @@ pub use engine::{Engine, EngineError, Worker};
 pub use inspect::encode;
 pub use inspect::{Inspection, REQUIRED_EXPORTS, inspect};
 pub use module::{Module, ModuleError};
+pub use sql::MODULE as SQLITE;

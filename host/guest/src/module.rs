@@ -22,6 +22,7 @@ use raftlet_program::{
 /// Maximum number of routes in a new module. Every node keeps them in memory and lists them on its built-in pages.
 const ROUTES_MAX: usize = 1_000;
 const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
+const MIGRATIONS_BYTES_MAX: usize = 16 << 20;
 
 /// Why a module can't be hosted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,6 +68,10 @@ pub enum ModuleError {
          summaries"
     )]
     TooLongDescription { bytes: usize },
+    #[error(
+        "the module's SQL migrations have {bytes} bytes, but the limit is {MIGRATIONS_BYTES_MAX}; load data with `raftlet sql` instead"
+    )]
+    TooLongMigrations { bytes: usize },
     #[error(transparent)]
     Limits(#[from] InvalidLimits),
     #[error(transparent)]
@@ -118,7 +123,9 @@ impl Module {
             let cache_name = cache::name(engine, &component, limits.counts_depth);
             let component = native::compile(engine, (&component, &cache_name), &limits, is_new)?;
             let wasmtime = engine.wasmtime(&limits)?;
-            let entry_point = |name| EntryPoint::new(wasmtime, &component, name, limits.counts_depth);
+            let sqlite =
+                inspection.imports.iter().any(|name| name == host::SQL).then(|| engine.sqlite(&limits)).transpose()?;
+            let entry_point = |name| EntryPoint::new(wasmtime, &component, name, limits.counts_depth, sqlite.clone());
             let memories = component.resources_required().map_or(MEMORIES_MAX, |required| required.num_memories);
             Ok(Code {
                 inspection,
@@ -240,6 +247,10 @@ fn check_size(description: &Description) -> Result<(), ModuleError> {
     let Description { name, version, schema: _, routes, steps, limits, words, request_headers, .. } = description;
     if routes.len() + steps.len() + limits.len() + words.len() > ROUTES_MAX {
         return Err(ModuleError::TooManyRoutes { routes: routes.len() });
+    }
+    let bytes = description.migrations.iter().map(|migration| migration.name.len() + migration.sql.len()).sum();
+    if bytes > MIGRATIONS_BYTES_MAX {
+        return Err(ModuleError::TooLongMigrations { bytes });
     }
     let routes = routes.iter().flat_map(|route| [&route.method, &route.path, &route.summary]);
     let words = words.iter().flat_map(|(hosts, own)| [hosts, own]);

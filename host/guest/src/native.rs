@@ -17,6 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use wasmparser::Parser;
+use wasmtime::Module;
 use wasmtime::component::Component;
 
 use self::template::Template;
@@ -65,14 +67,9 @@ pub(super) fn compile(
     is_new: bool,
 ) -> Result<Component, ModuleError> {
     let (wasmtime, counts_depth) = (engine.wasmtime(limits)?, limits.counts_depth);
-    let Some(engine::Worker { program, cache }) = engine.worker() else {
+    let Some(code) = by_worker(engine, (component, cache_name), counts_depth, is_new)? else {
         let counted = counted(component.into(), counts_depth).map_err(ModuleError::Invalid)?;
         return Component::from_binary(wasmtime, &counted).map_err(|error| ModuleError::Invalid(format!("{error:#}")));
-    };
-    let compile = || Worker { program, small: engine.is_small(), counts_depth, is_new }.run(component);
-    let code = match cache {
-        Some(dir) => cached(dir, cache_name, compile)?,
-        None => compile()?,
     };
     // SAFETY: this same binary produced the bytes, for a compatible engine. They come either from memory that only the
     // two processes share, or from a file with a valid checksum in the node's own cache directory.
@@ -82,6 +79,29 @@ pub(super) fn compile(
         why if is_new && why.contains("exceeds the") => ModuleError::Invalid(why),
         why => ModuleError::Local(LocalFault(why)),
     })
+}
+
+/// Like [`compile`], for a core module that belongs to the host.
+pub(super) fn compile_core(engine: &Engine, source: (&[u8], &str), limits: &Limits) -> Result<Module, ModuleError> {
+    let (wasmtime, counts_depth) = (engine.wasmtime(limits)?, limits.counts_depth);
+    let module = match by_worker(engine, source, counts_depth, false)? {
+        // SAFETY: as in `compile`.
+        Some(code) => unsafe { Module::deserialize(wasmtime, code) },
+        None => Module::from_binary(wasmtime, &counted(source.0.into(), counts_depth).map_err(ModuleError::Invalid)?),
+    };
+    Ok(module.map_err(|error| LocalFault(format!("{error:#}")))?)
+}
+
+/// Returns native code from the cache or from the worker, or None if the engine has no worker.
+fn by_worker(
+    engine: &Engine,
+    (wasm, cache_name): (&[u8], &str),
+    counts_depth: bool,
+    is_new: bool,
+) -> Result<Option<Vec<u8>>, ModuleError> {
+    let Some(engine::Worker { program, cache }) = engine.worker() else { return Ok(None) };
+    let compile = || Worker { program, small: engine.is_small(), counts_depth, is_new }.run(wasm);
+    cache.as_ref().map_or_else(compile, |dir| cached(dir, cache_name, compile)).map(Some)
 }
 
 /// Instruments the component if it has to count its call depth: see `depth.rs`.
@@ -222,7 +242,9 @@ fn work_within(is_bounded: bool, small: bool, counts_depth: bool) -> Result<(), 
     end_with_parent(Signal::KILL).map_err(|e| machine(&e))?;
     let mut component = Vec::new();
     io::stdin().lock().read_to_end(&mut component).map_err(|e| machine(&e))?;
-    let dir = env::var_os(FUNCTIONS).map(PathBuf::from);
+    // That is SQLite, which never changes, and would displace the module from the caches for `raftlet dev`.
+    let is_core = Parser::is_core_wasm(&component);
+    let dir = env::var_os(FUNCTIONS).map(PathBuf::from).filter(|_| !is_core);
     let functions = dir.clone().map(|dir| Arc::new(Functions::new(dir)));
     let engine = compiler(small, counts_depth, functions.clone()).map_err(|e| machine(&e))?;
     if is_bounded {
@@ -234,7 +256,8 @@ fn work_within(is_bounded: bool, small: bool, counts_depth: bool) -> Result<(), 
     }
     let compile = |component: &[u8]| {
         let component = counted(component.into(), counts_depth).map_err(WorkerError::Module)?;
-        let code = engine.precompile_component(&component).map_err(|e| WorkerError::Module(format!("{e:#}")))?;
+        let code = if is_core { engine.precompile_module(&component) } else { engine.precompile_component(&component) };
+        let code = code.map_err(|e| WorkerError::Module(format!("{e:#}")))?;
         functions.as_ref().map_or(Ok(()), |functions| functions.write()).map_err(|e| machine(&e))?;
         Ok(code)
     };

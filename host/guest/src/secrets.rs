@@ -59,6 +59,14 @@ impl SecretSource {
         Some(u64::from_le_bytes(*seed.first_chunk().expect("it is longer")))
     }
 
+    /// Seeds SQLite's generator for the request at this position. It doesn't advance the module's own stream.
+    pub fn seed_sqlite(&mut self, position: u32, seed: &mut [u8]) {
+        let Some(own) = self.own else { return seed.fill(0) };
+        let number = self.first_command.unwrap_or(0) + u64::from(position);
+        let source = if own.randomness == Randomness::None { own.key } else { self.source(&own) };
+        source.stream(&[b"sqlite", &number.to_le_bytes()]).fill(seed);
+    }
+
     /// The secret from which all randomness of this run is derived.
     fn source(&mut self, own: &Secrets) -> Secret {
         match (own.randomness, self.first_command) {

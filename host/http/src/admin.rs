@@ -44,6 +44,8 @@ pub(crate) use operation::{is_open_to_tenants, pages};
 const CERTIFICATE_BYTES_MAX: usize = 64 << 10;
 /// A module is replicated through the Raft log, and held in every node's memory meanwhile.
 const MODULE_BYTES_MAX: usize = 64 << 20;
+/// They may have to fit into one log entry.
+const STATEMENTS_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of concurrent connections. Further ones wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 16;
 /// A connection is closed if it is idle, or its client reads nothing, for this long.
@@ -179,8 +181,13 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
             if let DataRequest::Import { lines, .. } = &mut request {
                 *lines = operator.receive(body, MODULE_BYTES_MAX, Problem::not_changed).await?;
                 operator.wait_for_turn(&at).await?;
+            } else if let DataRequest::Sql { statements, .. } = &mut request {
+                let text = operator.receive(body, STATEMENTS_BYTES_MAX, Problem::not_changed).await?;
+                *statements = String::from_utf8(text.into())
+                    .map_err(|_| Problem::not_changed("the SQL text is not UTF-8".into()))?;
+                operator.wait_for_turn(&at).await?;
             }
-            let is_read = matches!(request, DataRequest::List { .. } | DataRequest::Export { .. });
+            let is_read = !matches!(request, DataRequest::Import { .. } | DataRequest::Delete { .. });
             let response = node.data(&at, request, &|| operator.check().is_ok()).await;
             // While the read has waited, the path may have gone to another tenant.
             if is_read {
@@ -188,7 +195,8 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
             }
             match response {
                 Ok(DataResponse::Json(done)) => Ok(json(done)),
-                Ok(DataResponse::Lines(pieces)) => Ok(streams::lines(node, operator, pieces)),
+                Ok(DataResponse::Lines(pieces)) => Ok(streams::export(node, operator, streams::NDJSON, pieces)),
+                Ok(DataResponse::Database(pieces)) => Ok(streams::export(node, operator, streams::SQLITE, pieces)),
                 Err(DataError::NoModule) => Err(Problem::no_module(&at)),
                 Err(DataError::NotFound(why)) => Err(Problem::new(ProblemType::NoData, why)),
                 Err(DataError::Rejected(why)) => Err(Problem::not_changed(why)),
@@ -211,7 +219,14 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
         }
         Operation::Rollback { at } => operator.change(&node, &at, ModuleChange::Rollback).await.map(json),
         Operation::Restore { at, revoke_tokens, shows_progress } => {
-            restore::answer(node, operator, (at, revoke_tokens, shows_progress), body).await
+            let change =
+                move |backup, replaces, progress| ModuleChange::Restore { backup, replaces, revoke_tokens, progress };
+            restore::answer(node, operator, (at, shows_progress), body, change).await
+        }
+        Operation::ImportDatabase { at, baseline, shows_progress } => {
+            let change =
+                move |file, replaces, progress| ModuleChange::ImportDatabase { file, replaces, baseline, progress };
+            restore::answer(node, operator, (at, shows_progress), body, change).await
         }
         Operation::Ask { at, to } => {
             let body = operator.receive(body, MODULE_BYTES_MAX, |why| Problem::body_broken(&why)).await?;

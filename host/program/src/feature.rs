@@ -64,6 +64,8 @@ pub enum Feature {
     Lifecycle,
     /// A module's backup can have any size.
     LargeRestores,
+    /// Modules may import the interface `sql`.
+    Sql,
 }
 
 impl Feature {
@@ -76,7 +78,7 @@ impl Feature {
             HostCryptography | CertificateIssuers | CredentialsRemoved | SealedResponses | RetainedLimits
             | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
             | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges | SnapshotParts
-            | Lifecycle | LargeRestores => 4,
+            | Lifecycle | LargeRestores | Sql => 4,
         }
     }
 

@@ -3,6 +3,7 @@
 //! crates avoid depending on each other. This crate does no I/O.
 
 mod caller;
+pub mod database;
 mod feature;
 mod limits;
 mod outcome;

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftlet_machine::sql::wire::{Migration, Response};
 use raftlet_machine::{ArchivedBatch, Batch, InvalidArchive};
 
+use crate::database::SqlJob;
 use crate::{
     BatchReplies, CommandStore, Finding, Limits, MaintenanceCall, Notice, Progress, ReadStore, RecordChange, RequestId,
     Routes, Secrets, StepContext, Stepped, Table,
@@ -158,6 +160,11 @@ pub trait Program: Send + Sync + 'static {
         Err(LocalFault("the module has no export `setup`".into()))
     }
 
+    /// Only for a program with [`Description::has_sql`]. After a failed statement too, the writes must be discarded.
+    fn run_sql(&self, _: SqlJob<'_>, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Response> {
+        Err(LocalFault("the module doesn't use SQL".into()))
+    }
+
     /// Like `apply`, for queries. A query that exceeds the time limit fails with
     /// [`Failure::QueryTimeout`](crate::Failure::QueryTimeout), or with
     /// [`Failure::BatchBudget`](crate::Failure::BatchBudget) if other queries used up the time. The call waits while
@@ -213,6 +220,9 @@ pub struct Description {
     /// Whether it has the export `setup`.
     pub has_setup: bool,
     pub tables: Arc<[Table]>,
+    /// Whether it imports `sql`.
+    pub has_sql: bool,
+    pub migrations: Arc<[Migration]>,
 }
 
 /// The only clock, identity and randomness that a module sees. The fields are those of `context` in the contract.

@@ -2,6 +2,7 @@
 //! keys. They are therefore rolled back with their command, and included in snapshots and digests, like any other data.
 
 use raftlet_machine::Request;
+use raftlet_machine::sql::wire::BLOCK_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::{CommandStore, Feature, KeyRange, Order, ReadStore};
@@ -23,6 +24,8 @@ pub const MAINTENANCE: Kind = kind(5);
 /// Not a part of the schedule either: exists while the module's writes are tracked, from feature level 4. The same
 /// prefix, followed by 0 and a key of the module, says that this key was written.
 pub const TRACKING: Kind = kind(6);
+/// Nor is this: followed by a number, a block of the module's database (`database.rs`).
+pub const DATABASE: Kind = kind(7);
 
 const fn kind(last: u8) -> Kind {
     [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, last]
@@ -158,6 +161,9 @@ pub fn is_sound<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
             NEXT => (rest.is_empty() && value.len() == 8).then_some(()),
             MAINTENANCE => (rest.is_empty() && Feature::Maintenance.is_enabled_at(level)).then_some(()),
             TRACKING => Feature::Maintenance.is_enabled_at(level).then_some(()),
+            DATABASE => {
+                (rest.len() == 4 && value.len() == BLOCK_BYTES && Feature::Sql.is_enabled_at(level)).then_some(())
+            }
             _ => None,
         };
         is_right.is_some()

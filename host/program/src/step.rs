@@ -11,6 +11,8 @@ pub struct StepContext {
     /// For the export `clock`. None below feature level 4.
     pub time_ms: Option<u64>,
     pub own: Option<Secrets>,
+    /// Only this node makes the call, so it waits for an instance as a query does. Only for SQL.
+    pub is_local: bool,
 }
 
 /// The outer error is a local failure, after which the node must stop. The inner one is the module's: it is the same on

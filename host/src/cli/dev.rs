@@ -34,8 +34,8 @@ const DATA: &str = ".raftlet-dev";
 const LEGACY_DATA: [&str; 2] = ["target/raftlet-dev", "node_modules/raftlet-dev"];
 /// Extensions of watched files. Other files are watched only if the compiler read them, because people often redirect logs
 /// and responses into the project.
-const SOURCES: [&str; 15] =
-    ["rs", "toml", "proto", "sql", "html", "css", "json", "js", "cjs", "mjs", "jsx", "ts", "cts", "mts", "tsx"];
+const SOURCES: [&str; 16] =
+    ["sql", "rs", "toml", "proto", "sql", "html", "css", "json", "js", "cjs", "mjs", "jsx", "ts", "cts", "mts", "tsx"];
 /// Light optimization costs rustc little time and makes the module smaller, so the node compiles it sooner.
 const PROFILE: [&str; 2] = ["profile.dev.opt-level=1", "profile.dev.debug=false"];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

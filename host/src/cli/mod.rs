@@ -42,6 +42,7 @@ mod script;
 mod signals;
 mod snapshot;
 mod sources;
+mod sql;
 mod suggestions;
 mod token;
 
@@ -72,6 +73,7 @@ enum Command {
     /// List, export, import and delete a module's data
     #[command(subcommand)]
     Data(data::DataCommand),
+    Sql(sql::SqlArgs),
     /// Create, list and revoke access tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -127,6 +129,7 @@ impl Command {
             Command::Bench(args) => on_this_thread(bench::run(*args)),
             Command::Module(command) => command.run(),
             Command::Data(command) => command.run(),
+            Command::Sql(args) => args.run(),
             Command::Token(command) => command.run(),
             Command::Schedule(command) => command.run(),
             Command::Log(command) => command.run(),

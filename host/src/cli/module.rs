@@ -7,6 +7,7 @@ mod report;
 mod restore;
 pub(super) mod settings;
 
+pub(super) use self::restore::upload;
 use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};

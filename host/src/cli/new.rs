@@ -24,13 +24,14 @@ const SDK_FROM: &str = if cfg!(published) { PUBLISHED } else { "path = \"raftlet
 const CLIENT_FROM: &str = if cfg!(published) { PUBLISHED } else { "path = \"../raftlet-client\"" };
 const WORKSPACE: &str = include_str!("../../sdk/workspace.toml");
 /// The SDK's dependencies. Their versions and features come from the workspace manifest.
-const DEPENDENCIES: [&str; 20] = [
+const DEPENDENCIES: [&str; 21] = [
     "argon2",
     "axum",
     "base64",
     "ed25519-dalek",
     "getrandom",
     "hmac",
+    "include_dir",
     "p256",
     "p384",
     "prost",
@@ -98,6 +99,28 @@ const JS_WORKER: &Files = &[
     ("requests.http", include_str!("project/js/worker/requests.http.txt")),
     ("worker.mjs", include_str!("project/js/worker/worker.mjs.txt")),
 ];
+/// Files that `--sql` adds or replaces.
+const RUST_SQL: &Files = &[
+    ("src/lib.rs", include_str!("project/rust/sql/lib.rs.txt")),
+    ("build.rs", include_str!("project/rust/sql/build.rs.txt")),
+    MIGRATION,
+];
+const JS_SQL: &Files = &[("src/index.js", include_str!("project/js/sql/index.js.txt")), MIGRATION];
+const MIGRATION: (&str, &str) = ("migrations/0001_tasks.sql", include_str!("project/0001_tasks.sql.txt"));
+/// The replacements that `--sql` makes in the other files.
+const WITH_SQL: [(&str, &str); 4] = [
+    ("\"host-crypto\"] }", "\"host-crypto\", \"sql\"] }"),
+    (
+        "[profile.release]",
+        "# In tests, this interpreter runs the cluster's SQLite.\n[profile.dev.package.wasmi]\nopt-level = 1\ndebug = false\n\
+         debug-assertions = false\n\n[profile.release]",
+    ),
+    ("  \"scripts\": {", "  \"raftlet\": {\n    \"migrations\": \"migrations\"\n  },\n  \"scripts\": {"),
+    (
+        "## Deploy\n",
+        "The tables are defined in `migrations/`. While `raftlet dev` runs, `raftlet sql --dir .raftlet-dev` opens a shell.\n\n## Deploy\n",
+    ),
+];
 /// The JavaScript SDK: the npm package `raftlet`.
 const JS_SDK: &Files = &[
     ("adapter.js", include_str!("../../sdk/js/adapter.js")),
@@ -144,6 +167,9 @@ const JS_SDK: &Files = &[
     ("routes.js", include_str!("../../sdk/js/routes.js")),
     ("session.js", include_str!("../../sdk/js/session.js")),
     ("simulation.js", include_str!("../../sdk/js/simulation.js")),
+    ("sql-migrations.js", include_str!("../../sdk/js/sql-migrations.js")),
+    ("sql.js", include_str!("../../sdk/js/sql.js")),
+    ("sqlite.js", include_str!("../../sdk/js/sqlite.js")),
     ("store.js", include_str!("../../sdk/js/store.js")),
     ("subtle-keys.js", include_str!("../../sdk/js/subtle-keys.js")),
     ("subtle.js", include_str!("../../sdk/js/subtle.js")),
@@ -182,6 +208,9 @@ pub struct NewArgs {
     /// Add a worker: an application outside the cluster that makes outbound calls for the module, for example to a payment provider
     #[arg(long)]
     pub worker: bool,
+    /// Keep the data in a SQLite database, with migrations
+    #[arg(long, conflicts_with = "worker")]
+    pub sql: bool,
 }
 
 #[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
@@ -225,7 +254,7 @@ impl Lang {
 
 impl NewArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        let NewArgs { name, dir, lang, worker } = self;
+        let NewArgs { name, dir, lang, worker, sql } = self;
         let is_name = name.starts_with(|c: char| c.is_ascii_lowercase())
             && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_');
         if !is_name {
@@ -244,6 +273,7 @@ impl NewArgs {
         let write_templates = |files: &Files| {
             files.iter().try_for_each(|(file, text)| {
                 let text = lang.adapt(text).replace("NAME", &name).replace("FILE", &name.replace('-', "_"));
+                let text = WITH_SQL.iter().filter(|_| sql).fold(text, |text, (from, to)| text.replace(from, to));
                 write(
                     &dir.join(lang.adapt(file)),
                     text.replace("{ SDK", &format!("{{ {SDK_FROM}"))
@@ -257,6 +287,9 @@ impl NewArgs {
             Lang::Js | Lang::Ts => (JS, JS_WORKER, include_str!("project/js/worker/README.md.txt")),
         };
         write_templates(files)?;
+        if sql {
+            write_templates(if lang == Lang::Rust { RUST_SQL } else { JS_SQL })?;
+        }
         if worker {
             write_templates(with_worker)?;
             append(&dir.join("README.md"), &worker_readme.replace("NAME", &name))?;
@@ -274,6 +307,7 @@ impl NewArgs {
             Lang::Js | Lang::Ts => {
                 let sdk = dir.join("raftlet");
                 JS_SDK.iter().try_for_each(|(file, text)| write(&sdk.join(file), text.as_bytes()))?;
+                write(&sdk.join("sqlite.wasm"), raftlet_guest::SQLITE)?;
                 "npm install && npm test"
             }
         };
@@ -292,6 +326,7 @@ fn vendor_crates(dir: &Path, with_client: bool) -> anyhow::Result<()> {
     write(&sdk.join("Cargo.toml"), manifest()?.as_bytes())?;
     extract(&SOURCE, &sdk.join("src"))?;
     extract(&CONTRACT, &sdk.join("wit"))?;
+    write(&sdk.join("sqlite/sqlite.wasm"), raftlet_guest::SQLITE)?;
     if with_client {
         let client = dir.join(CLIENT);
         let manifest = with_dependencies(include_str!("project/client.toml.txt"), &CLIENT_DEPENDENCIES, |_| false)?;
@@ -303,7 +338,12 @@ fn vendor_crates(dir: &Path, with_client: bool) -> anyhow::Result<()> {
 
 /// The SDK's manifest for use outside this workspace.
 fn manifest() -> anyhow::Result<String> {
-    with_dependencies(include_str!("project/sdk.toml.txt"), &DEPENDENCIES, |name| name != "rkyv")
+    let manifest = with_dependencies(include_str!("project/sdk.toml.txt"), &DEPENDENCIES, |name| name != "rkyv")?;
+    with_dependencies(
+        &format!("{manifest}\n[target.'cfg(not(target_arch = \"wasm32\"))'.dependencies]\n"),
+        &["wasmi"],
+        |_| true,
+    )
 }
 
 /// Appends dependencies to a manifest, with the versions and features of the workspace.
@@ -355,7 +395,7 @@ mod tests {
         for worker in [false, true] {
             let parent = tempfile::tempdir().unwrap();
             let dir = parent.path().join("shop");
-            NewArgs { name: "shop".into(), dir: Some(dir.clone()), lang: Lang::Ts, worker }.run().unwrap();
+            NewArgs { name: "shop".into(), dir: Some(dir.clone()), lang: Lang::Ts, sql: false, worker }.run().unwrap();
             let read = |file: &str| fs::read_to_string(dir.join(file)).unwrap();
             let package: serde_json::Value = serde_json::from_str(&read("package.json")).unwrap();
             let source = read(package["main"].as_str().unwrap());

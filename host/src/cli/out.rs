@@ -59,11 +59,19 @@ pub fn event(line: impl fmt::Display) {
 
 /// Formats a table without borders, which suits both people and tools such as awk.
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    table_of(header.map(Into::into), rows)
+}
+
+/// The same, for any number of columns.
+pub fn table_of(
+    header: impl IntoIterator<Item = String>,
+    rows: impl IntoIterator<Item = impl IntoIterator<Item = String>>,
+) -> String {
     let mut table = comfy_table::Table::new();
     table.load_preset(comfy_table::presets::NOTHING).set_header(header);
     for row in rows {
         // A line break would forge a row.
-        table.add_row(row.map(one_line));
+        table.add_row(row.into_iter().map(one_line));
     }
     table.trim_fmt()
 }

@@ -1,14 +1,20 @@
-//! Serves `/_/data` on the admin port. The format and the import are in `raftlet_group::data`.
+//! Serves `/_/data` and `/_/sql` on the admin port. The format and the import are in `raftlet_group::data`.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_group::data::{self, Import, Page, Selection};
 use raftlet_http::{DataError, DataRequest, DataResponse};
+use raftlet_machine::record_keys::to_hex;
+use raftlet_machine::sql::{Rows, Value};
+use raftlet_program::database;
 use raftlet_state::Mount;
 use serde_json::json;
 
 use super::operate::Operator;
+
+/// How many blocks of a database an export reads at once.
+const PIECE_BLOCKS: u32 = 64;
 
 impl Operator {
     pub(super) async fn serve_data(
@@ -43,10 +49,35 @@ impl Operator {
             }
             DataRequest::Delete { table, key } => {
                 let change = read(mount, move |mount| data::deletion(&mount, table.as_deref(), &key)).await?;
-                deployer.change_one(path, change, is_authorized).await.map(|()| changed(1)).map_err(DataError::Rejected)
+                deployer.change_one(path, change, is_authorized).await.map(|_| changed(1)).map_err(DataError::Rejected)
+            }
+            DataRequest::Sql { statements, may_write } => {
+                let rows = deployer.run_sql(mount.clone(), (statements, may_write), is_authorized).await;
+                let rows = rows.map_err(DataError::Rejected)?;
+                read(mount, move |_| Ok(DataResponse::Json(rows_json(&rows)))).await
+            }
+            DataRequest::ExportDatabase => {
+                mount.check_has_sql().map_err(DataError::NotFound)?;
+                let firsts = (0..=u32::MAX).step_by(PIECE_BLOCKS as usize);
+                let pieces = firsts.map(move |first| Bytes::from(database::read(&mount.map, first, PIECE_BLOCKS)));
+                Ok(DataResponse::Database(Box::new(pieces.take_while(|piece| !piece.is_empty()))))
             }
         }
     }
+}
+
+fn rows_json(rows: &Rows) -> Vec<u8> {
+    let value = |value: &Value| match value {
+        Value::Null => json!(null),
+        Value::Integer(number) => json!(number),
+        Value::Real(number) if number.is_infinite() => json!(if *number > 0.0 { "Inf" } else { "-Inf" }),
+        Value::Real(number) => json!(number),
+        Value::Text(text) => json!(text),
+        Value::Blob(bytes) => json!({ "hex": to_hex(bytes) }),
+    };
+    let columns = Vec::from_iter(rows.columns.iter().map(|column| &column.name));
+    let all = Vec::from_iter(rows.iter().map(|row| serde_json::Value::from_iter(row.iter().map(value))));
+    json!({ "columns": columns, "rows": all, "changes": rows.changes }).to_string().into()
 }
 
 /// Looking for tables can scan the whole store.

@@ -55,9 +55,13 @@ impl Plan<'_> {
         // A change is logged only if the state that it was planned on is unchanged. Otherwise it could undo another
         // one that this node hasn't applied yet, and so make a module public again, or lift a tenant's limit.
         // A restore's rehearsal holds only for the present version.
-        let is_planned_on_module =
-            matches!(change, ModuleChange::Deploy(_) | ModuleChange::Rollback | ModuleChange::Restore { .. })
-                && self.group.view.borrow().mount(path).is_some();
+        let is_planned_on_module = matches!(
+            change,
+            ModuleChange::Deploy(_)
+                | ModuleChange::Rollback
+                | ModuleChange::Restore { .. }
+                | ModuleChange::ImportDatabase { .. }
+        ) && self.group.view.borrow().mount(path).is_some();
         let mut basis = None;
         if self.tenant.is_some() || is_planned_on_module {
             basis = Some(deployer.settled(path).await?);
@@ -92,13 +96,17 @@ impl Plan<'_> {
                 }
                 Some(deployer.remove(path).await?)
             }
-            ModuleChange::Restore { backup, replaces, revoke_tokens, progress } => {
-                if replaces.is_some() && replaces != state.mount(path).map(|mount| mount.taken) {
-                    let why = format!(
-                        "another command has removed or restored the module at {path}; this one changed nothing"
-                    );
-                    return Err(why.into());
-                }
+            ModuleChange::Restore { replaces, .. } | ModuleChange::ImportDatabase { replaces, .. }
+                if replaces.is_some() && replaces != state.mount(path).map(|mount| mount.taken) =>
+            {
+                let why =
+                    format!("another command has removed or restored the module at {path}; this one changed nothing");
+                return Err(why.into());
+            }
+            ModuleChange::ImportDatabase { file, baseline, progress, .. } => {
+                Some(deployer.import_database((path, basis), (file, baseline), &progress).await?)
+            }
+            ModuleChange::Restore { backup, revoke_tokens, progress, .. } => {
                 self.check_path(&state)?;
                 let tenants_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
                 let CheckedBackup { order, module, store_bytes, reach } =

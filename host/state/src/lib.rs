@@ -52,6 +52,7 @@ pub use module::mounts::Mounts;
 pub use module::reach::{Reach, ReachChange};
 pub use module::restore::{Creation, RestoreOrder};
 pub use module::schedule::ScheduleChange;
+pub use module::sql::check_migrations;
 pub use module::task::Tools;
 pub use module::tracking::TrackOrder;
 pub use module::{Installed, Lag, Migration, Mount, Step};

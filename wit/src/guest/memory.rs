@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::bindings::raftlet::machine::store::{Entry, Order, ScanRange};
 use crate::Request;
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+#[cfg(feature = "sql")]
+use crate::sql::interpreter::Connection;
 #[cfg(feature = "axum")]
 use crate::web::records;
 
@@ -22,9 +24,63 @@ struct State {
     /// The times of these requests, by name.
     times: Table<String, u64>,
     is_query: bool,
+    #[cfg(feature = "sql")]
+    database: Database,
     /// After an upgrade, the record types whose indexes have been updated.
     #[cfg(feature = "axum")]
     verified: Option<Vec<&'static records::Table>>,
+}
+
+#[cfg(feature = "sql")]
+#[derive(Default)]
+struct Database {
+    blocks: Table<u32, Arc<[u8]>>,
+    connection: Option<Connection>,
+    /// Those of the current request.
+    time_and_seed: (u64, u64),
+}
+
+#[cfg(feature = "sql")]
+impl Clone for Database {
+    fn clone(&self) -> Self {
+        Database { blocks: self.blocks.clone(), connection: None, time_and_seed: self.time_and_seed }
+    }
+}
+
+/// For `sql/interpreter.rs`.
+#[cfg(feature = "sql")]
+impl Map {
+    pub fn may_write(&self) -> bool {
+        !self.state().is_query
+    }
+
+    pub fn block(&self, number: u32) -> Option<Arc<[u8]>> {
+        self.state().database.blocks.now.get(&number).cloned()
+    }
+
+    pub fn set_block(&self, number: u32, block: Option<Arc<[u8]>>) {
+        self.to_write().database.blocks.put(number, block);
+    }
+
+    pub fn has_connection(&self) -> bool {
+        self.state().database.connection.is_some()
+    }
+
+    pub fn take_connection(&self) -> Option<Connection> {
+        self.state().database.connection.take()
+    }
+
+    pub fn put_connection(&self, connection: Connection) {
+        self.state().database.connection = Some(connection);
+    }
+
+    pub fn time_and_seed(&self) -> (u64, u64) {
+        self.state().database.time_and_seed
+    }
+
+    pub fn set_time_and_seed(&self, time_ms: u64, seed: u64) {
+        self.state().database.time_and_seed = (time_ms, seed);
+    }
 }
 
 /// A map that can be rolled back to the start of the command.
@@ -98,6 +154,10 @@ impl Map {
         let (ours, theirs) = (self.state(), other.state());
         let key = different(&ours.entries.now, &theirs.entries.now).map(|key| String::from_utf8_lossy(key));
         let key = key.map(|key| format!("the key {key:?}"));
+        #[cfg(feature = "sql")]
+        let key = key.or_else(|| {
+            different(&ours.database.blocks.now, &theirs.database.blocks.now).map(|_| "the SQL database".into())
+        });
         key.or_else(|| {
             different(&ours.scheduled.now, &theirs.scheduled.now).map(|(_, name)| format!("the scheduled {name}"))
         })
@@ -193,6 +253,11 @@ impl Map {
         state.entries.rollback();
         state.scheduled.rollback();
         state.times.rollback();
+        #[cfg(feature = "sql")]
+        {
+            state.database.blocks.rollback();
+            state.database.connection = None;
+        }
     }
 
     pub fn begin(&mut self, _position: u32) -> bool {
@@ -200,6 +265,11 @@ impl Map {
         state.entries.before.clear();
         state.scheduled.before.clear();
         state.times.before.clear();
+        #[cfg(feature = "sql")]
+        {
+            state.database.blocks.before.clear();
+            state.database.connection = None;
+        }
         true
     }
 

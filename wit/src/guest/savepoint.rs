@@ -22,11 +22,14 @@ struct Savepoint {
     /// The undo log: each written key with its previous value.
     before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     scheduled: Vec<(String, u64, Request)>,
+    /// Whether SQLite has a savepoint for this one.
+    #[cfg(feature = "sql")]
+    has_sql: bool,
 }
 
 impl Store {
-    /// Runs `body` as a nested transaction. If it returns an error, its writes and scheduled requests are rolled back,
-    /// and the command's earlier writes stay. Savepoints can be nested.
+    /// Runs `body` as a nested transaction. If it returns an error, its writes, SQL statements and scheduled requests are
+    /// rolled back, and the command's earlier writes stay. Savepoints can be nested.
     ///
     /// ```
     /// # use raftlet_machine::guest::Store;
@@ -48,6 +51,10 @@ impl Store {
         let running = Running::begin();
         let result = body(self);
         let done = running.end();
+        #[cfg(feature = "sql")]
+        if done.has_sql {
+            crate::sql::end_savepoint(self, result.is_ok());
+        }
         match result {
             Ok(_) => done.keep(self),
             Err(_) => done.undo(self),
@@ -109,7 +116,7 @@ fn with_innermost(change: impl FnOnce(&mut Savepoint)) {
 }
 
 #[inline(always)]
-pub(super) fn is_open() -> bool {
+pub(crate) fn is_open() -> bool {
     RUNNING.load(Relaxed) > 0 && SAVEPOINTS.with_borrow(|savepoints| !savepoints.is_empty())
 }
 
@@ -124,6 +131,13 @@ pub(super) fn remember_range(store: &StoreView, range: &KeyRange) {
 
 pub(super) fn schedule(name: String, time_ms: u64, request: Request) {
     with_innermost(|savepoint| savepoint.scheduled.push((name, time_ms, request)));
+}
+
+/// Returns for how many open savepoints SQLite has none yet. The caller creates them.
+#[cfg(feature = "sql")]
+pub(crate) fn mark_for_sql() -> usize {
+    let is_new = |savepoint: &mut Savepoint| usize::from(!std::mem::replace(&mut savepoint.has_sql, true));
+    SAVEPOINTS.with_borrow_mut(|savepoints| savepoints.iter_mut().map(is_new).sum())
 }
 
 /// Runs `work` as if no savepoint were open.

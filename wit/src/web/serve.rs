@@ -15,6 +15,7 @@
 /// | `schema = 2` | The [version of the stored data](crate::guest::Machine::SCHEMA). | 1 |
 /// | `migrate = function` | [Converts data](crate::guest::Machine::migrate) from another schema version. | A change of schema is rejected |
 /// | `after_restore = function` | [Moves counters ahead](crate::guest::Machine::after_restore) after a restore. | Nothing is changed |
+/// | `migrations = "$CARGO_MANIFEST_DIR/migrations"` | The directory of the [SQL migrations](crate::guest::Machine::migrations). To notice new files, add a `build.rs` that prints `cargo::rerun-if-changed=migrations`. | None |
 ///
 /// ```
 /// use raftlet_machine::web::prelude::*;
@@ -33,47 +34,51 @@
 #[macro_export]
 macro_rules! serve {
     ($router:path $(, $($options:tt)*)?) => {
-        $crate::__serve! { $router, [] [] [] [] [] [] $($($options)*)? }
+        $crate::__serve! { $router, [] [] [] [] [] [] [] $($($options)*)? }
     };
 }
 
-/// Sorts the options of [`serve!`] into six slots (name, headers, limits, schema, migrate, after_restore), then defines the module.
+/// Sorts the options of [`serve!`] into seven slots (name, headers, limits, schema, migrate, after_restore, migrations), then defines the module.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __serve {
-    ($router:path, [] $h:tt $l:tt $s:tt $m:tt $r:tt name = $name:literal $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, [$name] $h $l $s $m $r $($($rest)*)? }
+    ($router:path, [] $h:tt $l:tt $s:tt $m:tt $r:tt $q:tt name = $name:literal $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, [$name] $h $l $s $m $r $q $($($rest)*)? }
     };
-    ($router:path, $n:tt [] $l:tt $s:tt $m:tt $r:tt headers = [$($header:literal),* $(,)?] $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n [[$($header)*]] $l $s $m $r $($($rest)*)? }
+    ($router:path, $n:tt [] $l:tt $s:tt $m:tt $r:tt $q:tt headers = [$($header:literal),* $(,)?] $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n [[$($header)*]] $l $s $m $r $q $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt [] $s:tt $m:tt $r:tt limits = { $($limit:ident: $need:literal),* $(,)? } $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h [[$($limit $need)*]] $s $m $r $($($rest)*)? }
+    ($router:path, $n:tt $h:tt [] $s:tt $m:tt $r:tt $q:tt limits = { $($limit:ident: $need:literal),* $(,)? } $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h [[$($limit $need)*]] $s $m $r $q $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt $l:tt [] $m:tt $r:tt schema = $schema:literal $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h $l [$schema] $m $r $($($rest)*)? }
+    ($router:path, $n:tt $h:tt $l:tt [] $m:tt $r:tt $q:tt schema = $schema:literal $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l [$schema] $m $r $q $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt [] $r:tt migrate = $migrate:path $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h $l $s [$migrate] $r $($($rest)*)? }
+    ($router:path, $n:tt $h:tt $l:tt $s:tt [] $r:tt $q:tt migrate = $migrate:path $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l $s [$migrate] $r $q $($($rest)*)? }
     };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt [] after_restore = $restored:path $(, $($rest:tt)*)?) => {
-        $crate::__serve! { $router, $n $h $l $s $m [$restored] $($($rest)*)? }
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt [] $q:tt after_restore = $restored:path $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l $s $m [$restored] $q $($($rest)*)? }
+    };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt $r:tt [] migrations = $directory:tt $(, $($rest:tt)*)?) => {
+        $crate::__serve! { $router, $n $h $l $s $m $r [$directory] $($($rest)*)? }
     };
 
-    ($router:path, [$set:tt] $h:tt $l:tt $s:tt $m:tt $r:tt name $($rest:tt)*) => { $crate::__serve! { @repeated name } };
-    ($router:path, $n:tt [$set:tt] $l:tt $s:tt $m:tt $r:tt headers $($rest:tt)*) => { $crate::__serve! { @repeated headers } };
-    ($router:path, $n:tt $h:tt [$set:tt] $s:tt $m:tt $r:tt limits $($rest:tt)*) => { $crate::__serve! { @repeated limits } };
-    ($router:path, $n:tt $h:tt $l:tt [$set:tt] $m:tt $r:tt schema $($rest:tt)*) => { $crate::__serve! { @repeated schema } };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt [$set:tt] $r:tt migrate $($rest:tt)*) => { $crate::__serve! { @repeated migrate } };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt [$set:tt] after_restore $($rest:tt)*) => { $crate::__serve! { @repeated after_restore } };
+    ($router:path, [$set:tt] $h:tt $l:tt $s:tt $m:tt $r:tt $q:tt name $($rest:tt)*) => { $crate::__serve! { @repeated name } };
+    ($router:path, $n:tt [$set:tt] $l:tt $s:tt $m:tt $r:tt $q:tt headers $($rest:tt)*) => { $crate::__serve! { @repeated headers } };
+    ($router:path, $n:tt $h:tt [$set:tt] $s:tt $m:tt $r:tt $q:tt limits $($rest:tt)*) => { $crate::__serve! { @repeated limits } };
+    ($router:path, $n:tt $h:tt $l:tt [$set:tt] $m:tt $r:tt $q:tt schema $($rest:tt)*) => { $crate::__serve! { @repeated schema } };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt [$set:tt] $r:tt $q:tt migrate $($rest:tt)*) => { $crate::__serve! { @repeated migrate } };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt [$set:tt] $q:tt after_restore $($rest:tt)*) => { $crate::__serve! { @repeated after_restore } };
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt $r:tt [$set:tt] migrations $($rest:tt)*) => { $crate::__serve! { @repeated migrations } };
     (@repeated $option:ident) => {
         ::std::compile_error!(::std::concat!("serve!: the option `", ::std::stringify!($option), "` is given more than once"));
     };
-    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt $r:tt $option:tt $($rest:tt)*) => {
+    ($router:path, $n:tt $h:tt $l:tt $s:tt $m:tt $r:tt $q:tt $option:tt $($rest:tt)*) => {
         ::std::compile_error!(::std::concat!(
             "serve!: unknown or malformed option `", ::std::stringify!($option), "`; the options are ",
             "`name = \"shop\"`, `headers = [\"cookie\"]`, `limits = { fuel_per_command: 500_000_000 }`, `schema = 2`, ",
-            "`migrate = function` and `after_restore = function`"
+            "`migrate = function`, `after_restore = function` and `migrations = \"$CARGO_MANIFEST_DIR/migrations\"`"
         ));
     };
 
@@ -85,6 +90,7 @@ macro_rules! __serve {
         [$($schema:literal)?]
         [$($migrate:path)?]
         [$($restored:path)?]
+        [$($directory:tt)?]
     ) => {
         /// The module that this crate exports.
         pub struct Service;
@@ -117,6 +123,12 @@ macro_rules! __serve {
 
             $(fn limits() -> &'static [(&'static str, u64)] {
                 &[$((stringify!($limit), $need)),*]
+            })?
+
+            $(fn migrations() -> ::std::vec::Vec<(::std::string::String, ::std::string::String)> {
+                use $crate::sql::include_dir;
+                static DIRECTORY: include_dir::Dir<'_> = include_dir::include_dir!($directory);
+                $crate::sql::migrations_of(&DIRECTORY)
             })?
 
             fn apply(

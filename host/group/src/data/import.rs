@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_entry::Kind;
 use raftlet_program::{ChangeError, Feature, Secret};
-use raftlet_state::{DataChange, DataOrder, Mount, Rejection, State};
+use raftlet_state::{DataChange, DataOrder, Deployed, Mount, Rejection, State};
 
 use super::parse::{self, Line};
 use crate::Deployer;
@@ -142,7 +142,7 @@ impl Deployer {
         path: &str,
         change: DataChange,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<(), String> {
+    ) -> Result<Arc<Deployed>, String> {
         let order = DataOrder { path: path.into(), changes: vec![(0, change)], ..DataOrder::default() };
         self.change_data(&*self.state_to_change(path).await?, &order, is_authorized).await
     }
@@ -161,7 +161,7 @@ impl Deployer {
         checked: &State,
         order: &DataOrder,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<(), String> {
+    ) -> Result<Arc<Deployed>, String> {
         let identity = |state: &State| {
             state.mount(&order.path).map(|mount| (mount.since, mount.restored, *mount.module.program.digest()))
         };
@@ -175,7 +175,7 @@ impl Deployer {
             }
             match self.change_at(self.new_id(), Kind::ChangeData, order.to_bytes(), Some(basis)).await {
                 Err(ChangeError::Outdated) => {}
-                result => return result.map(drop).map_err(|why| why.to_string()),
+                result => return result.map_err(|why| why.to_string()),
             }
         }
     }

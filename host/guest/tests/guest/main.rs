@@ -10,6 +10,7 @@ mod isolation;
 mod limits;
 mod modules;
 mod real;
+mod sql;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -10,7 +10,7 @@ fn guest(file: &str) -> Module {
     guest_with(file, LESS)
 }
 
-fn guest_with(file: &str, limits: Limits) -> Module {
+pub(crate) fn guest_with(file: &str, limits: Limits) -> Module {
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guests");
     let directory = std::env::var_os("RAFTLET_GUESTS").map_or(built, PathBuf::from);
     let path = directory.join(file);

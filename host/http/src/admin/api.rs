@@ -14,6 +14,13 @@ use raftlet_program::{Answer, Caller, ChangeError, Refusal, RestoreProgress, Sco
 /// A change to a module.
 #[derive(Debug, Clone)]
 pub enum ModuleChange {
+    /// Replaces the module's SQLite database. The migrations up to the number `baseline` count as applied to the file.
+    ImportDatabase {
+        file: Bytes,
+        replaces: Option<u64>,
+        baseline: Option<u64>,
+        progress: watch::Sender<RestoreProgress>,
+    },
     Deploy(ModuleSpec),
     /// Reports what deploying the module would do, and changes nothing.
     DryRun(ModuleSpec),
@@ -137,12 +144,20 @@ pub enum DataRequest {
         table: Option<String>,
         key: String,
     },
+    /// Runs statements on the module's database.
+    Sql {
+        statements: String,
+        may_write: bool,
+    },
+    ExportDatabase,
 }
 
 pub enum DataResponse {
     Json(Vec<u8>),
     /// NDJSON, in pieces that take a while to produce.
     Lines(Box<dyn Iterator<Item = Bytes> + Send>),
+    /// A SQLite file, likewise.
+    Database(Box<dyn Iterator<Item = Bytes> + Send>),
 }
 
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use raftlet_machine::problems::ProblemType;
 use raftlet_machine::record_keys::from_hex;
 use raftlet_program::{Access, Caller};
 
-use super::streams::NDJSON;
+use super::streams::{NDJSON, SQLITE};
 use super::{DataRequest, ModuleSpec, NodeChange, ScheduleRequest};
 use crate::live::{self, LiveMode};
 use crate::openapi::{BYTES, DOCUMENT, JSON, Page, TEXT};
@@ -41,7 +41,7 @@ pub(super) enum Operation {
         prefix: Vec<u8>,
         after: Option<Vec<u8>>,
     },
-    /// The lines of an import are the request's body.
+    /// The lines of an import, and SQL statements, are the request's body.
     Data {
         at: String,
         request: DataRequest,
@@ -72,6 +72,11 @@ pub(super) enum Operation {
     Restore {
         at: String,
         revoke_tokens: bool,
+        shows_progress: bool,
+    },
+    ImportDatabase {
+        at: String,
+        baseline: Option<u64>,
         shows_progress: bool,
     },
     /// `to` is a path within the module.
@@ -125,6 +130,18 @@ const ROUTES: &[Route] = &[
     (("GET", "/_/data/export?at=&table=", NDJSON,
         "Export a module's data. It contains every write that was acknowledged before the request."),
         |input| input.data(&["table"], DataRequest::Export { table: input.text("table")? })),
+    (("POST", "/_/sql?at=&write=", JSON,
+        "Run SQL on a module's database. The body is the statements, up to 4 MiB, which are one transaction. They may \
+         write only with `write=true`. Returns the last statement's `columns`, `rows` and `changes`. A blob is an \
+         object with `hex`, and an infinite number is `\"Inf\"` or `\"-Inf\"`."),
+        |input| input.data(&["write"], DataRequest::Sql { statements: String::new(), may_write: input.flag("write")? })),
+    (("GET", "/_/sql/database?at=", SQLITE,
+        "Export a module's database as a SQLite file. It contains every write that was acknowledged before the request."),
+        |input| input.data(&[], DataRequest::ExportDatabase)),
+    (("PUT", "/_/sql/database?at=&baseline=", JSON,
+        "Replace a module's database with a SQLite file. The module's migrations that it lacks are applied, except \
+         those up to the number `baseline`. Reports its progress as a restore does."),
+        import_database),
     (("GET", "/_/snapshot?at=", BYTES,
         "Download a backup. It contains every write that was acknowledged before the request. With `at`, it \
          contains only that module; without, the whole cluster. `Raftlet-Index` and `Raftlet-Term` give its log \
@@ -247,6 +264,7 @@ impl Operation {
             | Deploy { at, .. }
             | Rollback { at }
             | Restore { at, .. }
+            | ImportDatabase { at, .. }
             | Ask { at, .. }
                 if !scope.has_module(at) =>
             {
@@ -267,6 +285,7 @@ impl Operation {
             | Deploy { .. }
             | Rollback { .. }
             | Restore { .. }
+            | ImportDatabase { .. }
             | Ask { .. } => Ok(()),
             Page
             | Metrics
@@ -336,13 +355,21 @@ impl Input<'_> {
         self.single(name)?.map(|value| str::from_utf8(&value).ok().and_then(parse).ok_or_else(invalid)).transpose()
     }
 
-    /// Rejects other parameters than `at` and `names`: a misspelt `dry_run` must not start an import.
     fn data(&self, names: &[&str], request: DataRequest) -> Result<Operation, Problem> {
-        let valid = format!("at, {}", names.join(", "));
+        Ok(Operation::Data { at: self.at_with(names)?, request })
+    }
+
+    fn shows_progress(&self) -> bool {
+        self.headers.get(hyper::header::ACCEPT).is_some_and(|accepted| accepted == NDJSON)
+    }
+
+    /// Returns `at`, and rejects other parameters than that and `names`: a misspelt `dry_run` must not start an import.
+    fn at_with(&self, names: &[&str]) -> Result<String, Problem> {
+        let valid = [&["at"], names].concat().join(", ");
         let unknown =
             |other: &str| invalid_parameter(|why| Problem::new(ProblemType::BadParameter, why), other, &valid);
         self.each(None, |name, _| (name == "at" || names.contains(&name)).then_some(()), unknown)?;
-        Ok(Operation::Data { at: self.at()?, request })
+        self.at()
     }
 
     /// The parameter `at`.
@@ -473,8 +500,16 @@ fn invite(input: &Input<'_>) -> Result<Operation, Problem> {
 
 fn restore(input: &Input<'_>) -> Result<Operation, Problem> {
     let Target { at, order, .. } = input.target()?;
-    let shows_progress = input.headers.get(hyper::header::ACCEPT).is_some_and(|accepted| accepted == NDJSON);
-    Ok(Operation::Restore { at, revoke_tokens: order.revoke_tokens, shows_progress })
+    Ok(Operation::Restore { at, revoke_tokens: order.revoke_tokens, shows_progress: input.shows_progress() })
+}
+
+fn import_database(input: &Input<'_>) -> Result<Operation, Problem> {
+    let baseline = input.parsed("baseline", "the number of a migration", |text| text.parse().ok())?;
+    Ok(Operation::ImportDatabase {
+        at: input.at_with(&["baseline"])?,
+        baseline,
+        shows_progress: input.shows_progress(),
+    })
 }
 
 fn transfer_leadership(input: &Input<'_>) -> Result<Operation, Problem> {

@@ -1,4 +1,4 @@
-//! `POST /_/modules/restore`: receives a module's backup into a temporary file, and reports the progress of its restore.
+//! Receives a module's backup or database into a temporary file, and reports the progress of its restore or import.
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};
@@ -26,12 +26,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// How much is collected for one write to the file.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// With `shows_progress`, the response is a line for each [`RestoreProgress`], and a last one with `result` or `error`.
+/// `change` gets the file and [`BackupFile::replaces`]. With `shows_progress`,
+/// the response is a line for each [`RestoreProgress`], and a last one with `result` or `error`.
 pub(super) async fn answer(
     node: Node,
     operator: Operator,
-    (at, revoke_tokens, shows_progress): (String, bool, bool),
+    (at, shows_progress): (String, bool),
     body: Incoming,
+    change: impl FnOnce(Bytes, Option<u64>, watch::Sender<RestoreProgress>) -> ModuleChange + Send + 'static,
 ) -> Result<Response, Problem> {
     let file = node.backup_file(&at, operator.scope.as_ref()).await.map_err(Problem::not_deployed)?;
     let replaces = file.replaces;
@@ -39,7 +41,7 @@ pub(super) async fn answer(
     let restore = Box::pin(async move {
         let backup = receive(body, file, &progress).await.map_err(Problem::not_deployed)?;
         progress.send_replace(RestoreProgress { phase: "verifying", bytes: None });
-        operator.change(&node, &at, ModuleChange::Restore { backup, replaces, revoke_tokens, progress }).await
+        operator.change(&node, &at, change(backup, replaces, progress)).await
     });
     if !shows_progress {
         return restore.await.map(super::json);

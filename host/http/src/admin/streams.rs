@@ -20,6 +20,7 @@ use crate::reply::{RAFTLET_INDEX, RAFTLET_TERM};
 use crate::text::counted;
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
+pub(super) const SQLITE: &str = "application/vnd.sqlite3";
 /// Size of one read from the snapshot file.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -114,7 +115,12 @@ pub(super) async fn snapshot(node: Node, operator: Operator, module: Option<&str
 }
 
 /// Streams an export. If the operator's token is revoked meanwhile, the response is aborted.
-pub(super) fn lines(node: Node, operator: Operator, pieces: Box<dyn Iterator<Item = Bytes> + Send>) -> Response {
+pub(super) fn export(
+    node: Node,
+    operator: Operator,
+    content_type: &'static str,
+    pieces: Box<dyn Iterator<Item = Bytes> + Send>,
+) -> Response {
     let pieces = stream::try_unfold(pieces, move |mut pieces| {
         let (node, operator) = (node.clone(), operator.clone());
         async move {
@@ -124,5 +130,5 @@ pub(super) fn lines(node: Node, operator: Operator, pieces: Box<dyn Iterator<Ite
             Ok::<_, io::Error>(next)
         }
     });
-    ([(CONTENT_TYPE, NDJSON)], Body::from_stream(pieces)).into_response()
+    ([(CONTENT_TYPE, content_type)], Body::from_stream(pieces)).into_response()
 }

@@ -1,4 +1,4 @@
-// The interactive parts: forms that call a module's routes, and the operators' browser for stored data.
+// The interactive parts: forms that call a module's routes, and the operators' browser for stored data and query box.
 
 /**
  * Sends a request with the token in the form, or else with the browser's credentials.
@@ -104,4 +104,28 @@ async function browseStore(after) {
 $('browse').onsubmit = (event) => {
   event.preventDefault();
   browseStore();
+};
+
+const ROWS_SHOWN_MAX = 1_000;
+
+/**
+ * Keeps the digits of a 64-bit integer, where the browser provides them.
+ * @type {(key: string, value: unknown, context?: { source?: string }) => unknown}
+ */
+const exactly = (_, value, context) => (typeof value === 'number' ? (context?.source ?? value) : value);
+
+/** @param {null | number | string | { hex: string }} value */
+const cellOf = (value) => (value === null ? make('i', 'NULL') : make('code', typeof value === 'object' ? `x'${value.hex}'` : `${value}`));
+
+$('query').onsubmit = async (event) => {
+  event.preventDefault();
+  const form = new FormData(/** @type {HTMLFormElement} */ ($('query')));
+  const response = await fetch(`/_/sql?${new URLSearchParams({ at: `${form.get('at')}` })}`, { method: 'POST', body: form.get('sql') });
+  /** @type {{ columns?: string[], rows?: Parameters<typeof cellOf>[0][][], detail?: string }} */
+  const { columns = [], rows = [], detail } = JSON.parse(await response.text(), exactly);
+  const header = make('tr', '');
+  header.append(...columns.map((name) => make('th', name, { scope: 'col' })));
+  $('columns').replaceChildren(header);
+  const note = detail ?? (rows.length > ROWS_SHOWN_MAX ? `The first ${ROWS_SHOWN_MAX} of ${rows.length} rows` : `Rows: ${rows.length}`);
+  $('rows').replaceChildren(...rows.slice(0, ROWS_SHOWN_MAX).map((values) => row(...values.map(cellOf))), row(note));
 };

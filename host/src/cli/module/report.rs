@@ -109,6 +109,7 @@ pub fn print_dry_run(at: &str, report: &Value) {
     let number = |name: &str| report[name].as_u64().unwrap_or(0);
     say(format_args!("dry run, nothing was changed; {} {} would be deployed at {at}", text("name"), text("version")));
     say(format_args!("writes would pause for about {} ms", number("pause_ms")));
+    texts(&report["migrations"]).for_each(|name| say(format_args!("the SQL migration {name} would be applied")));
     let keys: Vec<&str> = texts(&report["keys"]).collect();
     if !keys.is_empty() {
         let rest = if report["more_steps"] == true { " in its first step" } else { "" };

@@ -71,7 +71,7 @@ impl RestoreArgs {
                 "this is a backup of {path}; restore it there with --at {path}, or replace the data at / with --at /"
             );
         }
-        upload(&node, &format!("/_/modules/restore?at={at}{}", revoking(revoke_tokens)), content).await
+        upload(&node, (Method::POST, &format!("/_/modules/restore?at={at}{}", revoking(revoke_tokens))), content).await
     }
 }
 
@@ -103,9 +103,11 @@ fn mapped(backup: &Readable) -> std::io::Result<Bytes> {
     unsafe { memmap2::Mmap::map(&file) }.map(Bytes::from_owner)
 }
 
-async fn upload(node: &AdminArgs, target: &str, backup: Bytes) -> anyhow::Result<Value> {
+/// Sends a backup or a database, and shows the progress of its restore.
+pub async fn upload(node: &AdminArgs, (method, target): (Method, &str), backup: Bytes) -> anyhow::Result<Value> {
     let (progress, total, mut last_line) = (Progress::new(), backup.len() as u64, Vec::new());
-    let request = Request::post(target).header(ACCEPT, "application/x-ndjson").body(backup.into())?;
+    let request =
+        Request::builder().method(method).uri(target).header(ACCEPT, "application/x-ndjson").body(backup.into())?;
     let take = |piece: &[u8]| {
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             last_line.extend_from_slice(part);

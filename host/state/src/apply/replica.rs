@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftlet_entry::Entry;
 use raftlet_machine::record_keys::RECORD;
 use raftlet_metrics::Metrics;
-use raftlet_program::schedule::{MAINTENANCE, TRACKING};
+use raftlet_program::schedule::{DATABASE, MAINTENANCE, TRACKING};
 use raftlet_program::{Compiler, LocalFault, Notice};
 
 use super::Response;
@@ -36,6 +36,8 @@ pub struct TakenOver {
     /// The keys whose values have changed.
     pub keys: Vec<Vec<u8>>,
     pub took: Duration,
+    /// The names of the applied SQL migrations.
+    pub migrations: Arc<raftlet_machine::sql::Rows>,
 }
 
 impl Replica {
@@ -169,9 +171,9 @@ impl Replica {
         let took = started.elapsed();
         let mount = self.state.mount(&path).expect("it was just deployed");
         let mut keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, &mount.map) };
-        keys.retain(|key| *key != MAINTENANCE && !key.starts_with(&TRACKING));
+        keys.retain(|key| *key != MAINTENANCE && !key.starts_with(&TRACKING) && !key.starts_with(&DATABASE));
         keys.retain(|key| mount.table_of(key).is_none_or(|(_, kind, _)| kind == RECORD));
-        Ok(Ok(TakenOver { keys, took }))
+        Ok(Ok(TakenOver { keys, took, migrations: change.rows }))
     }
 
     /// Replaces the module at `/` without an entry, and migrates all its data. This is for a cluster that is being

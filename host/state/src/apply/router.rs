@@ -295,7 +295,7 @@ impl Router<'_> {
     }
 
     fn confirm(&mut self, what: String) {
-        self.routed.outcome = Some(Outcome::Change(Ok(Change { what, keys_migrated: 0 })));
+        self.routed.outcome = Some(Outcome::Change(Ok(Change { what, ..Change::default() })));
     }
 
     fn reject(&mut self, why: String) {

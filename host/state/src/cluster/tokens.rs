@@ -114,7 +114,7 @@ impl TokenChange {
                 );
             }
         };
-        Ok(Change { what, keys_migrated: 0 })
+        Ok(Change { what, ..Change::default() })
     }
 }
 

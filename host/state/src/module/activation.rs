@@ -2,7 +2,10 @@
 //! configuration: the module's path, the digest of its bytes (which were uploaded before), its limits, and the engine
 //! that runs it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use raftlet_machine::sql::Rows;
 use serde::{Deserialize, Serialize};
 
 use crate::Reach;
@@ -64,7 +67,7 @@ pub struct Active {
 }
 
 /// The result of an operator's change that this node has applied. Not replicated.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Deployed {
     /// The id of the change's entry.
     pub id: BatchId,
@@ -74,12 +77,14 @@ pub struct Deployed {
 }
 
 /// Describes a successful change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Change {
     /// A message for the operator.
     pub what: String,
     /// How many keys the first step of a migration has set or deleted.
     pub keys_migrated: u64,
+    /// The result of an operator's SQL statement, or the names of the applied SQL migrations.
+    pub rows: Arc<Rows>,
 }
 
 impl std::fmt::Display for Change {

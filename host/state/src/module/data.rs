@@ -33,9 +33,16 @@ pub struct DataOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataChange {
     Record(RecordChange),
-    Set { key: Vec<u8>, value: Vec<u8> },
-    Delete { key: Vec<u8> },
+    Set {
+        key: Vec<u8>,
+        value: Vec<u8>,
+    },
+    Delete {
+        key: Vec<u8>,
+    },
     Schedule(Box<ScheduledChange>),
+    /// SQL statements, as the only change of their entry: see `sql.rs`.
+    Sql(String),
 }
 
 /// A scheduled request. With an `error`, one that has failed.
@@ -106,6 +113,7 @@ impl Mount {
                     DataChange::Set { key, value } => mount.set(&mut *store, key, value),
                     DataChange::Delete { key } => mount.delete(&mut *store, key),
                     DataChange::Schedule(request) => put_scheduled(&mut *store, request, mount.limits()),
+                    DataChange::Sql(_) => Err("SQL can't be combined with other changes".into()),
                 };
                 rejections.extend(applied.err().map(|why| (*line, why)));
             }

@@ -9,6 +9,7 @@ use raftlet_program::{
 };
 
 use super::maintenance::Rehearsal;
+use super::sql::and_applied;
 use super::task::{Effects, Tools};
 use super::{Installed, Migration, Mount};
 use crate::cluster::level::{MODULE_IMPORTS, check_level};
@@ -69,6 +70,7 @@ impl Mount {
             new.active.activation.limits = activation.limits.without_store();
         }
         let mut keys_migrated = 0;
+        let applied;
         let starts_maintenance = self.restarts_maintenance(&activation.digest);
         if self.is_compiled() {
             let Description { name, schema, .. } = new.program.description();
@@ -79,6 +81,10 @@ impl Mount {
             }
             let from_schema = self.module.program.description().schema;
             let mut new = self.taken_over_by(new);
+            applied = match new.migrate_sql(now, effects)? {
+                Ok(applied) => applied,
+                Err(why) => return Ok(Err(format!("{why}. Nothing has changed at {}", self.path()))),
+            };
             let changes_schema = from_schema != new.module.program.description().schema;
             if changes_schema {
                 new.migration = Some(Migration::from(from_schema));
@@ -97,6 +103,10 @@ impl Mount {
             *self = new;
         } else {
             self.module = Arc::new(new);
+            applied = self.migrate_sql(now, effects)?.unwrap_or_else(|why| {
+                tracing::warn!(target: "module", "the module has no tables, because {why}; deploy it again");
+                Default::default()
+            });
             self.start_maintenance(now, (Cause::Deployment, rehearsal), effects)?;
             if now.has(Feature::Lifecycle)
                 && let Err(why) = self.notify(now, Notice::Created, effects)?
@@ -114,7 +124,8 @@ impl Mount {
             self.reach = Arc::new(reach.clone());
         }
         let Description { name, version, .. } = self.module.program.description();
-        Ok(Ok(Change { what: format!("module {name} {version} is active at {}", self.path()), keys_migrated }))
+        let what = format!("module {name} {version} is active at {}{}", self.path(), and_applied(&applied));
+        Ok(Ok(Change { what, keys_migrated, rows: Arc::new(applied) }))
     }
 
     /// Checks that a module with this name and schema may replace the current one and inherit its data.

@@ -13,6 +13,7 @@ pub(crate) mod restore;
 pub(crate) mod schedule;
 pub(crate) mod shared_bytes;
 pub(crate) mod split;
+pub(crate) mod sql;
 mod step;
 pub(crate) mod task;
 pub(crate) mod tracking;

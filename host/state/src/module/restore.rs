@@ -8,6 +8,7 @@ use crate::digest::Link;
 use crate::idempotency::IdempotencyTable;
 use crate::module::lifecycle::command_number_after_restore;
 use crate::module::maintenance::Rehearsal;
+use crate::module::sql::and_applied;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
@@ -29,7 +30,21 @@ pub struct RestoreOrder {
     pub rehearsal: Vec<u8>,
 }
 
+/// In the place of a module's name, it says that the upload is a SQLite file. The baseline then takes the place of the rehearsal.
+const DATABASE: &str = "\0database";
+
 impl RestoreOrder {
+    /// Imports a database file instead of a backup. The migrations up to the number `baseline` count as applied to it.
+    pub fn of_database(path: &str, baseline: Option<u64>) -> RestoreOrder {
+        let rehearsal = postcard::to_allocvec(&baseline).expect("a number can be encoded");
+        RestoreOrder { path: path.into(), name: DATABASE.into(), schema: 0, rehearsal }
+    }
+
+    /// None unless this imports a database file.
+    fn baseline(&self) -> Option<Option<u64>> {
+        postcard::from_bytes(&self.rehearsal).ok().filter(|_| self.name == DATABASE)
+    }
+
     /// Returns None if the bytes are not a valid restore entry.
     pub fn read(bytes: &[u8]) -> Option<RestoreOrder> {
         let (order, rehearsal) = postcard::take_from_bytes(bytes).ok()?;
@@ -90,6 +105,9 @@ impl Mount {
         backup: &[Bytes],
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
+        if let Some(baseline) = order.baseline().filter(|_| now.has(Feature::Sql)) {
+            return self.import_database(now, (backup, baseline), effects);
+        }
         let about = self.module.program.description();
         if about.name != order.name {
             return Ok(Err(format!(
@@ -146,6 +164,10 @@ impl Mount {
         let mut hash = blake3::Hasher::new();
         backup.iter().for_each(|chunk| _ = hash.update(chunk));
         effects.links.push(Link::Digest(hash.finalize().into()));
+        let applied = match restored.migrate_sql(now, effects)? {
+            Ok(applied) => applied,
+            Err(why) => return Ok(Err(format!("on the backup's database, {why}. Nothing has changed"))),
+        };
         restored.start_maintenance(now, (Cause::Restore, &Rehearsal::read(&order.rehearsal)), effects)?;
         let mut keys_migrated = 0;
         if restored.migration.is_some() {
@@ -177,6 +199,6 @@ impl Mount {
         *self = restored;
         self.continue_maintenance(now, effects)?;
         let what = format!("restored the module at {} from the backup: {}", self.path(), self.keys_text());
-        Ok(Ok(Change { what, keys_migrated }))
+        Ok(Ok(Change { what: what + &and_applied(&applied), keys_migrated, rows: applied.into() }))
     }
 }

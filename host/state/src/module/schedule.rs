@@ -108,7 +108,7 @@ impl Mount {
         });
         let name = found.ok_or("there is no such failed request; see `raftlet schedule list`")?;
         let what = if is_dropped { "is dropped" } else { "is due again" };
-        Ok(Change { what: format!("{name} {what}"), keys_migrated: 0 })
+        Ok(Change { what: format!("{name} {what}"), ..Change::default() })
     }
 }
 

@@ -21,7 +21,11 @@ impl Mount {
                 Secrets { randomness: Randomness::Seeded(own.key.derive(&parts[..2 + usize::from(is_strict)])), ..own }
             }
         };
-        StepContext { time_ms: is_strict.then_some(now.time_ms), own: now.secrets_of(self).map(of_step) }
+        StepContext {
+            time_ms: is_strict.then_some(now.time_ms),
+            own: now.secrets_of(self).map(of_step),
+            is_local: false,
+        }
     }
 
     /// How large a step may make the store: its present size plus `growth`, or its quota plus `excess`.

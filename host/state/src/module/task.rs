@@ -20,7 +20,7 @@ use crate::digest::Link;
 use crate::idempotency::{RecordRules, SessionRules};
 use crate::overlay::{Overlay, Writes};
 use crate::query::subscribers::Written;
-use crate::{Change, DataOrder, EntryContext, RestoreOrder};
+use crate::{Change, DataChange, DataOrder, EntryContext, RestoreOrder};
 
 pub(crate) enum Task {
     /// Run these commands. The batch is None while it is left in the log to save memory.
@@ -215,6 +215,9 @@ impl Mount {
             Task::Recover => return self.recover(now, effects).map(|()| None),
             Task::Migrate { steps } => return self.continue_migration(now, *steps, effects).map(|()| None),
             Task::Upgrade(engine, level) => return self.upgrade(now, (engine, *level), tools, effects).map(|()| None),
+            Task::ChangeData(order) if let [(_, DataChange::Sql(statements))] = &order.changes[..] => {
+                self.write_sql(now, statements, effects)?
+            }
             Task::ChangeData(order) => match self.change_data(now, order, effects)?.into_iter().next() {
                 Some((0, why)) => Err(why),
                 Some((line, why)) => Err(format!("line {line}: {why}")),
@@ -224,7 +227,7 @@ impl Mount {
                         self.path(),
                         order.changes.len()
                     );
-                    Ok(Change { what, keys_migrated: 0 })
+                    Ok(Change { what, ..Change::default() })
                 }
             },
             Task::TrackWrites { for_ms } => Ok(self.track_writes(now, *for_ms, effects)),
@@ -238,7 +241,7 @@ impl Mount {
             Task::DropFailed(place) => self.reschedule(now, *place, true, effects),
             Task::Remove { .. } => {
                 let what = format!("removed the module at {} and its {}", self.path(), self.keys_text());
-                Ok(Change { what, keys_migrated: 0 })
+                Ok(Change { what, ..Change::default() })
             }
         };
         Ok(Some(Outcome::Change(change)))

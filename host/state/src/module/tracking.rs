@@ -84,14 +84,14 @@ impl Mount {
             self.stop_tracking(now, effects);
             return Change {
                 what: format!("the rehearsal of a deployment at {} has ended", self.path()),
-                keys_migrated: 0,
+                ..Change::default()
             };
         }
         let since = self.tracked_since().unwrap_or(now.log_id.index);
         let tracking = Tracking { since, until_ms: now.time_ms.saturating_add(for_ms) };
         let value = postcard::to_allocvec(&tracking).expect("numbers can be encoded");
         self.alter(now, effects, |store| store.set(&TRACKING, &value));
-        Change { what: format!("a deployment at {} is being rehearsed", self.path()), keys_migrated: 0 }
+        Change { what: format!("a deployment at {} is being rehearsed", self.path()), ..Change::default() }
     }
 
     pub(super) fn stop_tracking(&mut self, now: &EntryContext, effects: &mut Effects) {

@@ -1,0 +1,7 @@
+create virtual table search using fts5 (title, author, content = books, content_rowid = id);
+
+insert into search (search) values ('rebuild');
+
+create trigger index_book after insert on books begin
+    insert into search (rowid, title, author) values (new.id, new.title, new.author);
+end;

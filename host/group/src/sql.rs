@@ -1,0 +1,84 @@
+//! An operator's access to a module's SQLite database. Reads run on this node's copy of the store. Writes and imports go through the
+//! log, where `state/src/module/sql.rs` applies them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftlet_entry::Kind;
+use raftlet_machine::sql::Rows;
+use raftlet_program::{ChangeError, Randomness, RestoreProgress, Secret, Secrets, StepContext};
+use raftlet_raft::clock::now_ms;
+use raftlet_state::{DataChange, Deployed, Mount, RestoreOrder};
+use tokio::sync::{Semaphore, watch};
+
+use super::Deployer;
+use super::rehearsal::{on_thread, replica};
+use super::restore::reporter;
+
+/// `SQLITE_READONLY`
+const IS_WRITE: u32 = 8;
+
+/// Runs work that can take a core for a long time, two at once.
+async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    static THREADS: Semaphore = Semaphore::const_new(2);
+    let permit = THREADS.acquire().await.expect("it is never closed");
+    on_thread(move || {
+        let _permit = permit;
+        work()
+    })
+    .await
+}
+
+impl Deployer {
+    /// Runs statements as one transaction, and returns the result of the last one. They are only logged if one of them writes.
+    ///
+    /// # Errors
+    /// A statement has failed, or as for [`Deployer::deploy`].
+    pub async fn run_sql(
+        &self,
+        mount: Arc<Mount>,
+        (statements, may_write): (String, bool),
+        is_authorized: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Arc<Rows>, String> {
+        mount.check_has_sql()?;
+        let (path, text) = (mount.path().to_owned(), statements.clone());
+        let own = Secrets { key: Secret::draw(), randomness: Randomness::Derived };
+        let context = StepContext { time_ms: Some(now_ms()), own: Some(own), is_local: true };
+        match in_background(move || mount.read_sql(&text, &context)).await? {
+            Ok(rows) => Ok(Arc::new(rows)),
+            Err(error) if error.code != IS_WRITE => Err(error.message),
+            Err(_) if !may_write => Err("this statement writes, and is only run with --write".into()),
+            Err(_) => {
+                let done = self.change_one(&path, DataChange::Sql(statements), is_authorized).await?;
+                done.result.clone().map(|change| change.rows)
+            }
+        }
+    }
+
+    /// Replaces a module's database with a file. For `basis`, see [`super::NewModule::basis`].
+    ///
+    /// # Errors
+    /// The file is damaged, a migration fails on it, or as for [`Deployer::deploy`].
+    pub async fn import_database(
+        &self,
+        (path, basis): (&str, Option<u64>),
+        (file, baseline): (Bytes, Option<u64>),
+        progress: &watch::Sender<RestoreProgress>,
+    ) -> Result<Arc<Deployed>, ChangeError> {
+        let state = self.view.borrow().clone();
+        state.mount(path).ok_or_else(|| format!("no module is deployed at {path}"))?.check_has_sql()?;
+        let order = RestoreOrder::of_database(path, baseline);
+        let (compiler, tried) = (self.compiler.clone(), (order.clone(), file.clone()));
+        let rehearse = move || {
+            let imported = replica(&state, compiler, Secret::draw()).try_restore(&tried.0, &tried.1);
+            imported.map_err(|fault| fault.to_string())?.map_err(|why| format!("{why}. Nothing has changed"))
+        };
+        in_background(rehearse).await?;
+        let (_turn, _slot) = (self.turn_to_restore(&file).await, self.upload_slot().await);
+        let id = self.upload_all(&file, reporter(progress)).await?;
+        progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
+        self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await
+    }
+}

@@ -1,0 +1,42 @@
+//! Exchanges database files with native SQLite.
+
+use raftlet_program::database;
+use rusqlite::Connection;
+
+use super::*;
+
+const FILL: &str = "create table t (id integer primary key, v); create index by_v on t (v);
+    insert into t with recursive n(i) as (select 1 union all select i + 1 from n where i < 100) select i, printf('%d é %.*c', i, i * 30, 'x') from n";
+const CHANGE: &str = "delete from t where id % 3 = 0; insert into t (v) values ('new')";
+const READ: &str = "select group_concat(id || v) from (select * from t order by v)";
+
+#[test]
+fn a_file_with_any_settings_is_imported_changed_and_exported() {
+    for settings in
+        ["page_size = 512", "page_size = 65536", "journal_mode = wal", "encoding = 'utf-16be'", "auto_vacuum = full"]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        let [theirs, ours] = ["theirs", "ours"].map(|name| directory.path().join(name));
+        Connection::open(&theirs).unwrap().execute_batch(&format!("pragma {settings}; {FILL}")).unwrap();
+        let (file, mut shelf) = (std::fs::read(&theirs).unwrap(), Shelf::default());
+        shelf.run(json!(["create table replaced (v)", "insert into replaced values (randomblob(900000))"]));
+        let truncated = database::replace(&mut shelf.clone(), &[&file[..file.len() - 1]]);
+        assert!(truncated.is_err_and(|why| why.contains("truncated")), "{settings}");
+        database::replace(&mut shelf, &Vec::from_iter(file.chunks(1_000))).unwrap();
+        shelf.job(&SQL, SqlJob::Write(CHANGE)).unwrap();
+        assert!(shelf.bytes() <= database::file_bytes(&shelf) * 11 / 10 + 5_000, "{settings}: blocks are left over");
+
+        std::fs::write(&ours, [database::read(&shelf, 0, 3), database::read(&shelf, 3, u32::MAX)].concat()).unwrap();
+        let [theirs, ours] = [theirs, ours].map(|file| Connection::open(file).unwrap());
+        theirs.execute_batch(CHANGE).unwrap();
+        for statement in [READ, "pragma integrity_check"] {
+            let [expected, exported] =
+                [&theirs, &ours].map(|db| db.query_one(statement, [], |row| row.get::<_, String>(0)).unwrap());
+            assert!(exported == expected, "{settings}: {statement}");
+            assert!(
+                shelf.job(&SQL, SqlJob::Read { statements: statement, more_fuel: 0 }) == Ok(vec![expected]),
+                "{settings}"
+            );
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! `raftlet sql`: a shell for a module's SQLite database, and its export and import.
+
+mod file;
+mod output;
+mod statements;
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand, ValueEnum as _};
+use hyper::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use self::output::{Format, Rows};
+use self::statements::Splitter;
+use super::hints::Name;
+use super::local::{AdminArgs, Interrupted};
+use super::on_this_thread;
+use super::out::{complain, complain_lines};
+
+const HELP: &str = "\
+.tables          list the tables and views
+.schema [TABLE]  show the CREATE statements
+.mode FORMAT     print results as table, csv or json
+.quit            leave the shell
+
+End each statement with a semicolon. Statements from BEGIN to COMMIT are sent together.";
+
+/// Run SQL on a module's database, or export or import it
+///
+/// Without SQL, this is a shell that reads statements from standard input. Reads see all acknowledged writes.
+#[derive(Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:\n  raftlet sql --at /shop\n  raftlet sql --at /shop --format csv 'select * from orders'\n  raftlet sql --at /shop --write < changes.sql"
+)]
+pub struct SqlArgs {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Statements to run as one transaction. The result of the last one is printed
+    #[arg(value_name = "SQL")]
+    sql: Option<String>,
+    /// Allow statements that write. They go through the Raft log
+    #[arg(long)]
+    write: bool,
+    /// How to print results
+    #[arg(long, value_enum, default_value = "table")]
+    format: Format,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    Export(file::ExportArgs),
+    Import(file::ImportArgs),
+}
+
+#[derive(Args, Debug)]
+struct Target {
+    /// Path of the module
+    #[arg(long, value_name = "PATH", default_value = "/")]
+    at: String,
+    #[command(flatten)]
+    node: AdminArgs,
+}
+
+impl Target {
+    fn uri(&self, route: &str) -> String {
+        format!("/_/sql{route}?at={}", utf8_percent_encode(&self.at, NON_ALPHANUMERIC))
+    }
+
+    async fn explained<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        self.node.with_valid_names(Name::Module(&self.at), result).await
+    }
+}
+
+impl SqlArgs {
+    pub fn run(mut self) -> anyhow::Result<()> {
+        on_this_thread(async {
+            match (self.command.take(), self.sql.take()) {
+                (Some(Command::Export(args)), _) => args.run().await,
+                (Some(Command::Import(args)), _) => args.run().await,
+                (None, Some(sql)) if sql.starts_with('.') => self.dot_command(&sql).await.map(drop),
+                (None, Some(sql)) => self.execute(sql).await,
+                (None, None) => self.shell().await,
+            }
+        })
+    }
+
+    async fn ask(&self, sql: String) -> anyhow::Result<Rows> {
+        let (node, uri) = (&self.target.node, format!("{}&write={}", self.target.uri(""), self.write));
+        let (status, body) =
+            node.exchange(Method::POST, &uri, Default::default(), sql.into()).await.map_err(|error| {
+                let is_unknown = self.write && error.is::<Interrupted>();
+                if is_unknown { error.context("the statements may or may not have been applied") } else { error }
+            })?;
+        if status != 200 {
+            return self.target.explained(Err(node.rejection(status, &body).await)).await;
+        }
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    async fn execute(&self, sql: String) -> anyhow::Result<()> {
+        self.ask(sql).await?.print(self.format)
+    }
+
+    /// A terminal gets a prompt, and continues after errors. A script stops at its first error.
+    async fn shell(&mut self) -> anyhow::Result<()> {
+        let is_interactive = io::stdin().is_terminal();
+        if is_interactive {
+            self.ask("SELECT 1".into()).await?;
+            let access = if self.write { "writable" } else { "read-only; --write allows writes" };
+            complain(format_args!("connected to {} ({access}); enter .help for help", self.target.at));
+        }
+        let mut splitter = Splitter::default();
+        for number in 1.. {
+            if is_interactive {
+                write!(io::stderr(), "{}", if splitter.is_empty() { "sql> " } else { "...> " })?;
+            }
+            let mut line = String::new();
+            let is_end = io::stdin().read_line(&mut line).context("can't read standard input as UTF-8")? == 0;
+            match self.take_line(&mut splitter, line.trim_start_matches('\u{feff}'), is_end).await {
+                Ok(true) if !is_end => {}
+                Ok(_) => break,
+                Err(error) if is_interactive && !is_end => complain(format_args!("error: {error:#}")),
+                Err(error) => return Err(error.context(format!("line {}", number - u64::from(is_end)))),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false after `.quit`.
+    async fn take_line(&mut self, splitter: &mut Splitter, line: &str, is_end: bool) -> anyhow::Result<bool> {
+        if splitter.is_empty() && line.starts_with('.') {
+            return self.dot_command(line).await;
+        }
+        for sql in splitter.push(line).into_iter().chain(is_end.then(|| splitter.finish()).flatten()) {
+            self.execute(sql).await?;
+        }
+        Ok(true)
+    }
+
+    async fn dot_command(&mut self, line: &str) -> anyhow::Result<bool> {
+        let schema = "FROM sqlite_schema WHERE sql NOTNULL AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '_raftlet_*'";
+        match line.trim().trim_end_matches(';').split_whitespace().collect::<Vec<_>>()[..] {
+            [".quit" | ".exit"] => return Ok(false),
+            [".help"] => complain_lines(HELP),
+            [".mode", name] if let Ok(format) = Format::from_str(name, true) => self.format = format,
+            [".tables"] => {
+                self.ask(format!("SELECT name {schema} AND type IN ('table', 'view') ORDER BY 1")).await?.print_lines()
+            }
+            [".schema"] => self.ask(format!("SELECT sql || ';' {schema}")).await?.print_lines(),
+            [".schema", table] => {
+                let table = table.replace('\'', "''");
+                self.ask(format!("SELECT sql || ';' {schema} AND tbl_name = '{table}' COLLATE NOCASE"))
+                    .await?
+                    .print_lines();
+            }
+            _ => bail!("unknown command {:?}; enter .help for a list", line.trim()),
+        }
+        Ok(true)
+    }
+}

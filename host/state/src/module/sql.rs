@@ -1,0 +1,172 @@
+//! What the host does with a module's SQLite database (`Feature::Sql`): migrations, an operator's statements, and imports. Each is
+//! one transaction on the store.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftlet_machine::sql::wire::{Response, Wire as _};
+use raftlet_machine::sql::{Rows, Value};
+use raftlet_program::database::{self, SqlJob};
+use raftlet_program::{CommandStore, LocalFault, Program, STACK_BYTES, StepContext, Stepped};
+
+use super::Mount;
+use super::maintenance::shortened;
+use super::task::Effects;
+use crate::map::Map;
+use crate::overlay::Overlay;
+use crate::{Change, EntryContext};
+
+/// A node keeps the results of recent changes in memory.
+const RETURNED_BYTES_MAX: usize = 1 << 20;
+/// The fuel for checking an imported file, per byte. A table with several indexes takes about a hundredth of it.
+const CHECK_FUEL_PER_BYTE: u64 = 20_000;
+/// A number that no step of a migration or of maintenance reaches.
+const STEP: u64 = 1 << 62;
+
+/// Applies a new module's migrations to an empty database, because its first deployment can't be rejected any more. Blocks.
+///
+/// # Errors
+/// One of them fails.
+pub fn check_migrations(program: &dyn Program) -> Result<(), String> {
+    if program.description().migrations.is_empty() {
+        return Ok(());
+    }
+    let check = || {
+        let (job, store) = (SqlJob::Migrate { baseline: None }, Box::new(Overlay::new(Map::new())));
+        let context = StepContext { is_local: true, ..StepContext::default() };
+        run(program, job, &context, store).map_err(|fault| fault.to_string())?.0.map(drop)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES + (1 << 20)).spawn_scoped(scope, check);
+        thread.map_err(|error| error.to_string())?.join().expect("wasmtime doesn't panic")
+    })
+}
+
+/// Makes a failed statement an error of the step.
+fn run(program: &dyn Program, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<Rows> {
+    let (result, store) = program.run_sql(job, context, store)?;
+    let result = result.map_err(|why| match job {
+        SqlJob::Migrate { .. } => format!("the SQL migrations failed: {why}"),
+        _ => why,
+    });
+    Ok((result.and_then(|response| response.map_err(|error| error.message)).map_err(shortened), store))
+}
+
+fn texts(rows: &Rows) -> Vec<&str> {
+    rows.values.iter().filter_map(Value::as_str).collect()
+}
+
+/// Continues a message with the names of the applied migrations.
+pub(super) fn and_applied(migrations: &Rows) -> String {
+    match &texts(migrations)[..] {
+        [] => String::new(),
+        names => format!("; applied {}", names.join(", ")),
+    }
+}
+
+impl Mount {
+    /// # Errors
+    /// The module doesn't use SQL.
+    pub fn check_has_sql(&self) -> Result<(), String> {
+        if self.module.program.description().has_sql {
+            return Ok(());
+        }
+        Err(format!("the module at {} doesn't use SQL; `raftlet data` reads its store", self.path()))
+    }
+
+    fn sql_context(&self, now: &EntryContext, is_local: bool) -> StepContext {
+        StepContext { is_local, ..self.step_context(now, STEP) }
+    }
+
+    /// Runs an operator's statements on this copy. The outer error is a lack of fuel or memory. Needs a module's stack.
+    ///
+    /// # Errors
+    /// See above.
+    pub fn read_sql(&self, statements: &str, context: &StepContext) -> Result<Response, String> {
+        let (job, store) = (SqlJob::Read { statements, more_fuel: 0 }, Box::new(Overlay::new(self.map.clone())));
+        self.module.program.run_sql(job, context, store).map_err(|fault| fault.to_string())?.0
+    }
+
+    /// Applies the pending migrations, and returns their names. After the inner error, nothing has changed.
+    pub(super) fn migrate_sql(
+        &mut self,
+        now: &EntryContext,
+        effects: &mut Effects,
+    ) -> Result<Result<Rows, String>, LocalFault> {
+        if self.module.program.description().migrations.is_empty() {
+            return Ok(Ok(Rows::default()));
+        }
+        let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
+        self.sql_step(now, effects, |store| run(&*program, SqlJob::Migrate { baseline: None }, &context, store))
+    }
+
+    fn sql_step(
+        &mut self,
+        now: &EntryContext,
+        effects: &mut Effects,
+        run: impl FnOnce(Box<dyn CommandStore>) -> Stepped<Rows>,
+    ) -> Result<Result<Rows, String>, LocalFault> {
+        if let Err(why) = self.check_has_sql() {
+            return Ok(Err(why));
+        }
+        Ok(self.step(self.bytes_max(now, 0, 0), run)?.map(|(rows, writes)| {
+            effects.wrote(now, self.path(), writes);
+            rows
+        }))
+    }
+
+    pub(super) fn write_sql(
+        &mut self,
+        now: &EntryContext,
+        statements: &str,
+        effects: &mut Effects,
+    ) -> Result<Result<Change, String>, LocalFault> {
+        let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
+        let written = self.sql_step(now, effects, |store| {
+            let (rows, store) = run(&*program, SqlJob::Write(statements), &context, store)?;
+            if rows.as_ref().is_ok_and(|rows| rows.to_bytes().len() > RETURNED_BYTES_MAX) {
+                let why = format!("a write may return at most {RETURNED_BYTES_MAX} bytes; select the rows separately");
+                return Ok((Err(why), store));
+            }
+            Ok((rows, store))
+        })?;
+        let what = format!("an operator has run SQL statements at {}", self.path());
+        Ok(written.map(|rows| Change { what, keys_migrated: 0, rows: Arc::new(rows) }))
+    }
+
+    /// Replaces the database with a file, and applies the migrations that it lacks. The rest of the store stays. Only the proposer's
+    /// rehearsal checks the whole file, because that would block the module for a long time.
+    pub(super) fn import_database(
+        &mut self,
+        now: &EntryContext,
+        (file, baseline): (&[Bytes], Option<u64>),
+        effects: &mut Effects,
+    ) -> Result<Result<Change, String>, LocalFault> {
+        let (program, context) = (self.module.program.clone(), self.sql_context(now, effects.is_rehearsal));
+        let imported = self.sql_step(now, effects, |mut store| {
+            if let Err(why) = database::replace(&mut *store, file) {
+                return Ok((Err(why), store));
+            }
+            if context.is_local {
+                let more_fuel = database::file_bytes(&*store).saturating_mul(CHECK_FUEL_PER_BYTE);
+                let job = SqlJob::Read { statements: "PRAGMA integrity_check(5)", more_fuel };
+                let found;
+                (found, store) = run(&*program, job, &context, store)?;
+                match found.map(|found| texts(&found).join("; ")) {
+                    Ok(found) if found == "ok" => {}
+                    Ok(why) | Err(why) => {
+                        return Ok((Err(shortened(format!("the file fails SQLite's integrity check: {why}"))), store));
+                    }
+                }
+            }
+            let (applied, store) = run(&*program, SqlJob::Migrate { baseline }, &context, store)?;
+            let hint = "if the file already has the tables of the first N migrations, import it with --baseline N";
+            Ok((applied.map_err(|why| format!("{why}; {hint}")), store))
+        })?;
+        Ok(imported.map(|applied| {
+            let bytes = database::file_bytes(&self.map);
+            let what = format!("imported a database of {bytes} bytes at {}{}", self.path(), and_applied(&applied));
+            Change { what, keys_migrated: 0, rows: Arc::new(applied) }
+        }))
+    }
+}

@@ -1,0 +1,50 @@
+import { relations } from 'drizzle-orm';
+import { drizzle } from 'drizzle-orm/durable-sqlite';
+import { integer, sqliteTable, text } from 'drizzle-orm/sqlite-core';
+import { Hono } from 'hono';
+
+const users = sqliteTable('users', { id: integer().primaryKey(), name: text().notNull(), admin: integer({ mode: 'boolean' }).default(false) });
+const posts = sqliteTable('posts', { author: integer().notNull(), tags: text({ mode: 'json' }) });
+const schema = {
+  users,
+  posts,
+  ofUsers: relations(users, ({ many }) => ({ posts: many(posts) })),
+  ofPosts: relations(posts, ({ one }) => ({ user: one(users, { fields: [posts.author], references: [users.id] }) })),
+};
+const db = (c) => drizzle(c.env.store, { schema });
+
+const app = new Hono();
+
+app.get('/users', async (c) => c.json(await db(c).query.users.findMany({ with: { posts: { columns: { tags: true } } }, orderBy: users.id })));
+app.post('/users/:name', async (c) => c.json(await db(c).insert(users).values({ name: c.req.param('name'), admin: true }).returning()));
+app.post('/posts/:author', (c) => {
+  c.env.store.put('posted', true);
+  db(c).insert(posts).values({ author: Number(c.req.param('author')), tags: ['new'] }).run();
+  return c.body(null, Number(c.req.query('status') ?? 204));
+});
+
+app.post('/nested', (c) => {
+  const add = (name) => c.env.sql.exec('insert into users (name) values (?)', name);
+  db(c).transaction((outer) => {
+    try {
+      outer.transaction((inner) => {
+        add('undone');
+        c.env.store.put('posted', true);
+        inner.rollback();
+      });
+    } catch {
+      add('kept');
+    }
+  });
+  return c.body(null, 204);
+});
+
+app.get('/posted', (c) => c.json(c.env.store.list().size));
+app.get('/write', (c) => c.json(c.env.sql.exec('delete from users').rowsWritten));
+app.get('/values', (c) => {
+  const bindings = [2n ** 63n - 1n, -(2 ** 53 - 1), 0.1, Infinity, 'a\0é😀', new Uint8Array([9, 0, 255]).subarray(1), new ArrayBuffer(0), null, true];
+  const [row] = c.env.sql.exec(`select ${bindings.map(() => '?')}`, ...bindings).raw();
+  return c.json(row.map((value) => (value instanceof ArrayBuffer ? [...new Uint8Array(value)] : `${typeof value} ${value}`)));
+});
+
+export default app;

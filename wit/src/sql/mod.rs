@@ -1,0 +1,29 @@
+//! A SQLite database in the module's store. [`Sql`] needs the feature `sql`.
+
+#[cfg(feature = "sql")]
+mod connection;
+#[cfg(all(feature = "sql", target_arch = "wasm32"))]
+mod imports;
+#[cfg(all(feature = "sql", not(target_arch = "wasm32")))]
+pub(crate) mod interpreter;
+#[cfg(feature = "sql")]
+mod params;
+#[cfg(feature = "sql")]
+mod row;
+mod types;
+#[doc(hidden)]
+pub mod wire;
+
+#[cfg(feature = "sql")]
+pub use connection::Sql;
+#[cfg(feature = "sql")]
+#[doc(hidden)]
+pub use connection::migrations_of;
+#[cfg(feature = "sql")]
+pub(crate) use connection::{end_savepoint, respond};
+#[cfg(feature = "sql")]
+#[doc(hidden)]
+pub use include_dir;
+#[cfg(feature = "sql")]
+pub use params::{Params, ToSql};
+pub use types::{Column, Parameter, Rows, SqlError, Value};
