@@ -179,6 +179,14 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
         browser.run("document.querySelector('#browse button').click()");
         browser.text("entries").contains("tried").then_some(())
     });
+    cluster.cli(&["module", "deploy", paths::guest("sql").to_str().expect("text"), "--at", "/sql"]);
+    wait::until("operators can run a query", WITHIN, || {
+        browser.run(
+            "const { at, sql } = document.getElementById('query'); at.value = '/sql'; \
+             sql.value = `select 9223372036854775807, '<b>'`; document.querySelector('#query button').click()",
+        );
+        Some(browser.text("rows")).filter(|rows| rows.contains("9223372036854775807") && rows.contains("<b>"))
+    });
 
     let other = cluster.ids().find(|id| ![leader, node].contains(id)).expect("three nodes");
     cluster.kill(other);

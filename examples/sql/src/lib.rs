@@ -23,7 +23,7 @@ type Options = Query<BTreeMap<String, String>>;
 fn run(sql: &Sql, statements: Vec<Statement>, is_transaction: bool) -> Vec<Result<Rows, SqlError>> {
     let execute = |Statement { text, parameters }| sql.execute(&text, parameters);
     if !is_transaction {
-        let alone = |statement| match (sql.savepoint(|| execute(statement)), sql.commit()) {
+        let alone = |statement| match (execute(statement), sql.commit()) {
             (Ok(_), Err(error)) => Err(error),
             (result, _) => result,
         };

@@ -51,6 +51,8 @@ const PARAMETERS: &[(&str, &str, &str)] = &[
         a unique index."),
     ("/_/data", "dry_run", "`true` only checks the lines."),
     ("/_/data", "first_line", "The number of the body's first line, for error messages. Default: 1."),
+    ("/_/sql", "write", "`true` allows statements that write."),
+    ("/_/sql/database", "baseline", "The file already has the changes of the migrations up to this number."),
     ("/_/store", "prefix", "Return only keys with this prefix. Keys are bytes, so percent-encode it twice."),
     ("/_/store", "after", "The value of `next` in the previous response, percent-encoded again."),
     ("/_/modules", "host", "A host name for the module. Repeat it to give several. They replace the current names, and \

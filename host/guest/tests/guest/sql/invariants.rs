@@ -49,7 +49,7 @@ fn native_request(db: &Connection, list: &[String], is_transaction: bool) -> Vec
     for transaction in list.chunks(if is_transaction { list.len() } else { 1 }) {
         db.execute_batch("begin").unwrap();
         let has_succeeded = transaction.iter().all(|sql| results.push_mut(native(db, sql)).is_ok());
-        db.execute_batch(if has_succeeded { "commit" } else { "rollback" }).unwrap();
+        db.execute_batch(if has_succeeded || !is_transaction { "commit" } else { "rollback" }).unwrap();
     }
     results
 }
