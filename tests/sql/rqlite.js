@@ -1,4 +1,5 @@
 // Uses the example `sql` at RAFTLET_URL through rqlite's own client.
+// The client needs @babel/runtime, but doesn't declare it.
 import assert from 'node:assert/strict';
 import rqlite from 'rqlite-js';
 
@@ -9,7 +10,7 @@ const inserted = await client.execute([['insert into people (name, age) values (
 assert.deepEqual([inserted.get(1).getLastInsertId(), inserted.get(1).getRowsAffected()], [2, 1]);
 
 const failed = await client.execute(["insert into people (name) values ('cy')", "insert into people (name) values ('ann')"], { atomic: true, transaction: true });
-assert.equal(failed.getFirstError(), 'UNIQUE constraint failed: people.name');
+assert.equal(failed.getFirstError().message, 'UNIQUE constraint failed: people.name');
 
 const people = await client.query('select name, age from people order by id', { level: 'strong' });
 assert.deepEqual(people.toArray(), [{ name: 'ann', age: 20 }, { name: 'bob', age: null }]);

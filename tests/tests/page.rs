@@ -179,7 +179,10 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
         browser.run("document.querySelector('#browse button').click()");
         browser.text("entries").contains("tried").then_some(())
     });
-    cluster.cli(&["module", "deploy", paths::guest("sql").to_str().expect("text"), "--at", "/sql"]);
+    let [module, data] = [paths::guest("sql"), cluster.data(node)].map(|path| path.display().to_string());
+    let deployed =
+        raftlet_tests::process::run(&["module", "deploy", &module, "--at", "/sql", "--dir", &data], wait::LONG);
+    assert!(deployed.status.success(), "{deployed:?}");
     wait::until("operators can run a query", WITHIN, || {
         browser.run(
             "const { at, sql } = document.getElementById('query'); at.value = '/sql'; \
