@@ -36,13 +36,16 @@ struct Pools {
     /// A normal slot reserves 4 GiB, which makes bounds checks unnecessary. A small one reserves only the maximum
     /// memory size, and its code is slower.
     small: bool,
+    /// Whether each slot has one more memory, for SQLite.
+    has_sql: bool,
 }
 
 /// Tried in order. The later ones are for processes with limited address space (`ulimit -v`, some containers).
-const POOLS: [Pools; 3] = [
-    Pools { applies: 32, queries: 64, small: false },
-    Pools { applies: 4, queries: 8, small: false },
-    Pools { applies: 4, queries: 1, small: true },
+const POOLS: [Pools; 4] = [
+    Pools { applies: 32, queries: 64, small: false, has_sql: true },
+    Pools { applies: 4, queries: 8, small: false, has_sql: true },
+    Pools { applies: 4, queries: 1, small: true, has_sql: true },
+    Pools { applies: 4, queries: 1, small: true, has_sql: false },
 ];
 /// Memory that stays resident in a slot between instances. Resetting it with a copy is cheaper than releasing it to the
 /// kernel and faulting it in again. It covers a Rust module's default 1 MiB stack and its data.
@@ -181,6 +184,9 @@ impl Engine {
     }
 
     pub(super) fn sqlite(&self, limits: &Limits) -> Result<Arc<Sqlite>, ModuleError> {
+        if !self.shared.pools.has_sql {
+            return Err(LocalFault("modules with SQL need 25 GiB of address space; raise `ulimit -v`".into()).into());
+        }
         let mut sqlite =
             self.shared.sqlite[usize::from(limits.counts_depth)].lock().unwrap_or_else(PoisonError::into_inner);
         match &*sqlite {
@@ -356,7 +362,7 @@ pub(super) fn compiler(
     functions: Option<Arc<Functions>>,
 ) -> Result<wasmtime::Engine, EngineError> {
     let start = || {
-        let mut config = config(1, small, counts_depth)?;
+        let mut config = config(1, small, counts_depth, false)?;
         if let Some(functions) = functions {
             config.enable_incremental_compilation(functions)?;
         }
@@ -366,7 +372,7 @@ pub(super) fn compiler(
 }
 
 fn engine(pools: Pools, counts_depth: bool) -> wasmtime::Result<(wasmtime::Engine, Pools)> {
-    let mut config = config(pools.applies + pools.queries, pools.small, counts_depth)?;
+    let mut config = config(pools.applies + pools.queries, pools.small, counts_depth, pools.has_sql)?;
     let stack_bytes = if counts_depth { STACK_BYTES } else { UNCOUNTED_STACK_BYTES };
     // Async stacks are not used, but wasmtime requires them to be at least as large.
     config.max_wasm_stack(stack_bytes).async_stack_size(stack_bytes);
@@ -380,7 +386,7 @@ fn tick(queries: &Arc<Queries>, engine: &wasmtime::Engine) -> Result<(), String>
     thread.map(drop).map_err(|error| format!("can't start the query timer thread: {error}"))
 }
 
-fn config(slots: u32, small: bool, counts_depth: bool) -> wasmtime::Result<Config> {
+fn config(slots: u32, small: bool, counts_depth: bool, has_sql: bool) -> wasmtime::Result<Config> {
     let mut config = Config::new();
     // An explicit target disables the detection of CPU features, so all replicas run the same instructions.
     config.target(NATIVE_TARGET)?;
@@ -408,7 +414,7 @@ fn config(slots: u32, small: bool, counts_depth: bool) -> wasmtime::Result<Confi
         config.memory_reservation(MEMORY_BYTES_CAP);
         config.memory_guard_size(0);
     }
-    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool(slots)));
+    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool(slots, has_sql)));
     Ok(config)
 }
 
@@ -425,14 +431,14 @@ fn operator_cost(counts_depth: bool) -> OperatorCost {
     cost
 }
 
-fn pool(slots: u32) -> PoolingAllocationConfig {
+fn pool(slots: u32, has_sql: bool) -> PoolingAllocationConfig {
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(slots);
     // wit-component adds up to three helper modules to the real one, and JavaScript components have more.
     // SQLite needs one more of each.
     pool.total_core_instances(slots * (CORE_INSTANCES_MAX + 1));
     pool.max_core_instances_per_component(CORE_INSTANCES_MAX);
-    pool.total_memories(slots * (MEMORIES_MAX + 1));
+    pool.total_memories(slots * (MEMORIES_MAX + u32::from(has_sql)));
     pool.max_memories_per_component(MEMORIES_MAX);
     pool.total_tables(slots * (TABLES_MAX + 1));
     pool.max_tables_per_component(TABLES_MAX);
@@ -469,7 +475,7 @@ pub(super) const NATIVE_TARGET: &str = if !cfg!(target_env = "musl") {
 
 /// The identity of native code. It uses [`TARGET`], so glibc and musl builds, which generate the same code, agree.
 fn identity(pools: Pools, counts_depth: bool) -> wasmtime::Result<String> {
-    let shared = wasmtime::Engine::new(config(1, pools.small, counts_depth)?.target(TARGET)?)?;
+    let shared = wasmtime::Engine::new(config(1, pools.small, counts_depth, false)?.target(TARGET)?)?;
     // The standard library's hasher may change between Rust versions.
     let mut hasher = Blake(blake3::Hasher::new());
     shared.precompile_compatibility_hash().hash(&mut hasher);
