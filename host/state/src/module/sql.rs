@@ -18,7 +18,7 @@ use crate::{Change, EntryContext};
 
 /// A node keeps the results of recent changes in memory.
 const RETURNED_BYTES_MAX: usize = 1 << 20;
-/// The fuel for checking an imported file, per byte. A table with several indexes takes about a hundredth of it.
+/// The fuel for checking an imported file, per byte.
 const CHECK_FUEL_PER_BYTE: u64 = 20_000;
 /// A number that no step of a migration or of maintenance reaches.
 const STEP: u64 = 1 << 62;
