@@ -42,7 +42,7 @@ const PUBLIC: [Guest; 2] = [("members", "members", "members"), ("shop", "shop", 
 /// With the feature `host-crypto` too, which would make the others need feature level 4.
 const HOST_CRYPTO: [Guest; 2] = [("crypto-rust", "crypto_rust", "crypto-rust"), ("tickets", "tickets", "tickets")];
 /// With the feature `sql`.
-const SQL: [Guest; 2] = [("library", "library", "library"), ("sql", "sql", "sql")];
+const SQL: [Guest; 3] = [("library", "library", "library"), ("sql", "sql", "sql"), ("tpcb", "tpcb", "tpcb")];
 /// Guests that the binary embeds, each with a sidecar that describes it.
 const EMBEDDED: [&str; 2] = ["kv", "etcd"];
 const EMBEDDED_DIR: &str = "host/modules";

@@ -41,6 +41,13 @@ pub fn build_go(sh: &Shell, name: &str, package: &str) -> Result<PathBuf> {
     Ok(binary)
 }
 
+/// The file of a module that is built for tests.
+pub fn module_file(name: &str) -> Result<PathBuf> {
+    let file = Path::new(crate::guests::OUT_DIR).join(name).with_extension("wasm");
+    ensure!(file.exists(), "{} is missing: run `cargo xtask guests` and `cargo xtask javascript`", file.display());
+    Ok(file)
+}
+
 /// A child process that is stopped on drop.
 pub struct Process(Child);
 
@@ -77,9 +84,9 @@ fn cpu_time(pid: u32) -> Duration {
     TICK * after_name.split(' ').skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum::<u32>()
 }
 
-fn memory_bytes(pid: u32) -> u64 {
+fn memory_bytes(pid: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok());
     kib.unwrap_or(0) << 10
 }
@@ -100,13 +107,13 @@ impl Drop for Process {
 }
 
 /// Returns the first of `count` consecutive ports that are currently free.
-fn free_ports(count: u16) -> Result<u16> {
+pub fn free_ports(count: u16) -> Result<u16> {
     let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let first = (20_000..30_000).step_by(100).find(|first| (*first..first + count).all(free));
     first.context("no ports are free between 20000 and 30000")
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     let begun = Instant::now();
     while !condition() {
         if begun.elapsed() > READY_WITHIN {
@@ -121,7 +128,7 @@ pub struct Cluster {
     commands: Vec<Command>,
     processes: Vec<Process>,
     ready_page: &'static str,
-    directory: PathBuf,
+    pub directory: PathBuf,
     pub urls: Vec<String>,
 }
 
@@ -205,7 +212,21 @@ impl Cluster {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        self.processes.iter().flat_map(Process::nodes).map(memory_bytes).sum()
+        self.processes.iter().flat_map(Process::nodes).map(|pid| memory_bytes(pid, "VmRSS:")).sum()
+    }
+
+    /// The most memory that each node has had since it started, summed.
+    pub fn peak_bytes(&self) -> u64 {
+        self.processes.iter().flat_map(Process::nodes).map(|pid| memory_bytes(pid, "VmHWM:")).sum()
+    }
+
+    /// HOST:PORT of Raftlet's leader.
+    pub fn leader(&self) -> Result<&str> {
+        let is_leader = |address: &&str| {
+            let metrics = Command::new("curl").args(["-fsS", &format!("http://{address}/_/metrics")]).output();
+            metrics.is_ok_and(|metrics| String::from_utf8_lossy(&metrics.stdout).contains("\nraftlet_is_leader 1"))
+        };
+        self.addresses().find(is_leader).context("the cluster has no leader")
     }
 
     /// CPU time that all nodes have used together.

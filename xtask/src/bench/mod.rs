@@ -2,16 +2,20 @@
 //! several interleaved rounds. Writes the last part of `docs/reference/benchmarks.md` and its charts.
 //!
 //! `scenarios.rs` defines the loads, `cluster.rs` starts the clusters, and `report.rs` and `charts.rs` present the results.
-//! `ratios.rs` and `costs.rs` measure the first tables of the page. `exactly_once.rs` and `parallel.rs` compare Raftlet with itself.
+//! `ratios.rs` and `costs.rs` measure the first tables of the page. `exactly_once.rs` and `parallel.rs` compare Raftlet with itself,
+//! and `sql.rs` with PostgreSQL.
 
 mod charts;
 mod cluster;
 mod costs;
 mod exactly_once;
+mod http;
 mod parallel;
+mod postgres;
 mod ratios;
 mod report;
 mod scenarios;
+mod sql;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -44,7 +48,7 @@ pub struct Options {
     #[arg(long, value_name = "FILE", requires = "costs")]
     against: Option<PathBuf>,
     /// With --ratios or --costs, multiply the numbers of clients, watches and modules by this
-    #[arg(long, default_value_t = 1, requires = "table", conflicts_with_all = ["quick", "exactly_once", "parallel_modules"],
+    #[arg(long, default_value_t = 1, requires = "table", conflicts_with_all = ["quick", "exactly_once", "parallel_modules", "sql"],
         value_parser = clap::value_parser!(u8).range(1..))]
     scale: u8,
     /// Compare only exactly-once writes with plain writes, for 15 minutes
@@ -53,6 +57,9 @@ pub struct Options {
     /// Compare only two CPU-bound modules with one
     #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
     parallel_modules: bool,
+    /// Compare only SQL with PostgreSQL, and measure the memory of large databases
+    #[arg(long, group = "table", conflicts_with_all = ["only", "list"])]
+    sql: bool,
     /// Run one short round, and print the results instead of writing the benchmarks page
     #[arg(long)]
     quick: bool,
@@ -101,6 +108,9 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     }
     if options.parallel_modules {
         return parallel::run(sh, &programs, rounds, options.quick);
+    }
+    if options.sql {
+        return sql::run(sh, &programs, rounds, options.quick);
     }
     programs.etcd = cluster::build_etcd(sh)?;
     let scale = if options.quick { 0.1 } else { options.scale.into() };
