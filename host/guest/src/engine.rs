@@ -10,53 +10,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use wasmtime::{
-    Config, Enabled, InstanceAllocationStrategy, ModuleVersionStrategy, OperatorCost, OptLevel, PoolingAllocationConfig,
-};
+use wasmtime::{Config, InstanceAllocationStrategy, ModuleVersionStrategy, OperatorCost, OptLevel};
 
 use raftlet_program::{COUNTED, Compiler, Feature, Limits, LocalFault, MEMORY_BYTES_CAP, Program, STACK_BYTES};
 
 use super::code::LiveCode;
 use super::functions::Functions;
-use super::host::TABLE_ELEMENTS_MAX;
 use super::module::{Module, ModuleError};
+use super::pool::{self, Pools};
 use super::sql::Sqlite;
 use super::{cache, depth};
 
 /// How often query deadlines are checked while queries run.
 pub(super) const TICK: Duration = Duration::from_millis(5);
-
-/// The size of the instance pool. Slots reserve address space, not memory.
-#[derive(Debug, Clone, Copy)]
-struct Pools {
-    /// Concurrent instances other than queries: see `Compiler::runs_max`.
-    applies: u32,
-    /// Concurrent queries. Further ones wait in `Engine::query_slot`, so they never take a slot that apply needs.
-    queries: u32,
-    /// A normal slot reserves 4 GiB, which makes bounds checks unnecessary. A small one reserves only the maximum
-    /// memory size, and its code is slower.
-    small: bool,
-    /// Whether each slot has one more memory, for SQLite.
-    has_sql: bool,
-}
-
-/// Tried in order. The later ones are for processes with limited address space (`ulimit -v`, some containers).
-const POOLS: [Pools; 4] = [
-    Pools { applies: 32, queries: 64, small: false, has_sql: true },
-    Pools { applies: 4, queries: 8, small: false, has_sql: true },
-    Pools { applies: 4, queries: 1, small: true, has_sql: true },
-    Pools { applies: 4, queries: 1, small: true, has_sql: false },
-];
-/// Memory that stays resident in a slot between instances. Resetting it with a copy is cheaper than releasing it to the
-/// kernel and faulting it in again. It covers a Rust module's default 1 MiB stack and its data.
-const KEEP_RESIDENT_BYTES: usize = 2 << 20;
-/// How many unused slots stay resident. Each belongs to one module's code, and other code has to map it again.
-const WARM_SLOTS: u32 = 32;
-
-/// Maximum number of core instances in one component.
-const CORE_INSTANCES_MAX: u32 = 16;
-pub(super) const MEMORIES_MAX: u32 = 3;
-const TABLES_MAX: u32 = 4;
 
 /// How long a precompiled module is kept. It is generous because an upgrade precompiles all modules, one after the
 /// other.
@@ -136,17 +102,7 @@ impl Engine {
     }
 
     fn start(worker: Option<Worker>) -> Result<Self, EngineError> {
-        let mut started = engine(POOLS[0], true);
-        for pools in &POOLS[1..] {
-            if let Err(error) = &started {
-                let Pools { queries, .. } = pools;
-                tracing::warn!(
-                    "{error:#}; retrying with less address space, which limits concurrent queries to {queries}; \
-                     raise `ulimit -v` to avoid this"
-                );
-                started = engine(*pools, true);
-            }
-        }
+        let started = pool::largest(|pools| engine(pools, true));
         let (wasmtime, pools) = started.map_err(|error| EngineError(format!("{error:#}")))?;
         let queries = Arc::new(Queries { state: Mutex::default(), changed: Condvar::new() });
         tick(&queries, &wasmtime).map_err(EngineError)?;
@@ -167,7 +123,9 @@ impl Engine {
             return Ok(&engines.counted);
         }
         let begin = || {
-            let (started, _) = engine(*pools, false).map_err(|error| format!("{error:#}"))?;
+            // SQL needs feature level 4, where the depth is always counted.
+            let (started, _) =
+                engine(Pools { has_sql: false, ..*pools }, false).map_err(|error| format!("{error:#}"))?;
             tick(queries, &started).map(|()| started)
         };
         let started = engines.uncounted.get_or_init(begin).as_ref();
@@ -414,7 +372,7 @@ fn config(slots: u32, small: bool, counts_depth: bool, has_sql: bool) -> wasmtim
         config.memory_reservation(MEMORY_BYTES_CAP);
         config.memory_guard_size(0);
     }
-    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool(slots, has_sql)));
+    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool::config(slots, has_sql)));
     Ok(config)
 }
 
@@ -429,28 +387,6 @@ fn operator_cost(counts_depth: bool) -> OperatorCost {
     // The kernel has to zero 64 KiB for each page. 255 is the highest price that wasmtime can express.
     cost.variable.memory_grow_per_page = u8::MAX;
     cost
-}
-
-fn pool(slots: u32, has_sql: bool) -> PoolingAllocationConfig {
-    let mut pool = PoolingAllocationConfig::new();
-    pool.total_component_instances(slots);
-    // wit-component adds up to three helper modules to the real one, and JavaScript components have more.
-    // SQLite needs one more of each.
-    pool.total_core_instances(slots * (CORE_INSTANCES_MAX + 1));
-    pool.max_core_instances_per_component(CORE_INSTANCES_MAX);
-    pool.total_memories(slots * (MEMORIES_MAX + u32::from(has_sql)));
-    pool.max_memories_per_component(MEMORIES_MAX);
-    pool.total_tables(slots * (TABLES_MAX + 1));
-    pool.max_tables_per_component(TABLES_MAX);
-    pool.max_tables_per_module(4);
-    pool.table_elements(TABLE_ELEMENTS_MAX);
-    pool.max_memory_size(MEMORY_BYTES_CAP as usize);
-    pool.linear_memory_keep_resident(KEEP_RESIDENT_BYTES);
-    pool.table_keep_resident(KEEP_RESIDENT_BYTES);
-    // Reset only dirty pages, where the kernel can report them (Linux 6.7 or later).
-    pool.pagemap_scan(Enabled::Auto);
-    pool.max_unused_warm_slots(WARM_SLOTS);
-    pool
 }
 
 /// The baseline target of this build's architecture.

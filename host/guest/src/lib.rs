@@ -20,6 +20,7 @@ mod inspect;
 mod module;
 pub mod native;
 mod optional;
+mod pool;
 mod reply;
 mod secrets;
 mod sql;

@@ -10,11 +10,12 @@ use super::cache;
 use super::code::{Code, Descriptors};
 use super::component::EntryPoint;
 use super::contract;
-use super::engine::{Engine, MEMORIES_MAX};
+use super::engine::Engine;
 use super::fault::{End, classify};
 use super::host::{self, Backing, HostState, TABLE_ELEMENTS_MAX};
 use super::inspect::{self, Inspection, inspect};
 use super::native::{self, MODULE_BYTES_MAX};
+use super::pool::MEMORIES_MAX;
 use raftlet_program::{
     Description, Failure, InvalidLimits, Limits, LocalFault, MEMORY_BYTES_CAP, STACK_BYTES, Settings,
 };

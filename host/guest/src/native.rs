@@ -144,7 +144,7 @@ fn wait() -> Result<(), ModuleError> {
 
 struct Worker<'a> {
     program: &'a Path,
-    /// See `Pools::small` in `engine.rs`.
+    /// See `Pools::small` in `pool.rs`.
     small: bool,
     counts_depth: bool,
     is_new: bool,
