@@ -9,7 +9,7 @@ use std::ptr;
 use libsqlite3_sys::{self as ffi, SQLITE_ERROR, SQLITE_OK, sqlite3};
 
 use crate::statement::{Statement, last_error, skip_blank, text};
-use crate::types::{Parameter, Rows, SqlError};
+use crate::types::{Parameter, Rows, SqlError, Value};
 use crate::{error, heap, vfs};
 
 /// Setting these has no effect. They would break rollbacks, or fail inside a transaction, and applications set them by habit.
@@ -19,6 +19,9 @@ const FIXED_PRAGMAS: [&str; 5] = ["journal_mode", "locking_mode", "secure_delete
 const BEGUN: &str = "_raftlet_begin";
 /// SQLite's default of 1,000 would overflow the stack.
 const EXPRESSION_DEPTH_MAX: c_int = 400;
+/// Returns a row if foreign keys are on, and one of them refers to this table.
+const ENFORCED_REFERENCES: &str = "SELECT 1 FROM pragma_foreign_keys, sqlite_schema AS s, pragma_foreign_key_list(s.name) AS k \
+                                   WHERE foreign_keys AND s.type = 'table' AND k.\"table\" = ? COLLATE NOCASE LIMIT 1";
 
 pub struct Connection {
     db: *mut sqlite3,
@@ -28,14 +31,17 @@ pub struct Connection {
     aborted_by: Option<SqlError>,
     /// Whether foreign keys have been turned off.
     pub has_skipped_foreign_keys: bool,
+    /// Whether `DROP TABLE` leaves the rows of other tables alone. Normally it runs their `ON DELETE` actions.
+    pub drops_without_cascade: bool,
 }
 
-/// A statement that SQLite would reject or ignore inside a transaction, or one that changes the savepoints.
+/// A statement that SQLite would reject or ignore inside a transaction, or one that changes the savepoints or drops a table.
 enum Special {
     Begin,
     Commit,
     Rollback,
     ForeignKeys(bool),
+    DropTable(String),
     /// `begin`, `release` or `rollback`, and the name.
     Savepoint(String, String),
 }
@@ -62,6 +68,7 @@ unsafe extern "C" fn authorize(
             _ => Special::Rollback,
         })),
         ffi::SQLITE_SAVEPOINT => SPECIAL.set(Some(Special::Savepoint(lowercase(name), lowercase(argument)))),
+        ffi::SQLITE_DROP_TABLE => SPECIAL.set(Some(Special::DropTable(lowercase(name)))),
         ffi::SQLITE_PRAGMA if !argument.is_null() => match &*lowercase(name) {
             "foreign_keys" => {
                 let word = lowercase(argument);
@@ -92,7 +99,13 @@ impl Connection {
             ffi::sqlite3_limit(db, ffi::SQLITE_LIMIT_ATTACHED, 0);
             ffi::sqlite3_limit(db, ffi::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH_MAX);
         }
-        let connection = Connection { db, savepoints: Vec::new(), aborted_by: None, has_skipped_foreign_keys: false };
+        let connection = Connection {
+            db,
+            savepoints: Vec::new(),
+            aborted_by: None,
+            has_skipped_foreign_keys: false,
+            drops_without_cascade: false,
+        };
         connection.configure(ffi::SQLITE_DBCONFIG_DEFENSIVE, true);
         vfs::opening(|| connection.run("PRAGMA journal_mode = memory; SELECT 1 FROM sqlite_schema LIMIT 0; BEGIN\0"))?;
         // SAFETY: as above.
@@ -161,12 +174,25 @@ impl Connection {
             }
             rows = match special {
                 Some(Special::Savepoint(action, name)) => statement.run().inspect(|_| self.track(&action, name))?,
+                Some(Special::DropTable(name)) if self.drops_without_cascade => self.drop_table(statement, name)?,
+                None | Some(Special::DropTable(_)) if may_write => statement.run()?,
+                None | Some(Special::DropTable(_)) => self.read(statement)?,
                 Some(special) => self.emulate(&special).map(|()| Rows::default())?,
-                None if may_write => statement.run()?,
-                None => self.read(statement)?,
             };
         }
         Ok(rows)
+    }
+
+    fn drop_table(&mut self, statement: Statement<'_>, name: String) -> Result<Rows, SqlError> {
+        let name = [Parameter { name: String::new(), value: Value::Text(name) }];
+        if self.execute(ENFORCED_REFERENCES, &name, false)?.values.is_empty() {
+            return statement.run();
+        }
+        // This makes SQLite compile the statement again.
+        self.enforce_foreign_keys(false);
+        let result = statement.run();
+        self.enforce_foreign_keys(true);
+        result
     }
 
     fn read(&self, statement: Statement<'_>) -> Result<Rows, SqlError> {

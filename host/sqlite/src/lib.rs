@@ -14,6 +14,7 @@ mod statement;
 #[path = "../../../wit/src/sql/types.rs"]
 mod types;
 mod vfs;
+#[expect(dead_code, reason = "the hosts use the rest")]
 #[path = "../../../wit/src/sql/wire.rs"]
 mod wire;
 

@@ -18,8 +18,11 @@ const RECORD: &str = "INSERT INTO _raftlet_migrations VALUES (?, ?, ?, current_t
 /// Returns the names of the migrations that it has run. After an error, the caller must discard all writes.
 pub fn apply(db: &mut Connection, migrations: &[Migration], baseline: Option<u64>) -> Result<Rows, SqlError> {
     let applied = applied(db)?;
-    let mut names = Vec::new();
-    for (number, Migration { name, sql }) in numbered(migrations)? {
+    let (migrations, mut names) = (numbered(migrations)?, Vec::new());
+    if let Some(baseline) = baseline.filter(|number| *number > 0 && !migrations.contains_key(&number.cast_signed())) {
+        return Err(error(SQLITE_ERROR, format_args!("the module has no migration with the number {baseline}")));
+    }
+    for (number, Migration { name, sql }) in migrations {
         let sql = normalized(sql);
         match (applied.get(&number), applied.last_key_value()) {
             (Some((_, before)), _) if *before == sql => continue,
@@ -52,6 +55,13 @@ pub fn apply(db: &mut Connection, migrations: &[Migration], baseline: Option<u64
 }
 
 fn run(db: &mut Connection, sql: &str) -> Result<(), SqlError> {
+    if let Some(marker) = sql.lines().find(|line| starts_down_section(line)) {
+        let why = format_args!("the statements after {:?} would run too; remove that section", marker.trim());
+        return Err(error(SQLITE_ERROR, why));
+    }
+    // A table is rebuilt by copying and dropping it. Many files expect foreign keys to be off, which is SQLite's default, and those
+    // of drizzle-kit turn them on again after the first table.
+    db.drops_without_cascade = true;
     db.execute(sql, &[], true)?;
     // The last step of SQLite's procedure for rebuilding a table.
     if db.has_skipped_foreign_keys {
@@ -65,6 +75,13 @@ fn run(db: &mut Connection, sql: &str) -> Result<(), SqlError> {
     // A file's pragmas and temporary tables must not reach the next one, which another cluster applies in a later deployment.
     *db = Connection::open()?;
     Ok(())
+}
+
+/// Recognizes the comments with which dbmate, goose and sql-migrate mark the statements that undo a migration.
+fn starts_down_section(line: &str) -> bool {
+    let Some(comment) = line.trim_ascii().strip_prefix("--") else { return false };
+    let comment = comment.trim_ascii().to_ascii_lowercase();
+    ["migrate:down", "+goose down", "+migrate down"].iter().any(|marker| comment.starts_with(marker))
 }
 
 /// The name and the text of each applied migration.
@@ -84,6 +101,9 @@ fn numbered(migrations: &[Migration]) -> Result<BTreeMap<i64, &Migration>, SqlEr
     let mut all = BTreeMap::new();
     for migration in migrations {
         let name = &migration.name;
+        if [".down.sql", "/down.sql"].iter().any(|end| name.to_ascii_lowercase().ends_with(end)) {
+            continue;
+        }
         let Ok(number) = name.split(|char: char| !char.is_ascii_digit()).next().unwrap_or_default().parse() else {
             let why = format_args!("the name of the migration {name} must start with a number, as in 0001_users.sql");
             return Err(error(SQLITE_ERROR, why));

@@ -126,16 +126,16 @@ pub(crate) fn respond(store: &StoreView, response: Response) -> Response {
     backend::commit(&store.share()).map_or_else(IntoResponse::into_response, |()| response)
 }
 
-/// The `.sql` files of a directory, for `serve!`.
+/// The `.sql` files of a directory and its subdirectories, for `serve!`.
 #[doc(hidden)]
 pub fn migrations_of(directory: &include_dir::Dir<'_>) -> Vec<(String, String)> {
     let read = |file: &include_dir::File<'_>| {
-        let name =
-            file.path().to_str().filter(|name| name.to_lowercase().ends_with(".sql") && !name.starts_with('.'))?;
-        let sql = file.contents_utf8().unwrap_or_else(|| panic!("the migration {name} must be saved as UTF-8"));
-        Some((name.into(), sql.into()))
+        let name = file.path().to_str().filter(|name| name.to_lowercase().ends_with(".sql"))?;
+        let is_hidden = name.split('/').any(|part| part.starts_with('.'));
+        let sql = || file.contents_utf8().unwrap_or_else(|| panic!("the migration {name} must be saved as UTF-8"));
+        (!is_hidden).then(|| (name.into(), sql().into()))
     };
-    directory.files().filter_map(read).collect()
+    directory.files().filter_map(read).chain(directory.dirs().flat_map(migrations_of)).collect()
 }
 
 impl From<(String, String)> for Migration {

@@ -8,6 +8,13 @@ use super::types::{Column, Parameter, Rows, SqlError, Value};
 /// The database file is stored in blocks of this size, whatever its page size is.
 pub const BLOCK_BYTES: usize = 4096;
 
+/// Compares two versions of a block that [`Call::Open`] has read. The number of pages and the free list in the file's header don't
+/// count, because each transaction reads them again.
+pub fn is_same_schema(number: u32, before: &[u8], now: &[u8]) -> bool {
+    let ignored = if number == 0 { 28..40 } else { 0..0 };
+    now[..ignored.start] == before[..ignored.start] && now[ignored.end..] == before[ignored.end..]
+}
+
 /// A file of the directory `migrations`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {

@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use raftlet_machine::sql::wire::{BLOCK_BYTES, Call, Response, Wire as _};
+use raftlet_machine::sql::wire::{BLOCK_BYTES, Call, Response, Wire as _, is_same_schema};
 use raftlet_program::database::block_key;
 use raftlet_program::{Limits, LocalFault};
 use wasmparser::{DataKind, Operator, Parser, Payload};
@@ -22,8 +22,6 @@ use crate::{cache, native};
 
 /// SQLite. Its bytes decide the results and the fuel of statements, so after a release they can only change with a new feature level.
 pub static MODULE: &[u8] = include_bytes!("../../sqlite.wasm");
-/// In the file's header, the number of pages and the free list. Each transaction reads them again, so the image doesn't depend on them.
-const SIZE_FIELDS: Range<usize> = 28..40;
 const ZEROS: &[u8] = &[0; BLOCK_BYTES];
 /// Copying memory natively costs one unit of fuel for so many bytes.
 const BYTES_PER_FUEL: usize = 8;
@@ -152,9 +150,7 @@ impl Instance {
         // These reads also put the schema into a query's read set.
         let is_current = !session.image.is_empty()
             && session.schema.iter().all(|(number, before)| {
-                let now = store.get(&block_key(*number)).unwrap_or(ZEROS);
-                let ignored = if *number == 0 { SIZE_FIELDS } else { 0..0 };
-                now[..ignored.start] == before[..ignored.start] && now[ignored.end..] == before[ignored.end..]
+                is_same_schema(*number, before, store.get(&block_key(*number)).unwrap_or(ZEROS))
             });
         let bytes = session.image.len() + session.schema.len() * BLOCK_BYTES;
         host::charge(caller, FUEL_CALL + (bytes / BYTES_PER_FUEL) as u64)?;
