@@ -1,10 +1,12 @@
-import { relations } from 'drizzle-orm';
+import { relations, sql } from 'drizzle-orm';
 import { drizzle } from 'drizzle-orm/durable-sqlite';
-import { integer, sqliteTable, text } from 'drizzle-orm/sqlite-core';
+import { blob, integer, sqliteTable, text } from 'drizzle-orm/sqlite-core';
 import { Hono } from 'hono';
+import { DAY, Sessions } from 'raftlet/auth';
 
 const users = sqliteTable('users', { id: integer().primaryKey(), name: text().notNull(), admin: integer({ mode: 'boolean' }).default(false) });
 const posts = sqliteTable('posts', { author: integer().notNull(), tags: text({ mode: 'json' }) });
+const files = sqliteTable('files', { bytes: blob({ mode: 'buffer' }), json: blob({ mode: 'json' }), big: blob({ mode: 'bigint' }) });
 const schema = {
   users,
   posts,
@@ -47,4 +49,21 @@ app.get('/values', (c) => {
   return c.json(row.map((value) => (value instanceof ArrayBuffer ? [...new Uint8Array(value)] : `${typeof value} ${value}`)));
 });
 
+app.post('/run', (c) => c.json(db(c).run(sql`insert into users (name) values (${'ann'})`)));
+app.post('/blobs', (c) => {
+  const { bytes, json, big } = db(c).insert(files).values({ bytes: new Uint8Array([0, 255]), json: ['é😀'], big: 2n ** 70n }).returning().get();
+  return c.json([bytes.toString('hex'), json, String(big), typeof Buffer]);
+});
+
+const stamp = (name, env) => env.sql.exec('select token from accounts where name = ?', name).toArray()[0]?.token;
+const sessions = (c) => new Sessions(c.req.raw, c.env, c.req.query('stamp') === 'no' ? {} : { stamp });
+app.post('/in/:name', (c) => {
+  const token = sessions(c).beginBearer(c.req.param('name'), DAY);
+  c.env.sql.exec('insert or ignore into accounts (name) values (?)', c.req.param('name'));
+  return c.json(token);
+});
+app.get('/me', (c) => c.json(sessions(c).user ?? null));
+app.post('/sql', (c) => c.json(c.env.sql.exec(c.req.query('q')).toArray()));
+
+export const headers = ['authorization'];
 export default app;

@@ -13,7 +13,7 @@ export const DAY: number;
  * precedence.
  */
 export class Sessions {
-  constructor(request: Request, env: Env);
+  constructor(request: Request, env: Env, options?: AccountOptions);
   /** The logged-in user, or `undefined` without a valid session. */
   readonly user?: string;
   /** The former name of `user`. */
@@ -44,6 +44,14 @@ export class Sessions {
    * user logged in.
    */
   endAll(user: string): void;
+}
+
+export interface AccountOptions {
+  /**
+   * For accounts in SQL. Returns a string that no later account of this user will have, such as the password hash or a random
+   * token, or `undefined` if there is no such account. A session is valid only while it stays the same.
+   */
+  stamp?: (user: string, env: Env) => string | null | undefined;
 }
 
 export interface SessionOptions {

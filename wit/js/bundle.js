@@ -6,6 +6,7 @@ import { dirname, relative, resolve, sep } from 'node:path';
 import { fileURLToPath } from 'node:url';
 import { decode } from '@jridgewell/sourcemap-codec';
 import { context, transform } from 'esbuild';
+import { drizzleBuffer } from './drizzle-plugin.js';
 import { readMigrations } from './sql-migrations.js';
 /**
  * @typedef {{ name: string, version: string, main: string, level: string }} Project
@@ -63,7 +64,7 @@ const contextOf = ({ name, version, main, level }, prelude) =>
     logOverride: { 'import-is-undefined': 'silent' },
     alias: { 'raftlet-app': resolve(main) },
     external: ['raftlet:*'],
-    plugins: level === '3' ? [database] : [database, hostCrypto],
+    plugins: level === '3' ? [database] : [database, drizzleBuffer, hostCrypto],
     define: { RAFTLET_PACKAGE: JSON.stringify({ name, version }), 'globalThis.RAFTLET_FEATURE_LEVEL': level },
   });
 

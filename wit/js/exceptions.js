@@ -1,4 +1,5 @@
 // Describes exceptions for the log: with the request, the message and the stack. `positions.js` translates the stack.
+import { violationIn } from './sql.js';
 
 /** Causes can form a cycle. */
 const CAUSES_MAX = 4;
@@ -66,6 +67,8 @@ export const swallowedFailure = () => (caught && caught !== logged ? failure(cau
 
 /** @param {any} error */
 function noteCaught(error) {
+  const violation = violationIn(error);
+  if (violation) error.getResponse ??= () => violation.getResponse();
   // An exception that carries a response is deliberate.
   if (error && !error.getResponse) caught = error;
 }

@@ -3,6 +3,7 @@ import { readFileSync, realpathSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import { fileURLToPath, pathToFileURL } from 'node:url';
 import { build } from 'esbuild';
+import { drizzleBuffer } from './drizzle-plugin.js';
 
 const sdk = dirname(fileURLToPath(import.meta.url));
 const project = JSON.parse(readFileSync('package.json', 'utf8'));
@@ -39,7 +40,7 @@ export async function load(url, context, next) {
     sourcemap: 'inline',
     sourcesContent: false,
     logLevel: 'silent',
-    plugins: [sharedSdk],
+    plugins: [sharedSdk, drizzleBuffer],
   });
   return { format: 'module', source: outputFiles[0].text, shortCircuit: true };
 }

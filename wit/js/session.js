@@ -2,14 +2,15 @@
 // is invalid on every node. The entry is rewritten only occasionally while the session is used.
 //
 // A user (`customer` in stored sessions) is only a string here, so a login links it to the key of its account. Deleting
-// that key revokes the user's sessions.
+// that key revokes the user's sessions. The SDK doesn't learn when a SQL row is deleted, so such a session keeps a digest of its
+// account's stamp instead, which each request compares.
 import { Problem } from './problem.js';
 /**
  * @import * as auth from './auth.js'
  * @import { Context, Env, Store } from './index.js'
  * @import { HostReply, HostRequest } from './before.js'
- * @typedef {{ customer: string, livesMs: number, endsMs: number, isBearer?: true, isLinked?: true }} Session
- * @typedef {{ id: string, account?: string }} Begun
+ * @typedef {{ customer: string, livesMs: number, endsMs: number, isBearer?: true, isLinked?: true, stamp?: string }} Session
+ * @typedef {{ id: string, account?: string, stampOf?: (user: string) => string | undefined }} Begun
  */
 
 export const HOUR = 3_600_000;
@@ -115,6 +116,16 @@ function remove(store, id, customer) {
 /** Whether the request comes from a page on `http://localhost`, where some browsers drop secure cookies. */
 export const isLocal = (/** @type {Request} */ request) => /^http:\/\/(localhost|127\.0\.0\.1|\[::1\])(:\d+)?$/.test(request.headers.get('origin') ?? '');
 
+/**
+ * Returns undefined if the account doesn't exist.
+ * @type {(context: Context, stamp: unknown) => string | undefined}
+ */
+function digestOf(context, stamp) {
+  if (stamp === undefined || stamp === null) return undefined;
+  if (typeof stamp !== 'string') throw new TypeError(`the option stamp of Sessions must return a string, but has returned ${stamp.constructor?.name}`);
+  return hex(context.secret(`session-stamp/${stamp}`)).slice(0, 32);
+}
+
 /** See `auth.d.ts`. */
 export class Sessions {
   #store;
@@ -126,17 +137,22 @@ export class Sessions {
   #current;
   #name;
   #attributes;
+  #stampOf;
 
   /**
    * @param {Request} request
    * @param {Env} env
+   * @param {auth.AccountOptions} options
    */
-  constructor(request, { store, context }) {
+  constructor(request, env, { stamp } = {}) {
+    const { store, context } = env;
+    const stampOf = (this.#stampOf = stamp && ((/** @type {string} */ user) => digestOf(context, stamp(user, env))));
     this.#store = store;
     this.#context = context;
     /** @type {[id: string, session: Session][]} */
     const found = signed(request, context).map((id) => [id, /** @type {Session} */ (store.get(KEPT + id))]);
-    const live = found.filter(([, session]) => session && session.endsMs > context.timeMs);
+    const isSameAccount = (/** @type {Session} */ session) => !stampOf || (session.stamp !== undefined && session.stamp === stampOf(session.customer));
+    const live = found.filter(([, session]) => session && session.endsMs > context.timeMs && isSameAccount(session));
     this.#current = [...live.filter(([, session]) => session.isBearer), ...live.filter(([, session]) => !session.isBearer)];
     const [id, session] = this.#current[0] ?? [];
     if (id && session && context.timeMs + session.livesMs - session.endsMs >= session.livesMs / EXTEND_FRACTION) used.set(context, id);
@@ -146,7 +162,10 @@ export class Sessions {
   }
 
   get user() {
-    return this.#current.at(0)?.[1].customer;
+    const session = this.#current.at(0)?.[1];
+    if (session?.stamp === undefined || this.#stampOf) return session?.customer;
+    console.error('ignoring a session that began with the option stamp; pass the same option to each `new Sessions`');
+    return undefined;
   }
 
   get customer() {
@@ -198,7 +217,7 @@ export class Sessions {
     store.put(KEPT + id, session);
     store.put(ownKey(customer, id), true);
     this.#current.unshift([id, session]);
-    begun.set(store, [...(begun.get(store) ?? []), { id, account }]);
+    begun.set(store, [...(begun.get(store) ?? []), { id, account, stampOf: this.#stampOf }]);
     return id + signature(this.#context, name, id);
   }
 
@@ -225,16 +244,24 @@ function hasPassword(store, key) {
 
 /**
  * Links a new session's customer to its account. This waits for the end of the request, because a sign-up may save the account last.
- * @type {(store: Store, begun: Begun, usedKeys: string[]) => void}
+ * @type {(store: Store, begun: Begun, usedKeys: string[], hasRunSql: boolean) => void}
  */
-function link(store, { id, account }, usedKeys) {
+function link(store, { id, account, stampOf }, usedKeys, hasRunSql) {
   /** @type {Session | undefined} */
   const session = store.get(KEPT + id);
   if (!session) return;
+  if (stampOf) {
+    const stamp = stampOf(session.customer);
+    if (stamp === undefined) throw new Error('a session has begun for a user whose account the option stamp does not find');
+    return void store.put(KEPT + id, { ...session, stamp, isLinked: true });
+  }
   const isAccount = (/** @type {string} */ key) => !key.startsWith('raftlet-') && canLink(key, session.customer) && hasPassword(store, key);
   // A login may read other accounts too, such as that of a team's owner.
   const isNamed = (/** @type {string} */ key) => ['/', ':'].some((before) => key.endsWith(before + session.customer));
   account ??= usedKeys.map(String).findLast((key) => isNamed(key) && isAccount(key)) ?? usedKeys.map(String).findLast(isAccount);
+  if (account === undefined && hasRunSql) {
+    throw new Error('this session could outlive its account; for an account in SQL, use `new Sessions(request, env, { stamp })`, and otherwise pass `{ account }` to begin');
+  }
   if (account === undefined) return;
   store.put(linkKey(account, session.customer), { customer: session.customer });
   store.put(KEPT + id, { ...session, isLinked: true });
@@ -282,13 +309,20 @@ export function noted({ path, query, headers }, env) {
 }
 
 /**
- * Called after every request. Links new sessions to their accounts, and extends the one that was used: directly in a
- * command, and through a deferred write after a query.
- * @type {(env: Env, usedKeys: string[], reply: HostReply, isCommand: boolean) => void}
+ * Links the sessions that a successful command has begun to their accounts. Throws if one could outlive its account.
+ * @type {(store: Store, usedKeys: string[], hasRunSql: boolean) => void}
  */
-export function finishSessions(env, usedKeys, reply, isCommand) {
+export function linkSessions(store, usedKeys, hasRunSql) {
+  for (const session of begun.get(store) ?? []) link(store, session, usedKeys, hasRunSql);
+}
+
+/**
+ * Called after every request. Extends the session that was used: directly in a command, and through a deferred write after a
+ * query.
+ * @type {(env: Env, reply: HostReply, isCommand: boolean) => void}
+ */
+export function finishSessions(env, reply, isCommand) {
   for (const session of begun.get(env.store) ?? []) {
-    link(env.store, session, usedKeys);
     if (env.store.get(KEPT + session.id)?.isBearer) reply.headers = [...reply.headers.filter(([name]) => name !== 'cache-control'), ['cache-control', 'no-store']];
   }
   const id = used.get(env.context);

@@ -50,6 +50,12 @@ function converting(call) {
   }
 }
 
+/**
+ * The violated constraint that a library, such as Drizzle, has wrapped in an error of its own.
+ * @type {(error: any) => Problem | undefined}
+ */
+export const violationIn = (error) => (error?.cause instanceof Problem && error.cause.code % 256 === CONSTRAINT ? error.cause : undefined);
+
 /** An iterator over the rows of a result, which are already complete. */
 class Cursor {
   #values;
@@ -95,14 +101,17 @@ class Cursor {
   }
 }
 
-/** @type {(host: Host) => raftlet.Sql} */
+/** @type {(host: Host) => raftlet.Sql & { _wasUsed: boolean }} */
 export function sqlOf(host) {
-  return {
+  /** @type {ReturnType<typeof sqlOf>} */
+  const database = {
+    _wasUsed: false,
     exec(statements, ...bindings) {
       const { sql } = host;
       if (!sql) throw new Error('this module has no database; add "raftlet": { "migrations": "migrations" } to its package.json');
       if (typeof statements !== 'string') throw new TypeError('the first argument of sql.exec must be a string; pass values as further arguments');
       const parameters = bindings.map(parameterOf);
+      database._wasUsed = true;
       return converting(() => {
         for (let part = host.part; part && !part.hasSql; part = part.outer) {
           sql.execute('SAVEPOINT _raftlet', []);
@@ -112,6 +121,7 @@ export function sqlOf(host) {
       });
     },
   };
+  return database;
 }
 
 /**

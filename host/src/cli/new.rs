@@ -112,8 +112,10 @@ const WITH_SQL: [(&str, &str); 4] = [
     ("\"host-crypto\"] }", "\"host-crypto\", \"sql\"] }"),
     (
         "[profile.release]",
-        "# In tests, this interpreter runs the cluster's SQLite.\n[profile.dev.package.wasmi]\nopt-level = 1\ndebug = false\n\
-         debug-assertions = false\n\n[profile.release]",
+        "# In tests, this interpreter runs the cluster's SQLite.\n[profile.dev.package]\n\
+         wasmi = { opt-level = 2, debug = false, debug-assertions = false }\n\
+         wasmi_core = { opt-level = 2, debug = false, debug-assertions = false }\n\
+         wasmi_ir = { opt-level = 2, debug = false, debug-assertions = false }\n\n[profile.release]",
     ),
     ("  \"scripts\": {", "  \"raftlet\": {\n    \"migrations\": \"migrations\"\n  },\n  \"scripts\": {"),
     (
@@ -134,6 +136,7 @@ const JS_SDK: &Files = &[
     ("clone.js", include_str!("../../sdk/js/clone.js")),
     ("customers.d.ts", include_str!("../../sdk/js/customers.d.ts")),
     ("customers.js", include_str!("../../sdk/js/customers.js")),
+    ("drizzle-plugin.js", include_str!("../../sdk/js/drizzle-plugin.js")),
     ("engine-members.js", include_str!("../../sdk/js/engine-members.js")),
     ("engine.js", include_str!("../../sdk/js/engine.js")),
     ("events.js", include_str!("../../sdk/js/events.js")),
@@ -226,7 +229,7 @@ pub enum Lang {
 }
 
 /// The replacements that turn the JavaScript templates into TypeScript.
-const TO_TYPESCRIPT: [(&str, &str); 6] = [
+const TO_TYPESCRIPT: [(&str, &str); 7] = [
     ("import { Hono } from 'hono';\n", "import { Hono } from 'hono';\nimport type { Env } from 'raftlet';\n"),
     (
         "/** @type {Hono<{ Bindings: import('raftlet').Env }>} */\nconst app = new Hono();",
@@ -234,6 +237,8 @@ const TO_TYPESCRIPT: [(&str, &str); 6] = [
     ),
     ("src/index.js", "src/index.ts"),
     ("service in JavaScript", "service in TypeScript"),
+    // Node.js 20 doesn't look for TypeScript tests by itself.
+    (" --test\"", " --test test/*.test.*\""),
     ("\"node --import ", "\"tsc && node --import tsx --import "),
     ("\"file:./raftlet\"", "\"file:./raftlet\",\n    \"tsx\": \"^4.20.0\",\n    \"typescript\": \"^5.9.3\""),
 ];

@@ -265,3 +265,18 @@ fn the_low_level_counter_counts() {
     host.call("POST /counter/a", ());
     assert_eq!(host.call("GET /counter/a", ()).text(), "2\n");
 }
+
+#[test]
+fn an_account_in_sql_logs_in_and_its_session_opens_no_later_one() {
+    let mut host = TestHost::<sql::accounts_and_sessions::Service>::default();
+    let database = raftlet_machine::sql::Sql::new(host.store());
+    database.execute("create table users (id integer primary key, name text unique, password text)", ()).unwrap();
+    let ann = json!({ "name": "ann", "password": "correct horse" });
+    assert_eq!(["POST /signup", "POST /signup"].map(|line| host.call(line, &ann).status()), [201, 409]);
+    let login = host.call("POST /login", &ann).0;
+    let cookie = &login.headers.iter().find(|header| header.name == "set-cookie").unwrap().value;
+    let me = Request::new(Method::Get, "/me").with_header("cookie", cookie.clone());
+    assert_eq!(host.send(me.clone()).body, b"ann");
+    database.execute("delete from users", ()).unwrap();
+    assert_eq!((host.call("POST /signup", &ann).status(), host.send(me).status), (201, 401));
+}

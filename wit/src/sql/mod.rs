@@ -1,5 +1,7 @@
 //! A SQLite database in the module's store. [`Sql`] needs the feature `sql`.
 
+#[cfg(all(feature = "sql", feature = "auth"))]
+mod account;
 #[cfg(feature = "sql")]
 mod connection;
 #[cfg(all(feature = "sql", target_arch = "wasm32"))]
@@ -10,10 +12,14 @@ pub(crate) mod interpreter;
 mod params;
 #[cfg(feature = "sql")]
 mod row;
+#[cfg(all(test, feature = "sql"))]
+mod tests;
 mod types;
 #[doc(hidden)]
 pub mod wire;
 
+#[cfg(all(feature = "sql", feature = "auth"))]
+pub use account::SqlAccount;
 #[cfg(feature = "sql")]
 pub use connection::Sql;
 #[cfg(feature = "sql")]

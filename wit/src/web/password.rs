@@ -166,7 +166,11 @@ impl PasswordHash {
         self.verify(password)
     }
 
-    /// In the PHC string format.
+    /// Returns the hash in the PHC string format.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     fn encode(salt: &[u8], output: &[u8]) -> Self {
         let Argon2Params { memory_kib, passes, lanes, .. } = PARAMS;
         let [salt, output] = [salt, output].map(|bytes| STANDARD_NO_PAD.encode(bytes));

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Index, Paging, Problem, Record};
 use crate::guest::{Context, Store, StoreView};
+use crate::record_keys::to_hex;
 use crate::{AGAIN, ArchivedRequest, Header, Reply, SESSION, SESSION_TOKEN_PREFIX, THEN};
 
 /// Extracts the current record of the logged-in user. Rejects requests without a valid session with status 401; use
@@ -92,6 +93,9 @@ struct StoredSession {
     /// The handler began the session before it saved the new account.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     precedes_account: bool,
+    /// See [`stamp_of`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stamp: Option<String>,
 }
 
 impl Record for StoredSession {
@@ -111,6 +115,12 @@ impl Record for StoredSession {
 fn owner<T: Record>(key: &impl Serialize) -> String {
     let key = serde_json::to_string(key).unwrap_or_else(|error| panic!("can't serialize a key as JSON: {error}"));
     format!("{} {key}", T::TABLE)
+}
+
+/// A digest of the stamp of an account in SQL. The SDK doesn't learn when a row is deleted, so each request compares this instead.
+fn stamp_of(ctx: &Context, account: &impl Record) -> Option<String> {
+    let digest = ctx.secret(&format!("session-stamp/{}", account.stamp_for_session()?));
+    Some(to_hex(&digest[..16]))
 }
 
 fn end_all(store: &mut Store, owner: &str) {
@@ -170,8 +180,10 @@ impl Sessions {
             self.store.remove::<StoredSession>(ended.id);
         }
         let (customer, lives_ms) = (owner::<T>(&of.key()), lives.as_millis() as u64);
-        let precedes_account = self.store.load::<T>(of.key()).is_none();
-        let session = StoredSession { id, customer, lives_ms, ends_ms: now_ms + lives_ms, is_bearer, precedes_account };
+        let precedes_account = T::load_for_session(&self.store, of.key()).is_none();
+        let stamp = stamp_of(&self.context, of);
+        let session =
+            StoredSession { id, customer, lives_ms, ends_ms: now_ms + lives_ms, is_bearer, precedes_account, stamp };
         self.store.save(&session).expect("no index is unique");
         self.current.push(session);
         id
@@ -265,8 +277,9 @@ impl<S: Sync, T: Record<Key: DeserializeOwned>> OptionalFromRequestParts<S> for 
         let context = Context::from_request_parts(parts, state).await?;
         let found = current(&context, &store, parts).into_iter().find_map(|session| {
             let (_, key) = session.customer.split_once(' ').filter(|(table, _)| *table == T::TABLE)?;
-            let customer = store.load::<T>(serde_json::from_str(key).ok()?)?;
-            (!accounts::is_marked(&store, &customer)).then_some((session, customer))
+            let customer = T::load_for_session(&store, serde_json::from_str(key).ok()?)?;
+            let is_same = session.stamp == stamp_of(&context, &customer) && !accounts::is_marked(&store, &customer);
+            is_same.then_some((session, customer))
         });
         let Some((session, customer)) = found else { return Ok(None) };
         let unused_ms = (context.time_ms + session.lives_ms).saturating_sub(session.ends_ms);

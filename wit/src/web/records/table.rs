@@ -54,6 +54,7 @@ impl Table {
     }
 
     const fn new<T: Record>(is_saved: bool) -> Table {
+        assert!(!T::IS_SQL_ROW, "a SqlAccount is not in the store: read and write it with `Sql`");
         let derive = |json: &[u8]| {
             parse::<T>(json).map(|(record, has_lost_floats)| Derived { has_lost_floats, ..Derived::of(&record) })
         };
