@@ -1,5 +1,6 @@
 //! A database without code of your own: rqlite's data API (<https://rqlite.io/docs/api/api/>) on the module's SQLite.
 
+mod declared;
 mod results;
 mod statements;
 

@@ -4,6 +4,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use raftlet_machine::sql::{Rows, SqlError, Value};
 use serde_json::{Map, Value as Json, json};
 
+use crate::declared::converted;
+
 #[derive(Clone, Copy, Default)]
 pub struct Style {
     /// Rows are objects instead of arrays.
@@ -26,7 +28,11 @@ impl Style {
         }
         let names = || rows.columns.iter().map(|column| column.name.clone());
         let types = (0..rows.columns.len()).map(|at| Json::from(type_of(&rows, at)));
-        let values = rows.iter().map(|row| row.iter().map(|value| self.value(value)));
+        let values = rows.iter().map(|row| {
+            row.iter()
+                .zip(&rows.columns)
+                .map(|(value, column)| converted(&column.declared_type, value).unwrap_or_else(|| self.value(value)))
+        });
         if self.is_associative {
             let objects: Vec<Map<_, _>> = values.map(|row| names().zip(row).collect()).collect();
             return json!({ "types": Map::from_iter(names().zip(types)), "rows": objects });
