@@ -41,7 +41,8 @@ fn shell(cluster: &Cluster, script: &str) -> Output {
 const LIBRARY: &str = "select name from _raftlet_migrations union all select title from books";
 const MIGRATED: &str = "name\n0001_books.sql\n0002_loans.sql\n0003_search.sql";
 /// Makes the database one from before the module's last migration.
-const UNDO: &str = "drop table search; drop trigger index_book; delete from _raftlet_migrations where number = 3";
+const UNDO: &str = "drop table search; drop trigger index_book; drop trigger unindex_book; drop trigger reindex_book;
+    delete from _raftlet_migrations where number = 3";
 
 #[test]
 fn migrations_are_applied_by_deployments_and_restores_or_change_nothing() {
@@ -51,7 +52,7 @@ fn migrations_are_applied_by_deployments_and_restores_or_change_nothing() {
     let backup = path(&cluster, "old.snapshot");
     cluster.cli(&["snapshot", "save", &backup, "--at", "/"]);
 
-    // Its last statement fails, after the others have run.
+    // Its third statement fails, after two others have run.
     cluster.cli(&["sql", "--write", "create trigger index_book after delete on books begin select 1; end"]);
     let deploy = ["module", "deploy", "--set", "VERSION=2", "--dry-run"];
     for command in [&deploy[..], &deploy[..4]] {
@@ -83,6 +84,11 @@ fn migrations_are_applied_by_deployments_and_restores_or_change_nothing() {
     assert!(lines.any(|line| line.contains("\"due\":\"2")));
     cluster.cli(&["sql", "--write", "update books set title = 'Sanditon'"]);
     assert!(lines.any(|line| line.contains("Sanditon")));
+    cluster.cli(&[
+        "sql",
+        "--write",
+        "delete from loans; delete from books; insert into search (search, rank) values ('integrity-check', 1)",
+    ]);
 }
 
 #[test]
@@ -96,6 +102,8 @@ fn a_file_is_imported_whole_or_not_at_all_and_exported() {
         pragma cache_size = 1; begin; insert into books values (2, 'uncommitted', randomblob(500000))";
     theirs.execute_batch(fill).expect("it is valid");
     fails(&cluster, &["sql", "import", &file], "table books already exists; if the file already has");
+    fails(&cluster, &["sql", "import", &file, "--baseline", "2"], "the file lacks the column loans.book");
+    fails(&cluster, &["sql", "import", &file, "--baseline", "7"], "no migration with the number 7");
     assert_eq!(csv(&cluster, LIBRARY), MIGRATED);
     assert!(
         cluster.cli(&["sql", "import", &file, "--baseline", "1"]).ends_with("applied 0002_loans.sql, 0003_search.sql")
@@ -117,6 +125,19 @@ fn a_file_is_imported_whole_or_not_at_all_and_exported() {
         fs::write(&exported, content).expect("it can be written");
         fails(&cluster, &["sql", "import", &exported], why);
     }
+    let import_after = |change: &str| {
+        fs::write(&exported, &bytes).expect("it can be written");
+        Connection::open(&exported).and_then(|file| file.execute_batch(change)).expect("it is valid");
+        cluster.try_cli(&["sql", "import", &exported])
+    };
+    let rejected = import_after(
+        "pragma writable_schema = on; update sqlite_schema set sql = replace(sql, '(reader)', '(reader collate own)')",
+    );
+    assert!(!rejected.status.success() && rejected.stderr.contains("needs an extension"), "{rejected:?}");
+    let warned = import_after("pragma foreign_keys = off; insert into loans values (9, 'ann', '')");
+    assert!(warned.status.success() && warned.stderr.contains("\"loans\" has rows whose foreign key"), "{warned:?}");
+    assert!(cluster.try_cli(&["data", "export"]).stderr.contains("use `raftlet sql export`"));
+
     cluster.cli(&["module", "deploy", "--limit", "store_bytes_max=1000"]);
     fs::write(&exported, [&bytes[..28], &[0; 4], &bytes[32..]].concat()).expect("it can be written");
     cluster.cli(&["sql", "import", &exported]);
@@ -143,6 +164,14 @@ fn the_shell_reads_by_default_and_stops_a_script_at_its_first_error() {
     assert_eq!(serde_json::from_str(&cluster.cli(&["sql", "--format", "json", select])).ok(), Some(row));
     assert!(!cluster.cli(&["sql", "select char(27) || '[2J'"]).contains('\u{1b}'));
 
+    let endless = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n";
+    fails(&cluster, &["sql", endless], "higher --limit fuel_per_batch");
+    fails(
+        &cluster,
+        &["sql", "with n as (values (1), (2), (3), (4), (5), (6)) select zeroblob(1900000) from n, n m"],
+        "larger than 64 MiB",
+    );
+
     cluster.cli(&["module", "deploy", "kv", "--at", "/kv"]);
     fails(&cluster, &["sql", "--at", "/kv", "select 1"], "doesn't use SQL");
 }
@@ -162,5 +191,17 @@ fn javascript_and_the_client_of_rqlite_work() {
             String::from_utf8_lossy(&done.stdout),
             String::from_utf8_lossy(&done.stderr)
         );
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_starts_although_the_address_space_only_just_fits_a_pool() {
+    for gib in [22, 25, 195] {
+        let directory = tempfile::tempdir().expect("it is created");
+        // `bench` starts temporary nodes, which inherit the limit.
+        let script = format!("ulimit -v {} && exec \"$0\" bench --clients 1 --ops 10", gib << 20);
+        let done = Command::new("sh").args(["-c", &script]).arg(paths::raftlet()).current_dir(&directory).output();
+        assert!(done.as_ref().is_ok_and(|done| done.status.success()), "{gib} GiB: {done:?}");
     }
 }

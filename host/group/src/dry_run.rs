@@ -164,6 +164,7 @@ impl DryRun {
             report.index_changes = if starts { maintenance.progress.changes } else { Vec::new() };
             report.warnings = maintenance.progress.warnings;
         }
+        report.warnings.extend(then.state.mount(&path).and_then(|mount| mount.unused_database()).map(Into::into));
         if let Some(mount) = now.mount(&path) {
             if !now.has(Feature::Maintenance)
                 && then.state.mount(&path).is_some_and(|new| !new.module.program.description().tables.is_empty())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_entry::Kind;
-use raftlet_machine::sql::Rows;
+use raftlet_machine::sql::{Rows, Value};
 use raftlet_program::{ChangeError, Randomness, RestoreProgress, Secret, Secrets, StepContext};
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{DataChange, Deployed, Mount, RestoreOrder};
@@ -17,6 +17,17 @@ use super::restore::reporter;
 
 /// `SQLITE_READONLY`
 const IS_WRITE: u32 = 8;
+/// The maximum size of a read's result in memory, where it stays until the operator has received it.
+const RESULT_BYTES_MAX: usize = 64 << 20;
+
+fn memory_bytes(value: &Value) -> usize {
+    size_of::<Value>()
+        + match value {
+            Value::Text(text) => text.len(),
+            Value::Blob(bytes) => bytes.len(),
+            _ => 0,
+        }
+}
 
 /// Runs work that can take a core for a long time, two at once.
 async fn in_background<T: Send + 'static>(
@@ -47,6 +58,10 @@ impl Deployer {
         let own = Secrets { key: Secret::draw(), randomness: Randomness::Derived };
         let context = StepContext { time_ms: Some(now_ms()), own: Some(own), is_local: true };
         match in_background(move || mount.read_sql(&text, &context)).await? {
+            Ok(rows) if rows.values.iter().map(memory_bytes).sum::<usize>() > RESULT_BYTES_MAX => Err(format!(
+                "the result is larger than {} MiB; select fewer rows at a time, or use `raftlet sql export`",
+                RESULT_BYTES_MAX >> 20
+            )),
             Ok(rows) => Ok(Arc::new(rows)),
             Err(error) if error.code != IS_WRITE => Err(error.message),
             Err(_) if !may_write => Err("this statement writes, and is only run with --write".into()),

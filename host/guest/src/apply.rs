@@ -22,6 +22,7 @@ use wasmtime::AsContextMut as _;
 use super::attempt::{Attempt, Job, Verdict};
 use super::component::{self, EntryPoint};
 use super::engine::TICK;
+use super::fault::{End, classify};
 use super::host::Backing;
 use super::module::Module;
 use super::optional::Exports;
@@ -153,7 +154,14 @@ impl Program for Module {
             }
         };
         self.apply_entry_point().run_step((limits, settings), context, store, false, |store| {
-            sql::transaction(&mut store.as_context_mut(), &call).map(Ok)
+            match sql::transaction(&mut store.as_context_mut(), &call) {
+                Err(error) if matches!(classify(&error), Ok(End::Failure(Failure::OutOfFuel))) => Ok(Err(format!(
+                    "the statements need more than {} units of fuel; do less in one transaction, or deploy the module with a \
+                     higher --limit fuel_per_batch",
+                    limits.fuel_per_batch
+                ))),
+                result => result.map(Ok),
+            }
         })
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use wasmtime::component::{ComponentType, Lift};
 use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
 
+use raftlet_program::database::deletion_reserve;
 use raftlet_program::schedule::RESERVED;
 use raftlet_program::{CommandStore, KeyRange, Limits, ReadStore, Settings};
 
@@ -75,6 +76,8 @@ pub(super) struct Quota {
     pub bytes_max: u64,
     /// The store's size when the current command began.
     pub bytes_before: u64,
+    /// Whether all SQL statements of the current command that have changed rows were deletions. None if there was none.
+    pub only_deletes: Option<bool>,
 }
 
 /// What is behind the `store` import.
@@ -142,13 +145,14 @@ impl HostState {
 
     /// Checks the quota after a command. A store that is already over its quota may still shrink.
     pub(super) fn check_quota(&self) -> Result<(), Stop> {
-        let Quota { bytes_max, bytes_before } = self.quota;
+        let Quota { bytes_max, bytes_before, only_deletes } = self.quota;
         let Backing::Command(store) = &self.backing else { return Ok(()) };
         if bytes_max == 0 || self.meter.begun == 0 {
             return Ok(());
         }
         let bytes = store.bytes();
-        if bytes > bytes_max && bytes > bytes_before { Err(Stop::Full) } else { Ok(()) }
+        let reserve = if only_deletes == Some(true) { deletion_reserve(bytes_max) } else { 0 };
+        if bytes > bytes_max.saturating_add(reserve) && bytes > bytes_before { Err(Stop::Full) } else { Ok(()) }
     }
 
     pub(super) fn check_write(&self) -> Result<(), Stop> {
@@ -386,7 +390,7 @@ pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Re
         Backing::Command(store) if !is_over => {
             store.begin();
             if state.quota.bytes_max > 0 {
-                state.quota.bytes_before = store.bytes();
+                (state.quota.bytes_before, state.quota.only_deletes) = (store.bytes(), None);
             }
         }
         Backing::Query(store) if !is_over => store.begin_query(position),

@@ -21,6 +21,25 @@ pub enum SqlJob<'a> {
     Read { statements: &'a str, more_fuel: u64 },
 }
 
+/// How far a transaction that only deletes rows may exceed this quota. A full-text index records a deletion as a new entry, and
+/// frees the space later.
+pub fn deletion_reserve(quota: u64) -> u64 {
+    quota / 4 + (256 << 10)
+}
+
+/// Whether all statements that can write are `DELETE`s. It doesn't parse them, so a semicolon in a string or a comment usually
+/// makes it false.
+pub fn only_deletes(statements: &str) -> bool {
+    statements.split(';').all(|statement| {
+        let first_line =
+            statement.lines().map(str::trim_ascii).find(|line| !line.is_empty() && !line.starts_with("--"));
+        let keyword = first_line.and_then(|line| line.split_ascii_whitespace().next());
+        keyword.is_none_or(|keyword| {
+            ["delete", "select", "begin", "commit"].iter().any(|known| keyword.eq_ignore_ascii_case(known))
+        })
+    })
+}
+
 pub fn block_key(number: u32) -> [u8; 13] {
     let mut key = [0; 13];
     key[..9].copy_from_slice(&DATABASE);

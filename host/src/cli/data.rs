@@ -296,6 +296,11 @@ impl ExportArgs {
             tail.strip_prefix(b"\n") == Some(LAST_LINE),
             "the export is incomplete, because the node has ended it early"
         );
+        if self.table.is_none() && super::sql::has_database(&self.target.node, &self.target.at).await {
+            complain(
+                "warning: this export doesn't include the module's SQL database; use `raftlet sql export` for that",
+            );
+        }
         Ok(lines)
     }
 }

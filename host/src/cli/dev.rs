@@ -145,7 +145,13 @@ impl Dev {
                         self.start(&module).await?;
                     }
                     if let Err(why) = self.deploy(&module, saved).await {
-                        complain_lines(format_args!("{why:#}"));
+                        let why = format!("{why:#}");
+                        complain_lines(&why);
+                        if why.contains("the migration ") {
+                            complain(
+                                "To delete the data and apply all migrations again, restart with `raftlet dev --fresh`",
+                            );
+                        }
                     }
                 }
             }

@@ -76,8 +76,13 @@ fn rows_json(rows: &Rows) -> Vec<u8> {
         Value::Blob(bytes) => json!({ "hex": to_hex(bytes) }),
     };
     let columns = Vec::from_iter(rows.columns.iter().map(|column| &column.name));
-    let all = Vec::from_iter(rows.iter().map(|row| serde_json::Value::from_iter(row.iter().map(value))));
-    json!({ "columns": columns, "rows": all, "changes": rows.changes }).to_string().into()
+    // Row by row, because a tree of JSON values would take several times the memory.
+    let mut text = format!("{{\"columns\":{},\"changes\":{},\"rows\":[", json!(columns), rows.changes);
+    for (at, row) in rows.iter().enumerate() {
+        text += if at == 0 { "" } else { "," };
+        text += &serde_json::Value::from_iter(row.iter().map(value)).to_string();
+    }
+    (text + "]}").into()
 }
 
 /// Looking for tables can scan the whole store.

@@ -137,6 +137,7 @@ impl Plan<'_> {
         let now = self.group.view.borrow().clone();
         let change = done.as_ref().and_then(|done| done.result.as_ref().ok());
         warnings.extend(lost_maintenance(&state, &now, path).map(Into::into));
+        warnings.extend(now.mount(path).and_then(|mount| mount.unused_database()).map(Into::into));
         warnings.extend(missing_quota(&now, path).filter(|_| self.tenant.is_none() && done.is_some()));
         warnings.extend(unannounced_restore(&now, path).filter(|_| is_restore));
         if is_restore && now.is_paused {

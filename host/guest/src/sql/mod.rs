@@ -5,6 +5,7 @@ mod sandbox;
 
 use raftlet_machine::sql::wire::{Call, Response};
 use raftlet_machine::sql::{Column, Parameter, Rows, SqlError, Value};
+use raftlet_program::database::only_deletes;
 use wasmtime::component::{ComponentType, Lift, Linker, Lower};
 
 pub use self::sandbox::MODULE;
@@ -89,7 +90,12 @@ fn execute(
     if may_write { state.check_write() } else { state.backing.reader().map(drop) }?;
     let parameter = |WasmParameter { name, value }| Parameter { name, value: convert!(value, WasmValue => Value) };
     let parameters = parameters.into_iter().map(parameter).collect();
-    Ok((lowered(call(&mut caller, &Call::Execute { statements, parameters, may_write })?),))
+    let is_deletion = state.quota.bytes_max > 0 && only_deletes(&statements);
+    let response = call(&mut caller, &Call::Execute { statements, parameters, may_write })?;
+    if response.as_ref().is_ok_and(|rows| rows.changes > 0) {
+        *caller.data_mut().quota.only_deletes.get_or_insert(true) &= is_deletion;
+    }
+    Ok((lowered(response),))
 }
 
 fn commit(caller: &mut Caller<'_>) -> wasmtime::Result<Response> {

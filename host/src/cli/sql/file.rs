@@ -10,9 +10,9 @@ use clap::Args;
 use hyper::Method;
 use raftlet_program::database::MAGIC;
 
-use super::Target;
+use super::{Target, first_row};
 use crate::cli::module::upload;
-use crate::cli::out::say;
+use crate::cli::out::{complain, say};
 
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
@@ -92,6 +92,16 @@ impl ImportArgs {
         let uri = self.target.uri("/database") + &baseline;
         let done = upload(&self.target.node, (Method::PUT, &uri), database).await?;
         say(done["change"].as_str().unwrap_or_default());
+        // No reason to reject the file: SQLite doesn't enforce foreign keys by default, so many files have such rows.
+        match first_row(&self.target.node, &self.target.at, "SELECT * FROM pragma_foreign_key_check LIMIT 1").await {
+            Ok(row) if row.is_null() => {}
+            Ok(row) => complain(format_args!(
+                "warning: the table {} has rows whose foreign key has no match in {}. Migrations that rebuild a table fail until \
+                 they are fixed; `PRAGMA foreign_key_check` lists them",
+                row[0], row[2]
+            )),
+            Err(why) => complain(format_args!("warning: the foreign keys were not checked: {why:#}")),
+        }
         Ok(())
     }
 }

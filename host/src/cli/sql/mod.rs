@@ -65,9 +65,23 @@ struct Target {
     node: AdminArgs,
 }
 
+fn uri(route: &str, at: &str) -> String {
+    format!("/_/sql{route}?at={}", utf8_percent_encode(at, NON_ALPHANUMERIC))
+}
+
+/// Returns the first row of a query, or null.
+async fn first_row(node: &AdminArgs, at: &str, sql: &str) -> anyhow::Result<serde_json::Value> {
+    Ok(node.ask(Method::POST, &uri("", at), Default::default(), sql.into()).await?["rows"][0].clone())
+}
+
+/// Whether the module is known to have SQL tables.
+pub async fn has_database(node: &AdminArgs, at: &str) -> bool {
+    first_row(node, at, "SELECT 1 FROM sqlite_schema LIMIT 1").await.is_ok_and(|row| !row.is_null())
+}
+
 impl Target {
     fn uri(&self, route: &str) -> String {
-        format!("/_/sql{route}?at={}", utf8_percent_encode(&self.at, NON_ALPHANUMERIC))
+        uri(route, &self.at)
     }
 
     async fn explained<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {

@@ -14,6 +14,7 @@ pub(crate) mod schedule;
 pub(crate) mod shared_bytes;
 pub(crate) mod split;
 pub(crate) mod sql;
+mod sql_import;
 mod step;
 pub(crate) mod task;
 pub(crate) mod tracking;

@@ -11,6 +11,7 @@ use raftlet_program::{CommandStore, LocalFault, Program, STACK_BYTES, StepContex
 
 use super::Mount;
 use super::maintenance::shortened;
+use super::sql_import::import;
 use super::task::Effects;
 use crate::map::Map;
 use crate::overlay::Overlay;
@@ -18,8 +19,6 @@ use crate::{Change, EntryContext};
 
 /// A node keeps the results of recent changes in memory.
 const RETURNED_BYTES_MAX: usize = 1 << 20;
-/// The fuel for checking an imported file, per byte.
-const CHECK_FUEL_PER_BYTE: u64 = 20_000;
 /// A number that no step of a migration or of maintenance reaches.
 const STEP: u64 = 1 << 62;
 
@@ -43,7 +42,12 @@ pub fn check_migrations(program: &dyn Program) -> Result<(), String> {
 }
 
 /// Makes a failed statement an error of the step.
-fn run(program: &dyn Program, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<Rows> {
+pub(super) fn run(
+    program: &dyn Program,
+    job: SqlJob<'_>,
+    context: &StepContext,
+    store: Box<dyn CommandStore>,
+) -> Stepped<Rows> {
     let (result, store) = program.run_sql(job, context, store)?;
     let result = result.map_err(|why| match job {
         SqlJob::Migrate { .. } => format!("the SQL migrations failed: {why}"),
@@ -52,7 +56,7 @@ fn run(program: &dyn Program, job: SqlJob<'_>, context: &StepContext, store: Box
     Ok((result.and_then(|response| response.map_err(|error| error.message)).map_err(shortened), store))
 }
 
-fn texts(rows: &Rows) -> Vec<&str> {
+pub(super) fn texts(rows: &Rows) -> Vec<&str> {
     rows.values.iter().filter_map(Value::as_str).collect()
 }
 
@@ -72,6 +76,14 @@ impl Mount {
             return Ok(());
         }
         Err(format!("the module at {} doesn't use SQL; `raftlet data` reads its store", self.path()))
+    }
+
+    /// A warning for deployments that leave a database without a module that can read it.
+    pub fn unused_database(&self) -> Option<&'static str> {
+        (self.is_compiled() && self.check_has_sql().is_err() && database::file_bytes(&self.map) > 0).then_some(
+            "this version doesn't use SQL. Its database is kept and counts toward the quota, but can't be read or exported until \
+             a version with SQL is deployed",
+        )
     }
 
     fn sql_context(&self, now: &EntryContext, is_local: bool) -> StepContext {
@@ -97,19 +109,21 @@ impl Mount {
             return Ok(Ok(Rows::default()));
         }
         let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
-        self.sql_step(now, effects, |store| run(&*program, SqlJob::Migrate { baseline: None }, &context, store))
+        self.sql_step(now, effects, 0, |store| run(&*program, SqlJob::Migrate { baseline: None }, &context, store))
     }
 
+    /// It may exceed the quota by `excess`.
     fn sql_step(
         &mut self,
         now: &EntryContext,
         effects: &mut Effects,
+        excess: u64,
         run: impl FnOnce(Box<dyn CommandStore>) -> Stepped<Rows>,
     ) -> Result<Result<Rows, String>, LocalFault> {
         if let Err(why) = self.check_has_sql() {
             return Ok(Err(why));
         }
-        Ok(self.step(self.bytes_max(now, 0, 0), run)?.map(|(rows, writes)| {
+        Ok(self.step(self.bytes_max(now, 0, excess), run)?.map(|(rows, writes)| {
             effects.wrote(now, self.path(), writes);
             rows
         }))
@@ -122,7 +136,9 @@ impl Mount {
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
         let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
-        let written = self.sql_step(now, effects, |store| {
+        let quota = self.module.active.activation.limits.store_bytes_max;
+        let excess = if database::only_deletes(statements) { database::deletion_reserve(quota) } else { 0 };
+        let written = self.sql_step(now, effects, excess, |store| {
             let (rows, store) = run(&*program, SqlJob::Write(statements), &context, store)?;
             if rows.as_ref().is_ok_and(|rows| rows.to_bytes().len() > RETURNED_BYTES_MAX) {
                 let why = format!("a write may return at most {RETURNED_BYTES_MAX} bytes; select the rows separately");
@@ -134,8 +150,7 @@ impl Mount {
         Ok(written.map(|rows| Change { what, keys_migrated: 0, rows: Arc::new(rows) }))
     }
 
-    /// Replaces the database with a file, and applies the migrations that it lacks. The rest of the store stays. Only the proposer's
-    /// rehearsal checks the whole file, because that would block the module for a long time.
+    /// Replaces the database with a file, and applies the migrations that it lacks. The rest of the store stays.
     pub(super) fn import_database(
         &mut self,
         now: &EntryContext,
@@ -143,26 +158,7 @@ impl Mount {
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
         let (program, context) = (self.module.program.clone(), self.sql_context(now, effects.is_rehearsal));
-        let imported = self.sql_step(now, effects, |mut store| {
-            if let Err(why) = database::replace(&mut *store, file) {
-                return Ok((Err(why), store));
-            }
-            if context.is_local {
-                let more_fuel = database::file_bytes(&*store).saturating_mul(CHECK_FUEL_PER_BYTE);
-                let job = SqlJob::Read { statements: "PRAGMA integrity_check(5)", more_fuel };
-                let found;
-                (found, store) = run(&*program, job, &context, store)?;
-                match found.map(|found| texts(&found).join("; ")) {
-                    Ok(found) if found == "ok" => {}
-                    Ok(why) | Err(why) => {
-                        return Ok((Err(shortened(format!("the file fails SQLite's integrity check: {why}"))), store));
-                    }
-                }
-            }
-            let (applied, store) = run(&*program, SqlJob::Migrate { baseline }, &context, store)?;
-            let hint = "if the file already has the tables of the first N migrations, import it with --baseline N";
-            Ok((applied.map_err(|why| format!("{why}; {hint}")), store))
-        })?;
+        let imported = self.sql_step(now, effects, 0, |store| import(&*program, (file, baseline), &context, store))?;
         Ok(imported.map(|applied| {
             let bytes = database::file_bytes(&self.map);
             let what = format!("imported a database of {bytes} bytes at {}{}", self.path(), and_applied(&applied));

@@ -149,6 +149,61 @@ fn a_request_beyond_a_limit_changes_nothing_and_deleting_frees_space() {
 }
 
 #[test]
+fn a_full_store_can_be_emptied_in_any_order_despite_a_search_index() {
+    for seed in 0..2 {
+        let (mut random, mut shelf) = (fastrand::Rng::with_seed(seed), Shelf::default());
+        shelf.run(json!(["create virtual table notes using fts5 (text)"]));
+        let quota = 150_000;
+        let context = Context { store_bytes_max: quota, ..context(1) };
+        let mut insert = || {
+            let words = Vec::from_iter((0..40).map(|_| random.u32(..).to_string()));
+            json!(["insert into notes values (?)", words.join(" ")])
+        };
+        let filled = shelf.apply(&context, &Vec::from_iter((0..170).map(|_| statements("", json!([insert()])))));
+        assert!(filled.contains(&Failure::StoreFull.to_string().into()) && shelf.bytes() <= quota);
+        let mixed = statements(
+            "",
+            json!(["delete from notes where rowid = 1", "insert into notes values (hex(randomblob(30000)))"]),
+        );
+        assert_eq!(shelf.apply(&context, &[mixed]), [Failure::StoreFull.to_string()]);
+
+        let mut rows = Vec::from_iter(1..=170);
+        random.shuffle(&mut rows);
+        for row in rows {
+            // The second request must not get the first one's reserve.
+            let requests = [
+                json!(["-- one row\nDELETE from notes where rowid = ?", row]),
+                json!("create table t as select randomblob(160000)"),
+            ];
+            let results = shelf.apply(&context, &requests.map(|statement| statements("", json!([statement]))));
+            assert!(results[0].is_array() && results[1] == Failure::StoreFull.to_string(), "seed {seed}: {results:?}");
+        }
+        assert_eq!(shelf.run(json!(["select count(*) from notes"]))[0]["values"], json!([[0]]));
+        assert!(shelf.bytes() < quota, "seed {seed}: {}", shelf.bytes());
+    }
+}
+
+#[test]
+fn the_example_returns_times_and_booleans_as_rqlite_does() {
+    for (declared, stored, returned) in [
+        ("TIMESTAMP", json!("2026-01-02 03:04:05"), json!("2026-01-02T03:04:05Z")),
+        ("datetime", json!("2026-01-02T03:04:05.678+01:00"), json!("2026-01-02T03:04:05.678+01:00")),
+        ("datetime", json!("2026-01-02 03:04"), json!("2026-01-02T03:04:00Z")),
+        ("date", json!("2026-01-02"), json!("2026-01-02T00:00:00Z")),
+        ("timestamp", json!(1_800_000_000), json!("2027-01-15T08:00:00Z")),
+        ("timestamp", json!(1_800_000_000_001_u64), json!("2027-01-15T08:00:00.001Z")),
+        ("timestamp", json!(i64::MIN), json!(i64::MIN)),
+        ("timestamp", json!("soon"), json!("soon")),
+        ("text", json!("2026-01-02"), json!("2026-01-02")),
+        ("boolean", json!(1), json!(true)),
+    ] {
+        let list =
+            json!([format!("create table t (v {declared})"), ["insert into t values (?)", stored], "select v from t"]);
+        assert_eq!(Shelf::default().run(list)[2]["values"][0][0], returned, "{declared}");
+    }
+}
+
+#[test]
 fn the_clock_and_random_numbers_are_the_requests() {
     let select = statements("", json!(["select current_timestamp, datetime('now', 'localtime'), random()"]));
     let rows = Shelf::default().apply(&context(1), &[select.clone(), select]);
@@ -180,6 +235,13 @@ fn a_module_declares_its_migrations_and_each_is_applied_once() {
             "{found:?}"
         );
     }
-    shelf.job(&library, SqlJob::Write("drop table search; drop trigger index_book")).unwrap();
+    shelf
+        .job(
+            &library,
+            SqlJob::Write(
+                "drop table search; drop trigger index_book; drop trigger unindex_book; drop trigger reindex_book",
+            ),
+        )
+        .unwrap();
     assert_eq!(shelf.job(&library, SqlJob::Migrate { baseline: Some(2) }), Ok(names[2..].to_vec()));
 }

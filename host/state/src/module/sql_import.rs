@@ -1,0 +1,76 @@
+//! The import of a SQLite file. Only the proposer's rehearsal checks it, because that would block the module for a long time.
+
+use bytes::Bytes;
+use raftlet_machine::sql::Rows;
+use raftlet_program::database::{self, SqlJob};
+use raftlet_program::{CommandStore, Program, StepContext, Stepped};
+
+use super::maintenance::shortened;
+use super::sql::{run, texts};
+use crate::map::Map;
+use crate::overlay::Overlay;
+
+/// The fuel for the integrity check, per byte of the file.
+const CHECK_FUEL_PER_BYTE: u64 = 20_000;
+/// SQLite's errors for something that the file's own program has added to it.
+const EXTENSION_ERRORS: [&str; 5] =
+    ["no such collation", "no such function", "unknown function", "no such module", "no such tokenizer"];
+/// Lists the columns of all ordinary tables, which include those that hold the data of virtual ones.
+const COLUMNS: SqlJob<'_> = SqlJob::Read {
+    statements: "SELECT lower(s.name || '.' || c.name) FROM sqlite_schema AS s, pragma_table_xinfo(s.name) AS c \
+                 WHERE s.type = 'table' AND s.rootpage > 0 AND s.name NOT GLOB 'sqlite_*'",
+    more_fuel: 0,
+};
+
+/// Replaces the database, and returns the migrations that it has applied to the new one.
+pub(super) fn import(
+    program: &dyn Program,
+    (file, baseline): (&[Bytes], Option<u64>),
+    context: &StepContext,
+    mut store: Box<dyn CommandStore>,
+) -> Stepped<Rows> {
+    let mut checked = database::replace(&mut *store, file);
+    if context.is_local && checked.is_ok() {
+        (checked, store) = check_integrity(program, context, store)?;
+    }
+    if let Err(why) = checked {
+        return Ok((Err(why), store));
+    }
+    let (applied, mut store) = run(program, SqlJob::Migrate { baseline }, context, store)?;
+    if context.is_local && baseline.is_some() && applied.is_ok() {
+        (checked, store) = check_columns(program, context, store)?;
+    }
+    let hint = "if the file already has the tables of the migrations up to number N, import it with --baseline N";
+    Ok((checked.and(applied).map_err(|why| format!("{why}; {hint}")), store))
+}
+
+fn check_integrity(program: &dyn Program, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<()> {
+    let more_fuel = database::file_bytes(&*store).saturating_mul(CHECK_FUEL_PER_BYTE);
+    let (found, store) =
+        run(program, SqlJob::Read { statements: "PRAGMA integrity_check(5)", more_fuel }, context, store)?;
+    let checked = match found.map(|found| texts(&found).join("; ")) {
+        Ok(found) if found == "ok" => Ok(()),
+        Err(why) if EXTENSION_ERRORS.iter().any(|error| why.contains(error)) => Err(format!(
+            "the file needs an extension that Raftlet's SQLite doesn't have ({why}); drop or change what uses it first"
+        )),
+        Ok(why) | Err(why) => Err(format!("the file fails SQLite's integrity check: {why}")),
+    };
+    Ok((checked.map_err(shortened), store))
+}
+
+/// Compares the database with one that all migrations have built, to notice a baseline that is too high.
+fn check_columns(program: &dyn Program, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<()> {
+    let (migrated, new) =
+        run(program, SqlJob::Migrate { baseline: None }, context, Box::new(Overlay::new(Map::new())))?;
+    // Migrations may need tables that an operator has created.
+    let Ok(expected) = migrated.and(run(program, COLUMNS, context, new)?.0) else { return Ok((Ok(()), store)) };
+    let (found, store) = run(program, COLUMNS, context, store)?;
+    let checked = found.and_then(|found| {
+        let found = std::collections::BTreeSet::from_iter(texts(&found));
+        let missing = texts(&expected).into_iter().find(|column| !found.contains(column));
+        missing.map_or(Ok(()), |column| {
+            Err(format!("the file lacks the column {column}, which a skipped migration creates"))
+        })
+    });
+    Ok((checked, store))
+}
