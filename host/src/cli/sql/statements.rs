@@ -17,6 +17,8 @@ pub struct Splitter {
     /// Complete statements wait for a later one.
     is_holding: bool,
     has_begun: bool,
+    /// The transaction began with a savepoint. It gets a `BEGIN`, so that it fails if the input ends too early.
+    needs_begin: bool,
     /// The open savepoints.
     savepoints: Vec<String>,
     /// The last `PRAGMA foreign_keys`. Each request has a new connection, so it starts with this. Otherwise dropping a table would
@@ -56,9 +58,13 @@ impl Splitter {
             let token = token[..token.floor_char_boundary(100)].to_uppercase();
             // A trigger's body has semicolons.
             if token == ";" && (!self.is_trigger() || self.last == [";", "END"]) {
+                let is_release = self.head.first().is_some_and(|word| word == "RELEASE");
                 if !self.head.is_empty() && self.end_statement() {
                     let prefix = std::mem::replace(&mut self.prefix, self.setting.clone());
-                    requests.push(prefix + self.text.drain(..std::mem::take(&mut self.scanned)).as_str());
+                    let commit = if self.needs_begin && is_release { "COMMIT;" } else { "" };
+                    let begin = if std::mem::take(&mut self.needs_begin) { "BEGIN;" } else { "" };
+                    requests
+                        .push(prefix + begin + self.text.drain(..std::mem::take(&mut self.scanned)).as_str() + commit);
                 }
                 continue;
             }
@@ -72,9 +78,10 @@ impl Splitter {
 
     /// Returns what is left at the end of the input, such as a statement without a semicolon.
     pub fn finish(&mut self) -> Option<String> {
-        self.push("\n");
+        let complete = self.push("\n;").pop();
         let rest = std::mem::take(self);
-        (!rest.is_empty()).then(|| rest.prefix + &rest.text)
+        let begin = if rest.needs_begin { "BEGIN;" } else { "" };
+        complete.or_else(|| (!rest.is_empty()).then(|| rest.prefix + begin + &rest.text))
     }
 
     fn is_trigger(&self) -> bool {
@@ -86,15 +93,18 @@ impl Splitter {
     fn end_statement(&mut self) -> bool {
         let head = std::mem::take(&mut self.head);
         let head = Vec::from_iter(head.iter().map(String::as_str));
-        let name = &self.last[1];
+        let name = self.last[1].trim_matches(['\'', '"', '`', '[', ']']);
+        // An unknown name closes nothing, and fails the transaction.
+        let named = self.savepoints.iter().rposition(|open| open == name).unwrap_or(self.savepoints.len());
         match head[..] {
             ["BEGIN", ..] => self.has_begun = true,
-            ["ROLLBACK", ..] if head.contains(&"TO") => {}
+            ["ROLLBACK", ..] if head.contains(&"TO") => self.savepoints.truncate(named + 1),
             ["COMMIT" | "END" | "ROLLBACK", ..] => (self.has_begun, self.savepoints) = (false, Vec::new()),
-            ["SAVEPOINT", ..] => self.savepoints.push(name.clone()),
-            ["RELEASE", ..] => {
-                self.savepoints.truncate(self.savepoints.iter().rposition(|open| open == name).unwrap_or(0))
+            ["SAVEPOINT", ..] => {
+                self.needs_begin |= !self.is_holding;
+                self.savepoints.push(name.into());
             }
+            ["RELEASE", ..] => self.savepoints.truncate(named),
             ["PRAGMA", "FOREIGN_KEYS", _, ..] | ["PRAGMA", _, ".", "FOREIGN_KEYS", _, ..] => {
                 self.setting = head.join(" ") + ";"
             }
@@ -116,7 +126,7 @@ mod tests {
             " -- don't;\n select 2;",
             " CREATE TEMP TRIGGER t AFTER INSERT ON a BEGIN select case 1 when 1 then 2 end; select 3; END;",
             " BEGIN TRANSACTION; insert into a values (1); rollback to b; select 1; COMMIT;",
-            " savepoint a; savepoint b; release b; select 'é'; release savepoint A;",
+            " begin; savepoint a; savepoint b; release b; select 'é'; release savepoint A; end;",
             " pragma foreign_keys;",
             " select 4 -- no semicolon",
         ];
@@ -127,7 +137,7 @@ mod tests {
             let mut splitter = Splitter::default();
             let mut found: Vec<_> =
                 requests.concat().split_inclusive('\n').flat_map(|line| splitter.push(line)).collect();
-            found.extend(splitter.finish().map(|rest| rest.trim_end().into()));
+            found.extend(splitter.finish().map(|rest| rest.trim_end_matches("\n;").into()));
             assert_eq!(found, requests);
             assert_eq!((splitter.push("; -- nothing\n"), splitter.finish()), (vec![], None));
         }
@@ -139,6 +149,6 @@ mod tests {
         let requests = splitter.push("pragma foreign_keys=off;select 1;begin;pragma main.foreign_keys(1);end;select 2");
         let off = "PRAGMA FOREIGN_KEYS = OFF;";
         assert_eq!(requests[1..], [format!("{off}select 1;"), format!("{off}begin;pragma main.foreign_keys(1);end;")]);
-        assert_eq!(splitter.finish().as_deref(), Some("PRAGMA MAIN . FOREIGN_KEYS ( 1 );select 2\n"));
+        assert_eq!(splitter.finish().as_deref(), Some("PRAGMA MAIN . FOREIGN_KEYS ( 1 );select 2\n;"));
     }
 }
