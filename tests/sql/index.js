@@ -49,6 +49,25 @@ app.get('/values', (c) => {
   return c.json(row.map((value) => (value instanceof ArrayBuffer ? [...new Uint8Array(value)] : `${typeof value} ${value}`)));
 });
 
+// Two tasks insert two rows each. The query says how each one is wrapped, how long it waits, and which one fails.
+app.post('/concurrent', async (c) => {
+  const wrappers = { transaction: (work) => db(c).transaction(work), savepoint: (work) => c.env.store.savepoint(work), plain: (work) => work() };
+  const task = (name) => {
+    const [wrapper, waits] = c.req.queries(name);
+    return wrappers[wrapper](async () => {
+      c.env.sql.exec('insert into scratch values (?)', name);
+      for (let count = 0; count < waits; count++) await null;
+      c.env.sql.exec('insert into scratch values (?)', name);
+      if (c.req.query('fails') === name) throw new Error('it fails');
+    });
+  };
+  c.env.sql.exec('create temp table scratch (name)');
+  await Promise.allSettled(['a', 'b'].map(task));
+  // This throws if a savepoint is still open.
+  c.env.schedule.cancel('POST /nothing');
+  return c.json(c.env.sql.exec("select group_concat(name, '' order by name) as names from scratch").one().names);
+});
+
 app.post('/run', (c) => c.json(db(c).run(sql`insert into users (name) values (${'ann'})`)));
 app.post('/blobs', (c) => {
   const { bytes, json, big } = db(c).insert(files).values({ bytes: new Uint8Array([0, 255]), json: ['é😀'], big: 2n ** 70n }).returning().get();
@@ -58,10 +77,11 @@ app.post('/blobs', (c) => {
 const stamp = (name, env) => env.sql.exec('select token from accounts where name = ?', name).toArray()[0]?.token;
 const sessions = (c) => new Sessions(c.req.raw, c.env, c.req.query('stamp') === 'no' ? {} : { stamp });
 app.post('/in/:name', (c) => {
-  const token = sessions(c).beginBearer(c.req.param('name'), DAY);
+  const token = sessions(c).beginBearer(c.req.param('name'), DAY, { account: c.req.query('account') });
   c.env.sql.exec('insert or ignore into accounts (name) values (?)', c.req.param('name'));
   return c.json(token);
 });
+app.post('/out', (c) => c.json(sessions(c).end()));
 app.get('/me', (c) => c.json(sessions(c).user ?? null));
 app.post('/sql', (c) => c.json(c.env.sql.exec(c.req.query('q')).toArray()));
 

@@ -123,6 +123,7 @@ export const isLocal = (/** @type {Request} */ request) => /^http:\/\/(localhost
 function digestOf(context, stamp) {
   if (stamp === undefined || stamp === null) return undefined;
   if (typeof stamp !== 'string') throw new TypeError(`the option stamp of Sessions must return a string, but has returned ${stamp.constructor?.name}`);
+  if (!stamp) throw new Error('an account has an empty stamp');
   return hex(context.secret(`session-stamp/${stamp}`)).slice(0, 32);
 }
 
@@ -138,6 +139,8 @@ export class Sessions {
   #name;
   #attributes;
   #stampOf;
+  /** The request's sessions whose account has another stamp now. A logout revokes them too, because the stamp can change back. */
+  #mismatched;
 
   /**
    * @param {Request} request
@@ -152,7 +155,9 @@ export class Sessions {
     /** @type {[id: string, session: Session][]} */
     const found = signed(request, context).map((id) => [id, /** @type {Session} */ (store.get(KEPT + id))]);
     const isSameAccount = (/** @type {Session} */ session) => !stampOf || (session.stamp !== undefined && session.stamp === stampOf(session.customer));
-    const live = found.filter(([, session]) => session && session.endsMs > context.timeMs && isSameAccount(session));
+    const unexpired = found.filter(([, session]) => session && session.endsMs > context.timeMs);
+    const live = unexpired.filter(([, session]) => isSameAccount(session));
+    this.#mismatched = unexpired.filter((entry) => !live.includes(entry));
     this.#current = [...live.filter(([, session]) => session.isBearer), ...live.filter(([, session]) => !session.isBearer)];
     const [id, session] = this.#current[0] ?? [];
     if (id && session && context.timeMs + session.livesMs - session.endsMs >= session.livesMs / EXTEND_FRACTION) used.set(context, id);
@@ -223,7 +228,7 @@ export class Sessions {
 
   /** @type {(isMeant: (session: Session) => boolean) => void} */
   #forget(isMeant) {
-    for (const [id, session] of this.#current) if (isMeant(session)) remove(this.#store, id, session.customer);
+    for (const [id, session] of [...this.#current, ...this.#mismatched]) if (isMeant(session)) remove(this.#store, id, session.customer);
     this.#current = this.#current.filter(([, session]) => !isMeant(session));
   }
 
@@ -259,8 +264,8 @@ function link(store, { id, account, stampOf }, usedKeys, hasRunSql) {
   // A login may read other accounts too, such as that of a team's owner.
   const isNamed = (/** @type {string} */ key) => ['/', ':'].some((before) => key.endsWith(before + session.customer));
   account ??= usedKeys.map(String).findLast((key) => isNamed(key) && isAccount(key)) ?? usedKeys.map(String).findLast(isAccount);
-  if (account === undefined && hasRunSql) {
-    throw new Error('this session could outlive its account; for an account in SQL, use `new Sessions(request, env, { stamp })`, and otherwise pass `{ account }` to begin');
+  if (hasRunSql && (account === undefined || store.get(account) === undefined)) {
+    throw new Error('this session could outlive its account; for an account in SQL, use `new Sessions(request, env, { stamp })`, and otherwise pass the key of a stored account to begin');
   }
   if (account === undefined) return;
   store.put(linkKey(account, session.customer), { customer: session.customer });

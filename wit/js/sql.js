@@ -136,7 +136,8 @@ export function endSavepoint({ sql }, { hasSql }, keeps) {
   }
 }
 
-/** Checks deferred constraints, and throws if one is violated. */
-export function commit(/** @type {Host} */ { sql }) {
+/** Throws if the writes can't be kept, for example because a deferred constraint is violated. */
+export function commit(/** @type {Host} */ { sql, whyNoCommit }) {
+  if (whyNoCommit) throw new Error(whyNoCommit);
   if (sql) converting(() => sql.commit());
 }

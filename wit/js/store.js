@@ -164,23 +164,33 @@ export class Store {
 
   /** @type {raftlet.Store['transactionSync']} */
   transactionSync(work) {
-    return this.savepoint(work);
+    /** @type {any} */
+    const done = this.savepoint(work);
+    if (!(done instanceof Promise)) return done;
+    // Other code can have written while it was waiting, and wouldn't learn that its writes are gone.
+    const fail = (/** @type {unknown} */ error) => {
+      this.#host.whyNoCommit = "a transaction with an async callback was rolled back, so the request can't succeed; to continue after a rollback, use a synchronous callback";
+      throw error;
+    };
+    return /** @type {any} */ (done.catch(fail));
   }
 
   /** @type {raftlet.Store['savepoint']} */
   savepoint(work) {
     const host = this.#host;
-    /** @type {[outer: Part | undefined, part: Part]} */
-    const [outer, part] = [host.part, { before: [], scheduled: [], outer: host.part }];
+    /** @type {Part} */
+    const part = { before: [], scheduled: [], outer: host.part };
     const keep = (/** @type {any} */ value) => {
-      host.part = outer;
+      const { outer } = part;
+      close(host, part);
       endSavepoint(host, part, true);
       if (outer) outer.before = outer.before.concat(part.before);
-      for (const request of part.scheduled) schedule(host, request);
+      for (const request of part.scheduled) schedule({ ...host, part: outer }, request);
       return value;
     };
     const undo = (/** @type {unknown} */ error) => {
-      host.part = outer;
+      close(host, part);
+      if (part.overlaps) host.whyNoCommit = 'a savepoint that overlaps another one was rolled back; await each before the next begins';
       endSavepoint(host, part, false);
       for (const [key, value] of part.before.reverse()) value ? host.store.set(key, value) : host.store.delete(key);
       throw error;
@@ -203,6 +213,18 @@ export class Store {
   #note(key) {
     const at = encodeKey(key);
     this.#host.part?.before.push([at, this.#host.store.get(at)]);
+  }
+}
+
+/**
+ * Removes a savepoint from the open ones. If later ones are still open, they are concurrent with it, and their writes are mixed.
+ * @type {(host: Host, part: Part) => void}
+ */
+function close(host, part) {
+  if (host.part === part) return void (host.part = part.outer);
+  for (let inner = host.part; inner; inner = inner.outer) {
+    inner.overlaps = part.overlaps = true;
+    if (inner.outer === part) return void (inner.outer = part.outer);
   }
 }
 

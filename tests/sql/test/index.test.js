@@ -41,6 +41,7 @@ test("Drizzle's blob columns work in all modes", async () => {
   assert.deepEqual(await json('POST /blobs'), ['00ff', ['é😀'], String(2n ** 70n), 'undefined']);
 });
 
+const run = (statement) => json(`POST /sql?q=${encodeURIComponent(statement)}`);
 const userOf = (token, query = '') => json(`GET /me${query}`, { authorization: `Bearer ${token}` });
 
 test('a session is valid exactly while its row exists', async () => {
@@ -55,7 +56,7 @@ test('a session is valid exactly while its row exists', async () => {
   const random = (count) => (seed = (seed * 48271) % 2147483647) % count;
   for (let step = 0; step < 40; step++) {
     const [name, [statement, ends] = []] = [['ann', 'bob'][random(2)], changes[random(6)]];
-    if (statement) assert.deepEqual(await json(`POST /sql?q=${encodeURIComponent(statement.replace('NAME', `'${name}'`))}`), []);
+    if (statement) assert.deepEqual(await run(statement.replace('NAME', `'${name}'`)), []);
     else sessions.set(await json(`POST /in/${name}`), name);
     for (const [token, user] of sessions) {
       if (ends && user === name) sessions.set(token, null);
@@ -65,7 +66,28 @@ test('a session is valid exactly while its row exists', async () => {
 });
 
 test('without the option stamp, a session for an account in SQL neither begins nor counts', async () => {
-  assert.equal((await call('POST /in/cy?stamp=no')).status, 500);
+  for (const query of ['', '&account=users/cy']) assert.equal((await call(`POST /in/cy?stamp=no${query}`)).status, 500);
   const token = await json('POST /in/cy');
   assert.deepEqual([await userOf(token), await userOf(token, '?stamp=no')], ['cy', null]);
+});
+
+test('an empty stamp is an error, and a logout counts while the stamp differs', async () => {
+  const setStamp = (stamp) => run(`replace into accounts (name, token) values ('di', '${stamp}')`);
+  await setStamp('');
+  assert.equal((await call('POST /in/di')).status, 500);
+  await setStamp('a');
+  const [kept, ended] = [await json('POST /in/di'), await json('POST /in/di')];
+  await setStamp('b');
+  await call('POST /out', { authorization: `Bearer ${ended}` });
+  await setStamp('a');
+  assert.deepEqual([await userOf(kept), await userOf(ended)], ['di', null]);
+});
+
+test('concurrent transactions keep all writes of those that succeed, or the request fails', async () => {
+  const cases = [['transaction', 'transaction', 1, 9], ['transaction', 'transaction', 9, 1], ['transaction', 'plain', 9, 1], ['savepoint', 'savepoint', 1, 9]];
+  for (const [a, b, waitsA, waitsB] of cases) {
+    const line = `POST /concurrent?a=${a}&a=${waitsA}&b=${b}&b=${waitsB}`;
+    assert.equal(await json(line), 'aabb', line);
+    for (const fails of b === 'plain' ? 'a' : 'ab') assert.equal((await call(`${line}&fails=${fails}`)).status, 500, line);
+  }
 });

@@ -23,7 +23,8 @@ pub trait SqlAccount: Serialize + DeserializeOwned {
     fn id(&self) -> Self::Id;
 
     /// Returns a value that no later account with the same ID will have, such as the password hash or a random token. A session
-    /// is valid only while it stays the same. The ID isn't enough, because SQLite reuses those of deleted rows.
+    /// is valid only while it stays the same. The ID isn't enough, because SQLite reuses those of deleted rows. An empty stamp
+    /// makes the request panic.
     fn stamp(&self) -> &str;
 }
 
@@ -44,6 +45,7 @@ impl<T: SqlAccount> Record for T {
     }
 
     fn stamp_for_session(&self) -> Option<&str> {
+        assert!(!self.stamp().is_empty(), "an account of the kind {} has an empty stamp", T::KIND);
         Some(self.stamp())
     }
 }
