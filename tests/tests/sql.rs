@@ -130,10 +130,12 @@ fn a_file_is_imported_whole_or_not_at_all_and_exported() {
         Connection::open(&exported).and_then(|file| file.execute_batch(change)).expect("it is valid");
         cluster.try_cli(&["sql", "import", &exported])
     };
-    let rejected = import_after(
-        "pragma writable_schema = on; update sqlite_schema set sql = replace(sql, '(reader)', '(reader collate own)')",
-    );
-    assert!(!rejected.status.success() && rejected.stderr.contains("needs an extension"), "{rejected:?}");
+    for (known, own) in [("(reader)", "(reader collate own)"), ("fts5", "vec0")] {
+        let rejected = import_after(&format!(
+            "pragma writable_schema = on; update sqlite_schema set sql = replace(sql, '{known}', '{own}')"
+        ));
+        assert!(!rejected.status.success() && rejected.stderr.contains("needs an extension"), "{rejected:?}");
+    }
     let warned = import_after("pragma foreign_keys = off; insert into loans values (9, 'ann', '')");
     assert!(warned.status.success() && warned.stderr.contains("\"loans\" has rows whose foreign key"), "{warned:?}");
     assert!(cluster.try_cli(&["data", "export"]).stderr.contains("use `raftlet sql export`"));
@@ -157,6 +159,26 @@ fn the_shell_reads_by_default_and_stops_a_script_at_its_first_error() {
     assert!(String::from_utf8_lossy(&stderr).contains("line 8: UNIQUE constraint failed: t.a"), "{stderr:?}");
     assert_eq!((&*csv(&cluster, "select count(*) n from t"), &*cluster.cli(&["sql", ".tables"])), ("n\n2", "t"));
 
+    // Each script leaves what it leaves in SQLite.
+    let directory = tempfile::tempdir().expect("it is created");
+    let native = || Connection::open(directory.path().join("native.db")).expect("it opens");
+    for script in [
+        "create table s (a); insert into s values (1), (2), (3), (4), (5), (6);",
+        "savepoint a; delete from s;",
+        "savepoint a; delete from s",
+        "savepoint a; delete from s; savepoint \"b\"; release b; rollback to a; release a;",
+        "savepoint a; delete from s; savepoint b; savepoint a; rollback to b; release c;",
+        "savepoint a; delete from s; rollback;",
+        "savepoint a; delete from s where a = 1; commit;",
+        "savepoint 'a b'; delete from s where a = 2; release [A B]",
+        "savepoint a; delete from s where a = 3; savepoint b; savepoint a; rollback to b; release a;",
+    ] {
+        drop((shell(&cluster, script), native().execute_batch(script)));
+        let expected: String =
+            native().query_one("select group_concat(a, '') from s", [], |row| row.get(0)).expect("a row");
+        assert_eq!(csv(&cluster, "select group_concat(a, '') a from s"), format!("a\n{expected}"), "{script}");
+    }
+
     let select = "select 9223372036854775807 i, 1.0 r, 'a,\"b' t, '' e, null n, x'00ff' b, -9e999 f";
     assert_eq!(csv(&cluster, select), "i,r,t,e,n,b,f\n9223372036854775807,1.0,\"a,\"\"b\",\"\",,x'00ff',-Inf");
     let row =
@@ -168,8 +190,8 @@ fn the_shell_reads_by_default_and_stops_a_script_at_its_first_error() {
     fails(&cluster, &["sql", endless], "higher --limit fuel_per_batch");
     fails(
         &cluster,
-        &["sql", "with n as (values (1), (2), (3), (4), (5), (6)) select zeroblob(1900000) from n, n m"],
-        "larger than 64 MiB",
+        &["sql", "with n as (values (1), (2), (3), (4), (5), (6)) select zeroblob(950000) from n, n m"],
+        "larger than 32 MiB",
     );
 
     cluster.cli(&["module", "deploy", "kv", "--at", "/kv"]);

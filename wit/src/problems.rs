@@ -141,7 +141,7 @@ problems! {
         "Send the body without that encoding.",
     StoreFull 507 "store-full" "The module's store is full"
         "The write would grow the module's store beyond its quota, `store_bytes_max`. Writes that don't grow the store still succeed."
-        "Delete data, or raise the [quota](../operations/tenants.md#set-quotas).",
+        "Delete data, or raise the [quota](../operations/tenants.md#set-quotas). In SQL, also [optimize full-text indexes](../services/sql.md#limits).",
     Founding 503 "founding" "The cluster is still bootstrapping"
         "Not all of the nodes in `--peers` have joined the new cluster yet."
         "Start the remaining nodes, and retry.",

@@ -18,7 +18,7 @@ use super::restore::reporter;
 /// `SQLITE_READONLY`
 const IS_WRITE: u32 = 8;
 /// The maximum size of a read's result in memory, where it stays until the operator has received it.
-const RESULT_BYTES_MAX: usize = 64 << 20;
+const RESULT_BYTES_MAX: usize = 32 << 20;
 
 fn memory_bytes(value: &Value) -> usize {
     size_of::<Value>()

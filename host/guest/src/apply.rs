@@ -23,7 +23,7 @@ use super::attempt::{Attempt, Job, Verdict};
 use super::component::{self, EntryPoint};
 use super::engine::TICK;
 use super::fault::{End, classify};
-use super::host::Backing;
+use super::host::{Backing, Quota};
 use super::module::Module;
 use super::optional::Exports;
 use super::sql;
@@ -143,23 +143,29 @@ impl Program for Module {
             parameters: Vec::new(),
             may_write,
         };
+        let mut quota = Quota { bytes_before: store.bytes(), ..Quota::default() };
         let call = match job {
             SqlJob::Migrate { baseline } => {
                 Call::Migrate { migrations: self.description().migrations.to_vec(), baseline }
             }
-            SqlJob::Write(statements) => execute(statements, true),
+            SqlJob::Write { statements, quota: bytes_max } => {
+                quota.bytes_max = bytes_max;
+                execute(statements, true)
+            }
             SqlJob::Read { statements, more_fuel } => {
                 limits.fuel_per_batch = limits.fuel_per_batch.saturating_add(more_fuel).min(u64::MAX / 8);
                 execute(statements, false)
             }
         };
         self.apply_entry_point().run_step((limits, settings), context, store, false, |store| {
+            store.data_mut().quota = quota;
             match sql::transaction(&mut store.as_context_mut(), &call) {
                 Err(error) if matches!(classify(&error), Ok(End::Failure(Failure::OutOfFuel))) => Ok(Err(format!(
                     "the statements need more than {} units of fuel; do less in one transaction, or deploy the module with a \
                      higher --limit fuel_per_batch",
                     limits.fuel_per_batch
                 ))),
+                Ok(Ok(_)) if store.data().check_quota().is_err() => Ok(Err(format!("the store would exceed its quota of {} bytes; raise store_bytes_max", quota.bytes_max))),
                 result => result.map(Ok),
             }
         })

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use wasmtime::component::{ComponentType, Lift};
 use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
 
-use raftlet_program::database::deletion_reserve;
 use raftlet_program::schedule::RESERVED;
 use raftlet_program::{CommandStore, KeyRange, Limits, ReadStore, Settings};
 
@@ -76,8 +75,8 @@ pub(super) struct Quota {
     pub bytes_max: u64,
     /// The store's size when the current command began.
     pub bytes_before: u64,
-    /// Whether all SQL statements of the current command that have changed rows were deletions. None if there was none.
-    pub only_deletes: Option<bool>,
+    /// Whether the current command's SQL statements have deleted rows, and written nothing else.
+    pub only_deletes: bool,
 }
 
 /// What is behind the `store` import.
@@ -151,7 +150,7 @@ impl HostState {
             return Ok(());
         }
         let bytes = store.bytes();
-        let reserve = if only_deletes == Some(true) { deletion_reserve(bytes_max) } else { 0 };
+        let reserve = if only_deletes { sql::deletion_reserve(bytes_max) } else { 0 };
         if bytes > bytes_max.saturating_add(reserve) && bytes > bytes_before { Err(Stop::Full) } else { Ok(()) }
     }
 
@@ -390,7 +389,7 @@ pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Re
         Backing::Command(store) if !is_over => {
             store.begin();
             if state.quota.bytes_max > 0 {
-                (state.quota.bytes_before, state.quota.only_deletes) = (store.bytes(), None);
+                (state.quota.bytes_before, state.quota.only_deletes) = (store.bytes(), false);
             }
         }
         Backing::Query(store) if !is_over => store.begin_query(position),

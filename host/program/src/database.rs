@@ -15,29 +15,10 @@ const HEADER_BYTES: usize = 100;
 pub enum SqlJob<'a> {
     /// Applies the module's pending migrations, and returns their names. Those up to the number `baseline` are only recorded.
     Migrate { baseline: Option<u64> },
-    /// An operator's statements, as one transaction.
-    Write(&'a str),
+    /// An operator's statements, as one transaction. `quota` is the store's, or 0.
+    Write { statements: &'a str, quota: u64 },
     /// Statements that may only read, with this much fuel beyond a batch's.
     Read { statements: &'a str, more_fuel: u64 },
-}
-
-/// How far a transaction that only deletes rows may exceed this quota. A full-text index records a deletion as a new entry, and
-/// frees the space later.
-pub fn deletion_reserve(quota: u64) -> u64 {
-    quota / 4 + (256 << 10)
-}
-
-/// Whether all statements that can write are `DELETE`s. It doesn't parse them, so a semicolon in a string or a comment usually
-/// makes it false.
-pub fn only_deletes(statements: &str) -> bool {
-    statements.split(';').all(|statement| {
-        let first_line =
-            statement.lines().map(str::trim_ascii).find(|line| !line.is_empty() && !line.starts_with("--"));
-        let keyword = first_line.and_then(|line| line.split_ascii_whitespace().next());
-        keyword.is_none_or(|keyword| {
-            ["delete", "select", "begin", "commit"].iter().any(|known| keyword.eq_ignore_ascii_case(known))
-        })
-    })
 }
 
 pub fn block_key(number: u32) -> [u8; 13] {
@@ -124,6 +105,9 @@ fn normalize(header: &mut [u8], length: u64) -> Result<u64, String> {
     let bytes = pages * page_bytes;
     let pages = u32::try_from(pages).ok().filter(|_| bytes <= length);
     let pages = pages.ok_or_else(|| format!("the file is truncated: it has {length} of {bytes} bytes"))?;
+    if header[18..20].iter().any(|version| *version > 2) {
+        return Err("the file has an unknown format version, such as that of a fork of SQLite".into());
+    }
     // 2 stands for WAL mode.
     header[18..20].iter_mut().filter(|version| **version == 2).for_each(|version| *version = 1);
     header[24..28].fill(0);

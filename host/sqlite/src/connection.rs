@@ -20,8 +20,10 @@ const BEGUN: &str = "_raftlet_begin";
 /// SQLite's default of 1,000 would overflow the stack.
 const EXPRESSION_DEPTH_MAX: c_int = 400;
 /// Returns a row if foreign keys are on, and one of them refers to this table.
-const ENFORCED_REFERENCES: &str = "SELECT 1 FROM pragma_foreign_keys, sqlite_schema AS s, pragma_foreign_key_list(s.name) AS k \
+const ENFORCED_REFERENCES: &str = "SELECT 1 FROM pragma_foreign_keys, sqlite_schema AS s, pragma_foreign_key_list(s.name, 'main') AS k \
                                    WHERE foreign_keys AND s.type = 'table' AND k.\"table\" = ? COLLATE NOCASE LIMIT 1";
+const TRIGGERS: &str =
+    "SELECT name, tbl_name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE";
 
 pub struct Connection {
     db: *mut sqlite3,
@@ -29,19 +31,24 @@ pub struct Connection {
     savepoints: Vec<String>,
     /// The error of a statement that has rolled back the whole transaction, such as `INSERT OR ROLLBACK`.
     aborted_by: Option<SqlError>,
-    /// Whether foreign keys have been turned off.
+    /// Whether a violation of a foreign key can have gone unnoticed.
     pub has_skipped_foreign_keys: bool,
     /// Whether `DROP TABLE` leaves the rows of other tables alone. Normally it runs their `ON DELETE` actions.
-    pub drops_without_cascade: bool,
+    drops_without_cascade: bool,
+    /// For each trigger that a migration has dropped together with its table, the names of both.
+    pub dropped_triggers: Vec<Value>,
+    /// How many rows were deleted. None once a statement of another kind may have written.
+    pub only_deleted: Option<u64>,
 }
 
-/// A statement that SQLite would reject or ignore inside a transaction, or one that changes the savepoints or drops a table.
+/// A statement that SQLite would reject or ignore inside a transaction, or one that the connection has to know of.
 enum Special {
     Begin,
     Commit,
     Rollback,
     ForeignKeys(bool),
     DropTable(String),
+    DeferForeignKeys,
     /// `begin`, `release` or `rollback`, and the name.
     Savepoint(String, String),
 }
@@ -75,6 +82,7 @@ unsafe extern "C" fn authorize(
                 let is_on = ["on", "true", "yes"].contains(&&*word) || word.parse().is_ok_and(|number: u32| number > 0);
                 SPECIAL.set(Some(Special::ForeignKeys(is_on)));
             }
+            "defer_foreign_keys" => SPECIAL.set(Some(Special::DeferForeignKeys)),
             name if FIXED_PRAGMAS.contains(&name) => return ffi::SQLITE_IGNORE,
             _ => {}
         },
@@ -105,6 +113,8 @@ impl Connection {
             aborted_by: None,
             has_skipped_foreign_keys: false,
             drops_without_cascade: false,
+            dropped_triggers: Vec::new(),
+            only_deleted: Some(0),
         };
         connection.configure(ffi::SQLITE_DBCONFIG_DEFENSIVE, true);
         vfs::opening(|| connection.run("PRAGMA journal_mode = memory; SELECT 1 FROM sqlite_schema LIMIT 0; BEGIN\0"))?;
@@ -115,6 +125,14 @@ impl Connection {
             ffi::sqlite3_db_release_memory(db);
         }
         Ok(connection)
+    }
+
+    /// Prevents silent damage by migrations that rebuild a table, which they do by copying and dropping it.
+    pub fn guard_rebuilds(&mut self) {
+        // Many files expect foreign keys to be off, which is SQLite's default. Those of drizzle-kit turn them on after the first table.
+        self.drops_without_cascade = true;
+        // Otherwise copying a "column" that the old table lacks would fill the new one with its name.
+        self.configure(ffi::SQLITE_DBCONFIG_DQS_DML, false);
     }
 
     fn configure(&self, option: c_int, is_on: bool) {
@@ -166,12 +184,14 @@ impl Connection {
         let is_over = |sql: &str| skip_blank(&sql[..sql.len() - 1]).is_empty();
         while !is_over(sql) {
             SPECIAL.set(None);
+            let is_delete = skip_blank(sql).get(..6).is_some_and(|keyword| keyword.eq_ignore_ascii_case("delete"));
             let Some(statement) = Statement::prepare(self.db, &mut sql, parameters)? else { break };
             let special = SPECIAL.take().filter(|_| !statement.is_explain());
             statement.bind(&mut positional)?;
             if is_over(sql) && positional.next().is_some() {
                 return Err(error(ffi::SQLITE_RANGE, "there are more parameters than placeholders"));
             }
+            self.only_deleted.take_if(|_| !is_delete && special.is_none() && !statement.is_read_only());
             rows = match special {
                 Some(Special::Savepoint(action, name)) => statement.run().inspect(|_| self.track(&action, name))?,
                 Some(Special::DropTable(name)) if self.drops_without_cascade => self.drop_table(statement, name)?,
@@ -179,12 +199,15 @@ impl Connection {
                 None | Some(Special::DropTable(_)) => self.read(statement)?,
                 Some(special) => self.emulate(&special).map(|()| Rows::default())?,
             };
+            self.only_deleted = self.only_deleted.map(|count| count + rows.changes);
         }
         Ok(rows)
     }
 
     fn drop_table(&mut self, statement: Statement<'_>, name: String) -> Result<Rows, SqlError> {
         let name = [Parameter { name: String::new(), value: Value::Text(name) }];
+        let triggers = self.execute(TRIGGERS, &name, false)?;
+        self.dropped_triggers.extend(triggers.values);
         if self.execute(ENFORCED_REFERENCES, &name, false)?.values.is_empty() {
             return statement.run();
         }
@@ -226,10 +249,15 @@ impl Connection {
 
     fn emulate(&mut self, special: &Special) -> Result<(), SqlError> {
         let refuse = |message| Err(error(SQLITE_ERROR, message));
-        let release = format!("RELEASE {BEGUN}; PRAGMA defer_foreign_keys = 0\0");
+        let release = format!("RELEASE {BEGUN}\0");
         match (special, self.has_begun()) {
             (Special::ForeignKeys(is_on), _) => {
                 self.enforce_foreign_keys(*is_on);
+                return Ok(());
+            }
+            // Preparing it has executed it. Turning it off forgets the violations so far.
+            (Special::DeferForeignKeys, _) => {
+                self.has_skipped_foreign_keys = true;
                 return Ok(());
             }
             (Special::Begin, false) => self.run(&format!("SAVEPOINT {BEGUN}\0")),
@@ -243,6 +271,10 @@ impl Connection {
             _ => refuse("cannot rollback - no transaction is active"),
         }?;
         self.track(if self.has_begun() { "release" } else { "begin" }, BEGUN.into());
+        // The end of a transaction resets this pragma. That also forgets violations, which may precede the BEGIN.
+        if !self.has_begun() && !self.has_deferred_violations() {
+            self.run("PRAGMA defer_foreign_keys = 0\0")?;
+        }
         Ok(())
     }
 

@@ -63,7 +63,9 @@ fn respond(connection: &mut Option<Connection>, call: Call) -> Response {
     match call {
         Call::Open => Ok(Rows::default()),
         Call::Execute { statements, parameters, may_write } => connection.execute(&statements, &parameters, may_write),
-        Call::Commit => connection.commit().map(|()| Rows::default()),
+        Call::Commit => {
+            connection.commit().map(|()| Rows { changes: connection.only_deleted.unwrap_or(0), ..Rows::default() })
+        }
         Call::Migrate { migrations, baseline } => migrations::apply(connection, &migrations, baseline),
     }
 }

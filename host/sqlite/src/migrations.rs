@@ -59,10 +59,9 @@ fn run(db: &mut Connection, sql: &str) -> Result<(), SqlError> {
         let why = format_args!("the statements after {:?} would run too; remove that section", marker.trim());
         return Err(error(SQLITE_ERROR, why));
     }
-    // A table is rebuilt by copying and dropping it. Many files expect foreign keys to be off, which is SQLite's default, and those
-    // of drizzle-kit turn them on again after the first table.
-    db.drops_without_cascade = true;
+    db.guard_rebuilds();
     db.execute(sql, &[], true)?;
+    check_triggers(db)?;
     // The last step of SQLite's procedure for rebuilding a table.
     if db.has_skipped_foreign_keys {
         let violations = db.execute("SELECT \"table\", parent FROM pragma_foreign_key_check LIMIT 1", &[], false)?;
@@ -74,6 +73,23 @@ fn run(db: &mut Connection, sql: &str) -> Result<(), SqlError> {
     db.commit()?;
     // A file's pragmas and temporary tables must not reach the next one, which another cluster applies in a later deployment.
     *db = Connection::open()?;
+    Ok(())
+}
+
+/// Fails if a table was rebuilt without one of its triggers.
+fn check_triggers(db: &mut Connection) -> Result<(), SqlError> {
+    const LOST: &str = "SELECT ?1, name FROM sqlite_schema WHERE type = 'table' AND name = ?2 COLLATE NOCASE \
+                        AND ?1 COLLATE NOCASE NOT IN (SELECT name FROM sqlite_schema WHERE type = 'trigger')";
+    for names in std::mem::take(&mut db.dropped_triggers).as_chunks::<2>().0 {
+        let lost = db.execute(LOST, &names.clone().map(|value| Parameter { name: String::new(), value }), false)?;
+        if let [Value::Text(trigger), Value::Text(table)] = &lost.values[..] {
+            let why = format_args!(
+                "it rebuilds the table {table} without its trigger {trigger}; create the trigger again at the end of the file, \
+                 or drop it before the table"
+            );
+            return Err(error(SQLITE_ERROR, why));
+        }
+    }
     Ok(())
 }
 

@@ -31,7 +31,8 @@ pub enum Call {
         parameters: Vec<Parameter>,
         may_write: bool,
     },
-    /// Checks deferred constraints, and writes the changed blocks.
+    /// Checks deferred constraints, and writes the changed blocks. If the request has done nothing but delete rows, `changes` in
+    /// the response is their number, and otherwise 0.
     Commit,
     /// Applies the migrations that the database lacks, and returns their names. Those up to the number `baseline` are only
     /// recorded.

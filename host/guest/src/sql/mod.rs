@@ -5,7 +5,6 @@ mod sandbox;
 
 use raftlet_machine::sql::wire::{Call, Response};
 use raftlet_machine::sql::{Column, Parameter, Rows, SqlError, Value};
-use raftlet_program::database::only_deletes;
 use wasmtime::component::{ComponentType, Lift, Linker, Lower};
 
 pub use self::sandbox::MODULE;
@@ -90,16 +89,24 @@ fn execute(
     if may_write { state.check_write() } else { state.backing.reader().map(drop) }?;
     let parameter = |WasmParameter { name, value }| Parameter { name, value: convert!(value, WasmValue => Value) };
     let parameters = parameters.into_iter().map(parameter).collect();
-    let is_deletion = state.quota.bytes_max > 0 && only_deletes(&statements);
-    let response = call(&mut caller, &Call::Execute { statements, parameters, may_write })?;
-    if response.as_ref().is_ok_and(|rows| rows.changes > 0) {
-        *caller.data_mut().quota.only_deletes.get_or_insert(true) &= is_deletion;
-    }
-    Ok((lowered(response),))
+    Ok((lowered(call(&mut caller, &Call::Execute { statements, parameters, may_write })?),))
 }
 
 fn commit(caller: &mut Caller<'_>) -> wasmtime::Result<Response> {
-    if caller.data().sql.has_uncommitted() { call(caller, &Call::Commit) } else { Ok(Ok(Rows::default())) }
+    if !caller.data().sql.has_uncommitted() {
+        return Ok(Ok(Rows::default()));
+    }
+    let response = call(caller, &Call::Commit)?;
+    if let Ok(rows) = &response {
+        caller.data_mut().quota.only_deletes = rows.changes > 0;
+    }
+    Ok(response)
+}
+
+/// How far a request that only deletes rows may exceed this quota. A full-text index records a deletion as a new entry, and frees
+/// the space later.
+pub(super) fn deletion_reserve(quota: u64) -> u64 {
+    quota / 4 + (256 << 10)
 }
 
 /// Makes one call for the host, and commits it if it succeeds.

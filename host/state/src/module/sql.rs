@@ -137,9 +137,9 @@ impl Mount {
     ) -> Result<Result<Change, String>, LocalFault> {
         let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
         let quota = self.module.active.activation.limits.store_bytes_max;
-        let excess = if database::only_deletes(statements) { database::deletion_reserve(quota) } else { 0 };
-        let written = self.sql_step(now, effects, excess, |store| {
-            let (rows, store) = run(&*program, SqlJob::Write(statements), &context, store)?;
+        // The job checks the quota itself, because deletions have a reserve.
+        let written = self.sql_step(now, effects, u64::MAX, |store| {
+            let (rows, store) = run(&*program, SqlJob::Write { statements, quota }, &context, store)?;
             if rows.as_ref().is_ok_and(|rows| rows.to_bytes().len() > RETURNED_BYTES_MAX) {
                 let why = format!("a write may return at most {RETURNED_BYTES_MAX} bytes; select the rows separately");
                 return Ok((Err(why), store));

@@ -12,6 +12,9 @@ use crate::overlay::Overlay;
 
 /// The fuel for the integrity check, per byte of the file.
 const CHECK_FUEL_PER_BYTE: u64 = 20_000;
+/// It first opens the virtual tables. SQLite's check skips those of an unknown kind, which can't even be dropped.
+const CHECK: &str = "SELECT count(*) FROM sqlite_schema AS s, pragma_table_xinfo(s.name) WHERE s.type = 'table'; \
+                     PRAGMA integrity_check(5)";
 /// SQLite's errors for something that the file's own program has added to it.
 const EXTENSION_ERRORS: [&str; 5] =
     ["no such collation", "no such function", "unknown function", "no such module", "no such tokenizer"];
@@ -46,8 +49,7 @@ pub(super) fn import(
 
 fn check_integrity(program: &dyn Program, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<()> {
     let more_fuel = database::file_bytes(&*store).saturating_mul(CHECK_FUEL_PER_BYTE);
-    let (found, store) =
-        run(program, SqlJob::Read { statements: "PRAGMA integrity_check(5)", more_fuel }, context, store)?;
+    let (found, store) = run(program, SqlJob::Read { statements: CHECK, more_fuel }, context, store)?;
     let checked = match found.map(|found| texts(&found).join("; ")) {
         Ok(found) if found == "ok" => Ok(()),
         Err(why) if EXTENSION_ERRORS.iter().any(|error| why.contains(error)) => Err(format!(

@@ -46,6 +46,11 @@ fn rebuilding_tables_keeps_the_rows_that_refer_to_them_whatever_the_pragmas_are(
 #[test]
 fn a_migration_deletes_only_what_it_asks_for() {
     for (file, expected) in [
+        ("create temp table b (id); drop table a", Err("it leaves a row in b")),
+        (
+            "pragma defer_foreign_keys = 1; insert into b values (2, 9); pragma defer_foreign_keys = 0",
+            Err("it leaves a row in b"),
+        ),
         ("drop table a", Err("it leaves a row in b whose foreign key has no match")),
         ("select 1;\n-- migrate:down\ndelete from a", Err("would run too")),
         ("select 1;\r\n-- +goose Down\r\ndelete from a", Err("would run too")),
@@ -76,4 +81,21 @@ fn a_migration_may_be_a_directory_and_files_that_undo_one_are_skipped() {
     let mut store = Store::new();
     assert_eq!(interpreter::migrate(&mut store, migrations_of(&Dir::new("", &outer))), Ok(()));
     assert_eq!(Sql::new(&store).query("select v from t", ()), Ok(vec![2]));
+}
+
+#[test]
+fn a_rebuild_neither_loses_a_trigger_nor_copies_a_missing_column() {
+    let trigger = "create trigger tell after insert on T begin select 1; end";
+    let rebuild =
+        "create table new (v, w); insert into new select \"v\", null from t; drop table t; alter table new rename to t";
+    for (file, why) in [
+        (rebuild.into(), Some("rebuilds the table t without its trigger tell")),
+        (format!("{rebuild}; {trigger}").replace("null", "\"w\""), Some("no such column: \"w\"")),
+        (format!("{rebuild}; {trigger}"), None),
+        (format!("drop trigger tell; {rebuild}"), None),
+        ("drop table t".into(), None),
+    ] {
+        let error = migrate(&mut Store::new(), &[&format!("create table t (v); {trigger}"), &file]).err();
+        assert!(why.map_or(error.is_none(), |why| error.iter().any(|error| error.contains(why))), "{file}: {error:?}");
+    }
 }

@@ -23,7 +23,7 @@ fn a_file_with_any_settings_is_imported_changed_and_exported() {
         let truncated = database::replace(&mut shelf.clone(), &[&file[..file.len() - 1]]);
         assert!(truncated.is_err_and(|why| why.contains("truncated")), "{settings}");
         database::replace(&mut shelf, &Vec::from_iter(file.chunks(1_000))).unwrap();
-        shelf.job(&SQL, SqlJob::Write(CHANGE)).unwrap();
+        shelf.job(&SQL, write(CHANGE)).unwrap();
         assert!(shelf.bytes() <= database::file_bytes(&shelf) * 11 / 10 + 5_000, "{settings}: blocks are left over");
 
         std::fs::write(&ours, [database::read(&shelf, 0, 3), database::read(&shelf, 3, u32::MAX)].concat()).unwrap();

@@ -37,6 +37,10 @@ fn results(replies: &BatchReplies) -> Vec<Value> {
     replies.iter().map(read).collect()
 }
 
+fn write(statements: &str) -> SqlJob<'_> {
+    SqlJob::Write { statements, quota: 0 }
+}
+
 fn shelf_of(store: Box<dyn CommandStore>) -> Shelf {
     let now = (store as Box<dyn std::any::Any>).downcast::<Shelf>().unwrap().now;
     Shelf { base: now.clone(), saved: now.clone(), now }
@@ -97,6 +101,7 @@ fn mistakes_get_an_error_and_change_nothing() {
         (json!("insert into parent values (2)\0; delete from parent"), "NUL character"),
         (json!("insert into child values (2)"), "FOREIGN KEY constraint failed"),
         (json!("begin; insert into child values (2); commit"), "FOREIGN KEY constraint failed"),
+        (json!("insert into child values (2); begin; rollback"), "FOREIGN KEY constraint failed"),
         (json!("begin; insert into parent values (2)"), "BEGIN has no COMMIT"),
         (json!("insert into parent values (2); insert or rollback into parent values (1)"), "UNIQUE constraint failed"),
         (json!("pragma journal_mode = off; insert into parent values (2), (1)"), "UNIQUE constraint failed"),
@@ -125,7 +130,7 @@ fn a_write_that_looks_like_a_read_is_rejected_in_a_query() {
 #[test]
 fn a_savepoint_ends_a_transaction_that_has_begun_inside_it() {
     let statements = "savepoint a; begin; create table t (v); rollback to a; begin; commit; release a; select 'done'";
-    assert_eq!(Shelf::default().job(&SQL, SqlJob::Write(statements)), Ok(vec!["done".into()]));
+    assert_eq!(Shelf::default().job(&SQL, write(statements)), Ok(vec!["done".into()]));
 }
 
 #[test]
@@ -161,11 +166,18 @@ fn a_full_store_can_be_emptied_in_any_order_despite_a_search_index() {
         };
         let filled = shelf.apply(&context, &Vec::from_iter((0..170).map(|_| statements("", json!([insert()])))));
         assert!(filled.contains(&Failure::StoreFull.to_string().into()) && shelf.bytes() <= quota);
-        let mixed = statements(
-            "",
-            json!(["delete from notes where rowid = 1", "insert into notes values (hex(randomblob(30000)))"]),
-        );
-        assert_eq!(shelf.apply(&context, &[mixed]), [Failure::StoreFull.to_string()]);
+        let delete = "delete from notes where rowid < 40 and rowid % 2";
+        for (list, succeeds) in [
+            (format!("/* ; */ {delete}; select changes()"), true),
+            (format!("pragma foreign_keys = on; begin; {delete}; end"), true),
+            (format!("begin; insert into notes values (hex(randomblob(9000))); commit; {delete}"), false),
+            (format!("{delete}; create table t as select randomblob(20000)"), false),
+        ] {
+            let by_handler = shelf.clone().apply(&context, &[statements("", json!([list]))]);
+            let by_operator =
+                shelf.clone().job(&SQL, SqlJob::Write { statements: &format!("{list}; select ''"), quota });
+            assert_eq!([by_handler[0].is_array(), by_operator.is_ok()], [succeeds; 2], "{list}");
+        }
 
         let mut rows = Vec::from_iter(1..=170);
         random.shuffle(&mut rows);
@@ -179,7 +191,8 @@ fn a_full_store_can_be_emptied_in_any_order_despite_a_search_index() {
             assert!(results[0].is_array() && results[1] == Failure::StoreFull.to_string(), "seed {seed}: {results:?}");
         }
         assert_eq!(shelf.run(json!(["select count(*) from notes"]))[0]["values"], json!([[0]]));
-        assert!(shelf.bytes() < quota, "seed {seed}: {}", shelf.bytes());
+        shelf.apply(&context, &[statements("", json!(["insert into notes (notes) values ('optimize')"]))]);
+        assert!(shelf.bytes() < quota / 3, "seed {seed}: {}", shelf.bytes());
     }
 }
 
@@ -228,7 +241,7 @@ fn a_module_declares_its_migrations_and_each_is_applied_once() {
         ("drop table _raftlet_migrations", Err("0001_books.sql failed: table books already exists")),
     ] {
         shelf = migrated.clone();
-        shelf.job(&library, SqlJob::Write(change)).unwrap();
+        shelf.job(&library, write(change)).unwrap();
         let found = shelf.job(&library, all);
         assert!(
             result.err().map_or(found.is_ok(), |why| found.as_ref().is_err_and(|found| found.contains(why))),
@@ -238,9 +251,7 @@ fn a_module_declares_its_migrations_and_each_is_applied_once() {
     shelf
         .job(
             &library,
-            SqlJob::Write(
-                "drop table search; drop trigger index_book; drop trigger unindex_book; drop trigger reindex_book",
-            ),
+            write("drop table search; drop trigger index_book; drop trigger unindex_book; drop trigger reindex_book"),
         )
         .unwrap();
     assert_eq!(shelf.job(&library, SqlJob::Migrate { baseline: Some(2) }), Ok(names[2..].to_vec()));
