@@ -228,7 +228,7 @@ impl Dev {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["cluster", "start", "--nodes=1", "--dir"]).arg(&self.data).args(self.ports.flags());
         command.stdin(Stdio::null());
-        if !ClusterDir::new(&self.data).record()?.is_some_and(|record| record.founded) {
+        if !self.is_bootstrapped()? {
             let (flags, stdin) = to_child(&self.founding)?;
             command.arg("--module").arg(module).args(flags).stdin(stdin);
         }
@@ -236,7 +236,10 @@ impl Dev {
         // SAFETY: between fork and exec, the closure only makes a system call.
         unsafe { command.pre_exec(|| end_with_parent(Signal::TERM)) };
         self.cluster = Some(command.spawn().context("cannot start the node")?);
-        while self.node().ask(Method::GET, "/_/modules", HeaderMap::new(), Vec::new()).await.is_err() {
+        // The admin API responds earlier than the module does.
+        while !self.is_bootstrapped()?
+            || self.node().ask(Method::GET, "/_/modules", HeaderMap::new(), Vec::new()).await.is_err()
+        {
             self.check_node()?;
             sleep(POLL_INTERVAL).await;
         }
@@ -249,6 +252,10 @@ impl Dev {
             }
         });
         Ok(())
+    }
+
+    fn is_bootstrapped(&self) -> anyhow::Result<bool> {
+        Ok(ClusterDir::new(&self.data).record()?.is_some_and(|record| record.founded))
     }
 
     /// Fails if the launcher has exited, which means that the node will not be restarted.

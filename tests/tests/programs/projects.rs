@@ -68,7 +68,11 @@ impl Project {
             let ended = self.dev.exited();
             assert!(ended.is_none(), "raftlet dev ended: {ended:?}\n{}", self.dev.stderr());
             let json = [("Content-Type", "application/json")];
-            self.client().request("POST", "/tasks", &json, TASK.as_bytes()).ok().filter(|answer| answer.status != 503)
+            let is_announced = self.dev.stdout().contains(" is running at ");
+            let response = self.client().request("POST", "/tasks", &json, TASK.as_bytes()).ok()?;
+            let is_bootstrapping = response.status == 503 && response.json()["type"] == "/_/problems/founding";
+            assert!(!(is_announced && is_bootstrapping), "the module was announced too early");
+            (response.status != 503).then_some(response)
         });
         assert!(added.status == 201 && added.json()["text"] == "write it down", "{added}\n{}", self.dev.stderr());
     }

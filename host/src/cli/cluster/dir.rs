@@ -128,7 +128,8 @@ impl ClusterDir {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if self.node(1).exists() {
+                // A launcher may have created both since the read.
+                if self.node(1).exists() && !path.exists() {
                     let (dir, name) = (self.dir.display(), path.display());
                     bail!("{dir} contains nodes but no {name}; restore that file, or use another --dir");
                 }
