@@ -26,6 +26,7 @@ pub fn programs() -> &'static Path {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("etcd");
         let built = Command::new(go)
             .env("GOFLAGS", GOFLAGS)
+            .env("GOGC", "400") // the compiler spends less time on garbage collection
             .arg("build")
             .arg("-o")
             .arg(&out)
