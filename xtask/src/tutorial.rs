@@ -127,8 +127,7 @@ impl Reader {
             // `exec` replaces the shell, so that a signal reaches the command.
             let server = shell.arg(format!("{before}\nexec {last}"));
             let server = if last.starts_with("raftlet") { server.envs(self.wasm_environment.clone()) } else { server };
-            self.left_running.push(server.spawn()?);
-            return wait_for_node();
+            return wait_for_node(self.left_running.push_mut(server.spawn()?)).with_context(|| last.to_owned());
         }
         // curl prints no final newline, so separate the outputs.
         let lines: Vec<&str> = commands.lines().collect();
@@ -213,8 +212,10 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         for child in &mut self.left_running {
-            // SIGTERM lets `raftlet dev` stop its node.
-            drop(Command::new("kill").arg(child.id().to_string()).status());
+            if matches!(child.try_wait(), Ok(None)) {
+                // SIGTERM lets `raftlet dev` stop its node.
+                drop(Command::new("kill").arg(child.id().to_string()).status());
+            }
             drop(child.wait());
         }
     }
@@ -245,9 +246,12 @@ fn buy(sh: &Shell) -> Result<()> {
     Ok(())
 }
 
-fn wait_for_node() -> Result<()> {
+fn wait_for_node(server: &mut Child) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
+        if let Some(status) = server.try_wait()? {
+            bail!("the command exited before the node was ready: {status}");
+        }
         // The module is compiled for minutes, and starting curl ten times a second would take a tenth of a core.
         let mut curl = Command::new("curl");
         curl.args(["-sf", "localhost:8080/_/ready"]).stdout(Stdio::null());
