@@ -101,21 +101,21 @@ pub fn render(setup: &Setup, scenarios: &[Scenario], results: &Results, rounds: 
 
 /// The headline figures. Several scenarios measure the same load, so this reports their median and range, not the best one.
 fn summary(text: &mut String, scenarios: &[Scenario], results: &Results) -> std::fmt::Result {
+    let summarized = || scenarios.iter().filter(|scenario| SUMMARIZED.contains(&scenario.name));
+    let rate_in = |scenario: &Scenario, line: &str| {
+        let number = scenario.runs.iter().position(|run| run.line == line && run.clients == 50)?;
+        Some(median(results.get(&(scenario.name, number))?, |m| m.ops_per_second))
+    };
     let rates = |line: &str| {
-        let mut rates = Vec::new();
-        for scenario in scenarios.iter().filter(|scenario| SUMMARIZED.contains(&scenario.name)) {
-            let number = scenario.runs.iter().position(|run| run.line == line && run.clients == 50);
-            let rounds = number.and_then(|number| results.get(&(scenario.name, number)));
-            rates.extend(rounds.map(|rounds| median(rounds, |m| m.ops_per_second)));
-        }
+        let mut rates: Vec<f64> = summarized().filter_map(|scenario| rate_in(scenario, line)).collect();
         rates.sort_by(f64::total_cmp);
         rates
     };
     text.push_str(
-        "\n### Summary\n\nWrites per second with 50 clients: the median and range of the scenarios below that compare this load with etcd.\n\n\
+        "\n### Summary\n\nWrites per second with 50 clients: the median and range of the scenarios below that compare this load with etcd.\n\
+         The last column is the median of the ratios within each scenario, because the machine's speed varies between them.\n\n\
          | System | Median | Range | Scenarios | Relative to etcd |\n|---|---|---|---|---|\n",
     );
-    let etcd = rates(ETCD);
     for line in [ETCD, GRPC, PLAIN_HTTP, RUST_CLIENT] {
         let rates = rates(line);
         let range = match rates[..] {
@@ -124,8 +124,10 @@ fn summary(text: &mut String, scenarios: &[Scenario], results: &Results) -> std:
             [lowest, .., highest] => format!("{} to {}", grouped(lowest), grouped(highest)),
         };
         let rate = median(&rates, |rate| *rate);
+        let ratios: Vec<f64> =
+            summarized().filter_map(|each| Some(rate_in(each, line)? / rate_in(each, ETCD)?)).collect();
         let ratio =
-            if etcd.is_empty() { "-".to_owned() } else { format!("{:.1}×", rate / median(&etcd, |rate| *rate)) };
+            if ratios.is_empty() { "-".to_owned() } else { format!("{:.1}×", median(&ratios, |ratio| *ratio)) };
         writeln!(text, "| {line} | {} | {range} | {} | {ratio} |", grouped(rate), rates.len())?;
     }
     Ok(())
@@ -323,6 +325,20 @@ mod tests {
             "by up to 50%",
         ] {
             assert!(text.contains(expected), "no {expected:?} in:\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_summary_ratios_are_independent_of_the_machine_speed_in_each_scenario() {
+        for fast in SUMMARIZED {
+            let text = rendered(&results(|scenario, run| {
+                let speed = if scenario.name == fast { 3_000.0 } else { 1_000.0 };
+                if run.line == ETCD { speed } else { 2.0 * speed }
+            }));
+            for system in [GRPC, PLAIN_HTTP, RUST_CLIENT] {
+                let row = text.lines().find(|row| row.starts_with(&format!("| {system} |"))).expect("a summary row");
+                assert!(row.ends_with("| 2.0× |"), "{fast}: {row}");
+            }
         }
     }
 
