@@ -10,7 +10,8 @@ use fastrand::Rng;
 use raftlet_tests::cluster::{CALM, Options};
 use raftlet_tests::entrances::{Call, Entrance};
 use raftlet_tests::http::Response;
-use raftlet_tests::{Cluster, paths, seed};
+use raftlet_tests::process::run;
+use raftlet_tests::{Cluster, paths, seed, wait};
 use serde_json::json;
 
 /// `{"sub":"ann","exp":4102444800}`, signed with HS256 and the secret `s3cret`.
@@ -129,6 +130,30 @@ impl Canaries {
             self.send(&Call::new(&format!("POST /etcd{path}"), &user).by(Some(operator)));
         }
     }
+
+    /// The admin operations that export a module's data or replicate a change to it.
+    fn admin(&mut self, module: &str) {
+        let token = self.cluster.token("tenant", "admin", module);
+        self.watch("the token of a tenant's operator", &token);
+        let [database, records, backup] = ["export.db", "export.ndjson", "export.snapshot"]
+            .map(|name| self.cluster.directory().join(name).display().to_string());
+        fs::write(&records, r#"{"key":"a","value":"b"}"#).expect("it is written");
+        for command in [
+            &["sql", "--write", "insert into books values (1, 'Emma', 'Jane Austen')"][..],
+            &["sql", "select * from books"],
+            &["sql", "export", &database],
+            &["sql", "import", &database],
+            &["data", "import", &records],
+            &["data", "export", &format!("{records}.copy")],
+            &["data", "delete", "a"],
+            &["snapshot", "save", &backup],
+            &["module", "restore", &backup],
+        ] {
+            let admin = self.cluster.admin_address(self.random.u64(1..=3), &token).to_string();
+            let done = run(&[command, &["--at", module, "--admin", &admin, "--token", &token]].concat(), wait::LONG);
+            assert!(done.status.success(), "{command:?}: {done:?}");
+        }
+    }
 }
 
 fn cookie(response: &Response) -> Option<&str> {
@@ -178,7 +203,8 @@ fn no_credential_is_in_any_file() {
     canaries.watch("a module's setting", &setting);
     let (members, setting) = (paths::guest("members"), format!("MAIL_TOKEN={setting}"));
     let members = members.to_str().expect("text");
-    let modules = [(members, "/shop"), (members, "/other"), ("etcd", "/etcd")];
+    let library = paths::guest("library").display().to_string();
+    let modules = [(members, "/shop"), (members, "/other"), ("etcd", "/etcd"), (&library, "/library")];
     for (module, at) in modules {
         let deploy =
             ["module", "deploy", module, "--at", at, "--public", "--set", "JWT_SECRET=s3cret", "--set", &setting];
@@ -188,6 +214,7 @@ fn no_credential_is_in_any_file() {
 
     canaries.sessions("/shop", &operator);
     canaries.etcd(&operator);
+    canaries.admin("/library");
     canaries.send(&Call::new("PUT /kv/control", &control).by(Some(&operator)));
 
     let Canaries { mut cluster, secrets, .. } = canaries;
