@@ -79,7 +79,7 @@ pub fn render(setup: &Setup, scenarios: &[Scenario], results: &Results, rounds: 
     writeln!(
         text,
         "- Interleaved rounds: {rounds}, unless a table says otherwise. Results are medians. Single measurements differed from their\n  \
-         median by up to {:.0}%, so compare figures only within a table.",
+         median by up to {:.0}%, so compare results only within a table.",
         spread(results) * 100.0
     )?;
     summary(&mut text, scenarios, results)?;
