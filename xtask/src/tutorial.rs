@@ -214,7 +214,8 @@ impl Drop for Reader {
         for child in &mut self.left_running {
             if matches!(child.try_wait(), Ok(None)) {
                 // SIGTERM lets `raftlet dev` stop its node.
-                drop(Command::new("kill").arg(child.id().to_string()).status());
+                // SAFETY: the call takes only integers. The child hasn't been reaped, so the ID is still its own.
+                unsafe { libc::kill(child.id().cast_signed(), libc::SIGTERM) };
             }
             drop(child.wait());
         }

@@ -56,9 +56,10 @@ impl Process {
         Ok(Process(command.spawn().with_context(|| format!("{command:?}"))?))
     }
 
-    /// Sends the signal with this name, unless the process has exited.
-    pub fn signal(&self, name: &str) {
-        drop(Command::new("kill").args([format!("-{name}"), self.0.id().to_string()]).status());
+    /// Sends the signal, unless the process has exited.
+    pub fn signal(&self, signal: libc::c_int) {
+        // SAFETY: the call takes only integers.
+        unsafe { libc::kill(self.0.id().cast_signed(), signal) };
     }
 
     /// The ID of the process or, for `raftlet cluster start`, those of the nodes that it has started.
@@ -94,8 +95,8 @@ fn memory_bytes(pid: u32, field: &str) -> u64 {
 impl Drop for Process {
     fn drop(&mut self) {
         // SIGTERM, so that `raftlet cluster start` stops its nodes too.
-        self.signal("TERM");
-        self.signal("CONT");
+        self.signal(libc::SIGTERM);
+        self.signal(libc::SIGCONT);
         let begun = Instant::now();
         while matches!(self.0.try_wait(), Ok(None)) {
             if begun.elapsed() > STOP_WITHIN {

@@ -27,7 +27,7 @@ pub fn run(sh: &Shell, programs: &Programs, is_quick: bool) -> Result<()> {
         let mut command = Command::new(&programs.raftlet);
         command.args(["bench", "--keys=100000", "--duration=1d"]).args(flags);
         command.args(cluster.urls.iter().map(|url| format!("--url={url}")));
-        Process::start(log_to(&mut command, &home.path().join(name))?).inspect(|client| client.signal("STOP"))
+        Process::start(log_to(&mut command, &home.path().join(name))?).inspect(|client| client.signal(libc::SIGSTOP))
     };
     let clients = [start("exactly-once.log", &["--exactly-once"])?, start("plain.log", &[])?];
     let mut rates = [Vec::new(), Vec::new()];
@@ -36,9 +36,9 @@ pub fn run(sh: &Shell, programs: &Programs, is_quick: bool) -> Result<()> {
     for round in 1..=rounds {
         for ((client, seconds), rates) in clients.iter().zip(turns).zip(&mut rates) {
             let (before, started) = (writes(sh, &cluster)?, Instant::now());
-            client.signal("CONT");
+            client.signal(libc::SIGCONT);
             sleep(Duration::from_secs(seconds));
-            client.signal("STOP");
+            client.signal(libc::SIGSTOP);
             let elapsed = started.elapsed();
             rates.push((writes(sh, &cluster)? - before) / elapsed.as_secs_f64());
         }
