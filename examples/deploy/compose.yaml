@@ -7,7 +7,7 @@
 #
 # --insecure turns off TLS and authentication. For production, remove it and read docs/operations/running.md.
 x-node: &node
-  image: raftlet:0.4.0
+  image: raftlet:0.5.0
   restart: unless-stopped
   read_only: true
   tmpfs: [/tmp]

@@ -67,7 +67,7 @@ spec:
             matchLabels: { app: raftlet }
       containers:
         - name: raftlet
-          image: raftlet:0.4.0
+          image: raftlet:0.5.0
           args:
             - node
             - start

@@ -39,6 +39,7 @@ op() { "$RAFTLET" "$@" --admin "127.0.0.1:$((PORT - 1000))"; }
 deploy() { for _ in $(seq 20); do op module deploy "$@" && return; sleep 1; done; return 1; }  # a busy machine may need several minutes to compile one
 on1() { curl -sS --fail-with-body "$@"; echo; }
 url=http://127.0.0.1:$PORT
+century=(--limit idempotency_window_ms=3153600000000)            # so that later builds can retry the requests
 json=(-H 'content-type: application/json')
 
 echo "=== the modules of authors: projects as this release makes them"
@@ -56,7 +57,12 @@ printf '\n[features]\n# The later version.\nsecond = []\n' >>people/Cargo.toml
 build people people1.wasm
 sed -i 's/^version = "0.1.0"/version = "0.2.0"/' people/Cargo.toml
 build people people2.wasm --features second
-for name in notes shop-js; do "$RAFTLET" module new --lang js $name; done
+"$RAFTLET" module new --sql books
+build books books1.wasm
+cp "$all/books.sql" books/migrations/0002_rebuild.sql
+build books books2.wasm
+"$RAFTLET" module new --lang js --sql notes
+"$RAFTLET" module new --lang js shop-js
 cp "$all/shop.js" shop-js/src/index.js
 for name in notes shop-js; do (cd $name && npm install --no-audit --no-fund --silent && npm run --silent build); done
 
@@ -173,10 +179,12 @@ certificate ca
 for name in named stranger; do certificate $name "${leaf[@]}" -CA certificates/ca.pem -CAkey certificates/ca.key; done
 certificate pinned "${leaf[@]}"
 op token create --name named --role read --path /shop --group apps --certificate-name named
+certificate issued "${leaf[@]}" -CA certificates/ca.pem -CAkey certificates/ca.key
+op token create --name issued --role read --path /team-a --certificate-name issued --certificate-issuer certificates/ca.pem
 op token create --name pinned --role read --path /team-a --certificate certificates/pinned.pem
 
 echo "=== shops in Rust and JavaScript: passwords, sessions and tasks. This comes after the rekey, which ends all sessions"
-deploy shop.wasm --at /shop --public
+deploy shop.wasm --at /shop --public "${century[@]}"
 deploy shop-js/dist/shop-js.wasm --at /shop-js --public --set PASSWORD_SECRET=for-ever
 post() { on1 "${json[@]}" -d "$2" "$url$1" "${@:3}"; }
 # Each request has an idempotency key and is sent twice: the log has a record of a request with a `before` hook, and a retry.
@@ -208,7 +216,29 @@ for shop in shop shop-js; do
     claim $shop                                                  # the worker keeps the third task
 done
 
-echo "=== a backup of one module, and a module that is restored from it"
+echo released-login-ann >login-key.token                         # its recorded response has a cookie, so it is encrypted
+
+echo "=== SQL: two migrations, and a database that is large enough for a snapshot part of its own"
+deploy books1.wasm --at /books "${century[@]}"
+for text in "read the manual" "write a service"; do post /books/tasks "{\"text\":\"$text\"}"; done
+on1 -X PUT $url/books/tasks/1/done
+deploy books2.wasm --at /books
+sql() { op sql --write --at "$@"; }
+sql /books "with recursive n(i) as (select 1 union all select i + 1 from n where i < 3000)
+    insert into comments select 1 + i % 2, i, printf('%.100c', 'x') from n; delete from comments where number between 1000 and 1499"
+
+echo "=== a client session: the first write is acknowledged, the second is in a snapshot, and a third follows in the log"
+session=$(curl -sS $url/_/status | python3 -c 'import json, sys
+status = json.load(sys.stdin); print("rlseq.%s.%d.5e55104" % (status["cluster_id"], status["commit_index"]))')
+in_session() { # SEQUENCE ACKNOWLEDGED
+    echo "$session.$1.$2" >"write-$1.token"
+    post /books/tasks "{\"text\":\"write $1\"}" -H "Idempotency-Key: $session.$1.$2" -H "Authorization: Bearer $(cat writer.token)"
+}
+in_session 1 1; in_session 2 2
+echo "$session.4.2" >write-4.token                               # for a later build to send
+
+echo "=== backups of single modules, and a module that is restored from one"
+op snapshot save "$here/database.snapshot" --at /books
 op snapshot save "$here/module.snapshot" --at /shop
 op module restore "$here/module.snapshot" --at /copy
 
@@ -224,6 +254,18 @@ echo "=== only in the log, which is read at each start: one entry at least of ev
 deploy notes/dist/notes.wasm --at /notes --host notes.example --public  # pieces, activation
 deploy "$guests/counter2.wasm" --at /late                        # steps of a migration
 op module remove --at /gone
+deploy people1.wasm --at /staff                                  # enough records for several steps of index maintenance
+python3 -c 'import json
+for n in range(1500): print(json.dumps({"email": f"{n:04}@example.com", "badge": n, "team": f"t{n % 500}", "name": f"A S{n % 700}"}))' >staff
+op data import staff --at /staff --table people
+op data delete 0001@example.com --at /staff --table people
+deploy people2.wasm --at /staff                                  # tracked writes, a rehearsal
+until curl -sS --fail $url/staff/surnames/S1; do sleep 0.2; done
+in_session 3 2
+op module restore "$here/database.snapshot" --at /library        # created from a backup
+sql /library "delete from tasks where id = 2"                    # its comments go too
+op sql export books.db --at /library
+deploy books2.wasm --at /archive; op sql import books.db --at /archive
 until op node demote 4; do sleep 1; done; op node promote 4      # membership; refused while node 2 is slow to answer
 op token create --name late --role write --path /late/ >late.token
 op schedule drop --at /people "$(op schedule list --json | python3 -c 'import json, sys
@@ -281,5 +323,5 @@ questions >"$here/nodes.txt"
 written='{"method":"GET","path":"/kv/upgraded"}\n?\n{"method":"GET","path":"/kv/module"}\n?'
 questions | sed -e '1,/^== queries$/{/^== queries$/!d}' -e '/^== backup$/,$d' -e "s#^== queries\$#&\n$written#" >"$here/upgraded.txt"
 mv "$here" "$all"; rm -f "$all/../../target/released/raftlet-$1"
-cd "$all" && BLESS=1 RAFTLET_BIN=$RAFTLET cargo test --workspace --test released -- --test-threads 1 as_before
+cd "$all" && BLESS=1 RAFTLET_BIN=$RAFTLET cargo test --workspace --test released -- --test-threads 1 recorded_responses
 ls -l "$1"

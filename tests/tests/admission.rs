@@ -180,14 +180,12 @@ fn a_write_that_the_last_release_applied_is_not_rejected_when_it_is_retried() {
     let put = |key: &str| {
         Call::new("POST /etcd/v3/kv/put", json!({ "key": "YQ==" })).with("idempotency-key", key).by(Some(&token))
     };
-    assert_eq!(send(&cluster, 1, &put("old")).status, 200);
+    let first = send(&cluster, 1, &put("old"));
+    assert_eq!(first.status, 200);
     cluster.terminate(1);
     cluster.set_program(1, &paths::raftlet());
     cluster.restart_all();
-    // The first request was logged with the token, and the retry is not.
-    assert_unverifiable(&send(&cluster, 1, &put("old")));
-    let first = send(&cluster, 1, &put("new"));
+    assert_eq!(send(&cluster, 1, &put("old")).body, first.body);
     cluster.cli(&["cluster", "upgrade"]);
-    assert_unverifiable(&send(&cluster, 1, &put("old")));
-    assert_eq!(send(&cluster, 1, &put("new")).body, first.body);
+    assert_eq!(send(&cluster, 1, &put("old")).body, first.body);
 }

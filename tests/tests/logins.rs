@@ -142,7 +142,6 @@ fn contains(path: &Path, text: &str) -> bool {
     }
 }
 
-/// It ignores the export `routing`, passes bearer tokens on, and omits no headers.
 #[test]
 fn sessions_and_hooks_work_on_the_last_release() {
     if !released::can_run() {

@@ -7,7 +7,7 @@ use xshell::{Shell, cmd};
 
 use crate::steps::Steps;
 use crate::tally::Tally;
-use crate::{api, guests, instructions, javascript, macs, references, sqlite, suite};
+use crate::{api, guests, instructions, javascript, macs, references, suite};
 
 /// The lints run while the tests are built. clippy's driver leaves out some of rustc's optimisations, which is why it builds
 /// tests only.
@@ -83,7 +83,7 @@ pub fn test(sh: &Shell, options: &Options) -> Result<bool> {
     steps.run("format", || Ok(cmd!(sh, "{cargo} fmt --all --check").run()?));
     steps.run("references", || references::check(&sh.current_dir()));
     if has_modules {
-        steps.run("embedded", || guests::check_embedded(sh, None).and(sqlite::check(sh)));
+        steps.run("embedded", || guests::check_embedded(sh, None));
     }
     print!("\n{steps}\n{tally}");
     Ok(steps.all_passed())

@@ -65,7 +65,7 @@ enum Command {
     Guests(guests::Options),
     /// Regenerate the SDK's bindings after a change to wit/wit/machine.wit
     Bindings,
-    /// Rebuild wit/sqlite/sqlite.wasm after a change to host/sqlite; needs clang-19 and wasi-libc
+    /// Build host/sqlite into target/sqlite-build, for a new feature level; needs clang-19 and wasi-libc
     Sqlite,
     /// Test the JavaScript example and build it into target/guests/todo-js.wasm
     Javascript,

@@ -1,14 +1,12 @@
-//! Builds `host/sqlite` into `wit/sqlite/sqlite.wasm`. The file is checked in, so only a change to it needs a C compiler for
-//! WebAssembly.
+//! Builds `host/sqlite` for WebAssembly, as a candidate for the next feature level. It never replaces a released build such as
+//! `wit/sqlite/sqlite.wasm`, whose bytes determine replicated results and fuel.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
 use crate::guests;
 use crate::toolchain::{TARGET, Toolchain};
 
-const MODULE: &str = "wit/sqlite/sqlite.wasm";
-const SIDECAR: &str = "wit/sqlite/sqlite.toml";
 const CLANG: &str = "clang-19";
 /// Where Debian's package `wasi-libc` has its headers and its library. SQLite takes only string and math functions from it.
 const LIBC: [&str; 2] = ["/usr/include/wasm32-wasi", "/usr/lib/wasm32-wasi"];
@@ -66,31 +64,7 @@ pub fn build(sh: &Shell) -> Result<()> {
     )
     .env("LIBSQLITE3_FLAGS", OPTIONS.join(" "))
     .run()?;
-    sh.write_file(MODULE, sh.read_binary_file(target_dir.join(TARGET).join("guest/raftlet_sqlite.wasm"))?)?;
-    let sidecar = format!(
-        "# About sqlite.wasm. Written by `cargo xtask sqlite`.\ncompilers = \"{}, clang {version}\"\n{}",
-        toolchain.identity,
-        digests(sh)?
-    );
-    sh.write_file(SIDECAR, sidecar)?;
-    println!("updated {MODULE}; commit it with {SIDECAR}");
+    let built = target_dir.join(TARGET).join("guest/raftlet_sqlite.wasm");
+    println!("built {} with {}, clang {version}", built.display(), toolchain.identity);
     Ok(())
-}
-
-/// Fails if the module or its sources have changed since it was built.
-pub fn check(sh: &Shell) -> Result<()> {
-    let is_current = sh.read_file(SIDECAR)?.ends_with(&digests(sh)?);
-    ensure!(is_current, "{MODULE} is out of date: run `cargo xtask sqlite`");
-    Ok(())
-}
-
-fn digests(sh: &Shell) -> Result<String> {
-    let mut files = sh.read_dir("host/sqlite/src")?;
-    files.extend(["wit/src/sql/types.rs", "wit/src/sql/wire.rs"].map(Into::into));
-    let mut sources = blake3::Hasher::new();
-    sources.update(OPTIONS.concat().as_bytes());
-    for file in files {
-        sources.update(&sh.read_binary_file(file)?);
-    }
-    Ok(format!("sources = \"{}\"\nblake3 = \"{}\"\n", sources.finalize(), blake3::hash(&sh.read_binary_file(MODULE)?)))
 }

@@ -1,7 +1,7 @@
 # docs/operations/kubernetes.md explains how to use this chart.
 
 # The image that `cargo xtask package` builds, in your registry.
-image: raftlet:0.4.0
+image: raftlet:0.5.0
 imagePullSecrets: []
 
 # The number of nodes. A later change doesn't change the Raft membership by itself.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The feature level of data that doesn't specify one.
 pub const FIRST_LEVEL: u32 = 1;
 /// The highest feature level that this binary supports. New clusters start at it.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = 5;
 
 /// The payload of [`Kind::Upgrade`](crate::Kind::Upgrade).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

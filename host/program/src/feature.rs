@@ -3,7 +3,7 @@
 //! The level is part of the replicated state. A binary works at every level up to its own, so an old node and a new one write the same
 //! formats and compute the same results until an operator runs `raftlet cluster upgrade`.
 
-/// A format or a replicated behaviour that older releases don't have. Level 2 came with 0.2.0, level 3 with 0.3.0, level 4 with 0.4.0.
+/// A format or a replicated behaviour that older releases don't have. Level N came with release 0.N.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
     /// Modules can have host names, and can be public.

@@ -14,10 +14,11 @@
 //! | `certificates` | `PATH NAME`: a GET over TLS with that client certificate | as there |
 //! | `backup` | the command about `backup.snapshot` | what it prints |
 //! | `restored` | as `clients`, to a node that was made of the backup | as there |
-//! | `module` | as `clients`, to a new cluster that has restored `module.snapshot` at `/moved` | as there |
+//! | `module` | as `clients`, to a new cluster that has restored `module.snapshot` at `/moved`, and `database.snapshot` at `/books` | as there |
 //!
 //! `TOKEN` names a line of the cluster's `.tokens` file, which is a token or a session cookie; `-` is an anonymous caller. `{NAME}` in a
-//! path stands for the value of such a line, for example a task's id.
+//! path stands for the value of such a line, for example a task's id. With `TOKEN+NAME`, that line is the request's idempotency key, and
+//! the response ends with the cookie that it sets.
 
 use std::fs;
 use std::path::{Path, PathBuf};

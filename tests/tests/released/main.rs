@@ -184,12 +184,15 @@ fn a_module_backup_returns_the_recorded_responses_in_a_new_cluster() {
         if expected.requests("module").is_empty() {
             continue;
         }
-        let backup = fs::read(directory.join("module.snapshot")).expect("the backup can be read");
         let mut nodes = Nodes::new(&cluster, &[1]);
         nodes.bootstrap(1, &paths::raftlet());
         nodes.wait_ready(1);
-        let restored = nodes.insist(1, "POST", "/_/modules/restore?at=/moved", "-", &backup);
-        assert!(restored.is_success(), "{restored}");
+        for (file, at) in [("module.snapshot", "/moved"), ("database.snapshot", "/books")] {
+            // The requests fail if one is missing that the release had.
+            let Ok(backup) = fs::read(directory.join(file)) else { continue };
+            let restored = nodes.insist(1, "POST", &format!("/_/modules/restore?at={at}"), "-", &backup);
+            assert!(restored.is_success(), "{restored}");
+        }
         compare(&nodes, &mut expected, "module");
         expected.finish();
     }

@@ -19,7 +19,7 @@ const STATUS_WITHIN: Duration = Duration::from_secs(2);
 
 pub struct Nodes {
     nodes: BTreeMap<u64, Node>,
-    /// Tokens, session cookies and ids of tasks, by name.
+    /// Tokens, session cookies, idempotency keys and ids of tasks, by name.
     tokens: BTreeMap<String, String>,
     directory: TempDir,
     /// The cache of compiled modules, which all tests of one release share.
@@ -155,7 +155,8 @@ impl Nodes {
         let fill = |path: String, (name, value): (&String, &String)| path.replace(&format!("{{{name}}}"), value);
         let path = self.tokens.iter().fold(path.to_owned(), fill);
         let answer = self.insist(id, method, &path, token, body.as_bytes());
-        format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body)).trim_end().to_owned()
+        let cookie = answer.header("set-cookie").filter(|_| token.contains('+')).unwrap_or_default();
+        format!("{} {} {cookie}", answer.status, String::from_utf8_lossy(&answer.body)).trim_end().to_owned()
     }
 
     /// Sends `PATH NAME` as a GET with the stored client certificate of that name, and gives what [`Nodes::send`] does.
@@ -189,7 +190,10 @@ impl Nodes {
     pub fn insist(&self, id: u64, method: &str, path: &str, token: &str, body: &[u8]) -> Response {
         static SENT: AtomicU64 = AtomicU64::new(0);
         // A command happens once, however often it is retried.
-        let key = format!("test-{}", SENT.fetch_add(1, Ordering::Relaxed));
+        let (token, key) = match token.split_once('+') {
+            Some((token, key)) => (token, self.tokens[key].clone()),
+            None => (token, format!("test-{}", SENT.fetch_add(1, Ordering::Relaxed))),
+        };
         let key = (method != "GET" && !path.starts_with("/_/")).then_some(&*key);
         wait::until(&format!("{method} {path} is answered"), START_WITHIN, || {
             self.request(id, method, path, token, key, body).filter(|answer| !matches!(answer.status, 503 | 504))
@@ -218,7 +222,9 @@ impl Nodes {
             false => ("Authorization", format!("Bearer {value}")),
         });
         let form = if path == "/_/batch" { "application/x-ndjson" } else { "application/json" };
-        let mut headers = vec![("Content-Type", form)];
+        // The stored keys were sent by curl. A request's fingerprint covers these headers, in this order.
+        let mut headers: Vec<_> = key.map(|_| ("Accept", "*/*")).into_iter().collect();
+        headers.push(("Content-Type", form));
         headers.extend(credential.as_ref().map(|(name, value)| (*name, &**value)));
         headers.extend(key.map(|key| ("Idempotency-Key", key)));
         client.request(method, path, &headers, body).ok()

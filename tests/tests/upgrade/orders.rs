@@ -253,11 +253,8 @@ impl<'a> Upgrade<'a> {
             let log = self.cluster.log(*id);
             let read = self.read.insert(*id, log.len()).unwrap_or(0);
             let new = log.get(read..).unwrap_or_default();
-            // The second wording is that of release 0.3.0.
-            let endings = [" was received and verified", " is here, whole and verified"];
-            let sources = new
-                .lines()
-                .filter_map(|line| endings.iter().find_map(|ending| line.strip_suffix(ending))?.rsplit(' ').next());
+            let sources =
+                new.lines().filter_map(|line| line.strip_suffix(" was received and verified")?.rsplit(' ').next());
             for from in sources.filter_map(|node| self.runs.get(&node.parse().ok()?)) {
                 *self.installed.entry((*from, *to)).or_default() += 1;
             }

@@ -31,6 +31,8 @@ impl Applied for Recorder {
         self.0.lock().unwrap().push((id.sequence, letters));
     }
 
+    fn changed(&self, _: raftlet_state::Deployed) {}
+
     fn term_began(&self, _: u64, _: &[BatchId]) {}
 
     fn withheld(&self, _: BatchId) {

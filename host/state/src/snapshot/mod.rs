@@ -65,7 +65,7 @@ pub use write::write_without_uploads;
 
 /// The newest file format version. A cluster writes the version of its feature level, so that older binaries reject the
 /// file. From version 2, the feature level follows the header.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 const MAGIC: &[u8; 8] = b"raftletS";
 const END: &[u8; 8] = b"Steltfar";
 /// The size of the trailer, which follows the last block.

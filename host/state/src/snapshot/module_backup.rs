@@ -73,6 +73,10 @@ pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u
             || exceeds(map, (KEY_BYTES_MAX, VALUE_BYTES_MAX))
             || exceeds(records, (64 << 10, REPLIES_BYTES_MAX + (1 << 20)))
     };
+    // Nodes of 0.4.0 can't read a later format.
+    if version > 4 {
+        check_level(level, version, "backups in this format are")?;
+    }
     if version > 3 || loaded.stores.iter().any(needs_level_4) {
         check_level(level, Feature::SealedResponses.level(), "backups in this format are")?;
     }
@@ -170,6 +174,7 @@ mod tests {
             [read(3, 3, 1 << 19), read(3, 3, 1 << 20), read(4, 4, 0), read(4, 3, 0)],
             [true, false, true, false]
         );
+        assert_eq!([read(5, 5, 0), read(4, 5, 0), read(5, 4, 0)], [true, true, false]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Exchanges database files with native SQLite.
+//! Exchanges database files with native SQLite, and pins the released build.
 
 use raftlet_program::database;
 use rusqlite::Connection;
@@ -9,6 +9,13 @@ const FILL: &str = "create table t (id integer primary key, v); create index by_
     insert into t with recursive n(i) as (select 1 union all select i + 1 from n where i < 100) select i, printf('%d é %.*c', i, i * 30, 'x') from n";
 const CHANGE: &str = "delete from t where id % 3 = 0; insert into t (v) values ('new')";
 const READ: &str = "select group_concat(id || v) from (select * from t order by v)";
+
+/// Its bytes determine results and fuel at feature level 4. It was built from commit `276121a` with rustc 1.95.0 and clang 19.1.7.
+#[test]
+fn the_sqlite_of_feature_level_4_never_changes() {
+    let released = "d2422fb68cae609f017472a2cb7190108d3b7b931b2490f731660c7d7dc7cb6c";
+    assert_eq!(blake3::hash(raftlet_guest::SQLITE).to_string(), released);
+}
 
 #[test]
 fn a_file_with_any_settings_is_imported_changed_and_exported() {
