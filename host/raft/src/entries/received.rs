@@ -1,14 +1,15 @@
 //! The leader's record of the forwarded batches that it has received.
 //!
 //! When a connection breaks, the follower can't know which batches arrived. It lists them on its next connection, and
-//! retries those that the leader reports as missing. So no batch is logged twice, and none has to wait for a timeout.
+//! retries those that the leader reports as missing. The record is bounded, so a batch whose record may have been evicted
+//! is never reported: its proposer waits until it is applied, the term ends, or the request times out.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
 use raftlet_entry::{BatchId, NodeId};
 
-/// A follower asks about at most this many of its latest batches.
+/// How many batches of each node the leader remembers. Retries count again.
 pub(crate) const SENT_MAX: usize = 1024;
 
 /// Identifies a forwarded batch: term, boot id and sequence number.
@@ -22,8 +23,21 @@ pub(crate) struct Received(Mutex<HashMap<NodeId, Inbox>>);
 struct Inbox {
     /// Batches from connections with a lower number are dropped, because the follower may have retried them.
     connection: u64,
-    /// The latest [`SENT_MAX`] batches in order of arrival, which covers all that the follower can ask about.
+    /// The latest [`SENT_MAX`] batches in order of arrival.
     taken: VecDeque<Sent>,
+    /// The highest term and sequence number that was evicted from `taken`, in each [`series`].
+    evicted: HashMap<Option<u64>, (u64, u64)>,
+}
+
+/// Client batches are numbered per boot of their node. Other entries each have a boot id of their own, so they form one series.
+fn series((_, boot, sequence): Sent) -> Option<u64> {
+    (sequence < BatchId::OTHERS).then_some(boot)
+}
+
+impl Inbox {
+    fn may_be_evicted(&self, sent @ (term, _, sequence): Sent) -> bool {
+        self.evicted.get(&series(sent)).is_some_and(|highest| (term, sequence) <= *highest)
+    }
 }
 
 impl Received {
@@ -34,15 +48,18 @@ impl Received {
         if connection < inbox.connection {
             return false;
         }
-        if inbox.taken.len() == SENT_MAX {
-            inbox.taken.pop_front();
+        if inbox.taken.len() == SENT_MAX
+            && let Some(oldest @ (term, _, sequence)) = inbox.taken.pop_front()
+        {
+            let highest = inbox.evicted.entry(series(oldest)).or_default();
+            *highest = (term, sequence).max(*highest);
         }
         inbox.taken.push_back((term, id.boot, id.sequence));
         true
     }
 
-    /// Returns the batches in `sent` that weren't received. From now on, earlier connections of this node are ignored,
-    /// so those batches never will be.
+    /// Returns the batches in `sent` that certainly weren't received. From now on, earlier connections of this node are
+    /// ignored, so those batches never will be.
     pub fn missing(&self, node: NodeId, connection: u64, sent: Vec<Sent>) -> Vec<Sent> {
         let mut inboxes = self.lock();
         let inbox = inboxes.entry(node).or_default();
@@ -51,7 +68,7 @@ impl Received {
         }
         inbox.connection = connection;
         let taken: HashSet<&Sent> = inbox.taken.iter().collect();
-        sent.into_iter().filter(|sent| !taken.contains(sent)).collect()
+        sent.into_iter().filter(|sent| !taken.contains(sent) && !inbox.may_be_evicted(*sent)).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Inbox>> {
@@ -79,5 +96,35 @@ mod tests {
         // A delayed request from an older connection.
         assert_eq!(received.missing(2, 4, vec![(5, 7, 2)]), []);
         assert!(received.take(3, 5, id(3, 2)), "another node's connections are its own");
+    }
+
+    /// The model is a record without a bound.
+    #[test]
+    fn a_received_batch_is_never_reported_as_missing() {
+        for seed in 0..20 {
+            let (mut random, received, mut all) = (fastrand::Rng::with_seed(seed), Received::default(), Vec::new());
+            let (mut term, mut boot, mut next) = (1, 1, 0);
+            for _ in 0..random.usize(..3 * SENT_MAX) {
+                let sent = match random.u16(..1_000) {
+                    0 => {
+                        term += 1;
+                        continue;
+                    }
+                    1 => {
+                        (boot, next) = (boot + 1, 0);
+                        continue;
+                    }
+                    2..50 => (term, random.u64(..), BatchId::OTHERS + next),
+                    // A retry after a rejection.
+                    50..700 if !all.is_empty() => all[random.usize(all.len().saturating_sub(50)..all.len())],
+                    _ => (term, boot, next),
+                };
+                next += 1;
+                assert!(received.take(1, sent.0, BatchId { node: 2, boot: sent.1, sequence: sent.2 }));
+                all.push(sent);
+            }
+            let lost = (term, boot, next);
+            assert_eq!(received.missing(2, 2, [all, vec![lost]].concat()), [lost], "seed {seed}");
+        }
     }
 }
