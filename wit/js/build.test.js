@@ -38,6 +38,14 @@ test('a module that is built for feature level 3 computes everything itself', (t
   assert.equal(importsCrypto(t, everything, '--feature-level', '3'), false);
 });
 
+test('a build is for production unless NODE_ENV says otherwise', (t) => {
+  const { cwd } = build(t, 'throw new Error(`built for ${process.env.NODE_ENV}`)', '1');
+  for (const [NODE_ENV, expected] of [[undefined, 'production'], ['test', 'production'], ['development', 'development']]) {
+    const { stderr } = spawnSync(process.execPath, [here('build.js')], { cwd, encoding: 'utf8', env: { ...process.env, NODE_ENV } });
+    assert.match(stderr, new RegExp(`built for ${expected}`));
+  }
+});
+
 test('random bytes at the top level fail the build', (t) => {
   const { status, stderr } = build(t, 'const key = crypto.getRandomValues(new Uint8Array(32))', 'key');
   assert.equal(status, 1);

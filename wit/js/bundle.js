@@ -15,6 +15,8 @@ import { readMigrations } from './sql-migrations.js';
 
 const CRYPTO = 'raftlet:machine/crypto@0.1.0';
 const SQL = 'raftlet:machine/sql@0.1.0';
+/** What `process.env.NODE_ENV` is replaced with. `raftlet dev` asks for a development build. */
+export const NODE_ENV = process.env.NODE_ENV === 'development' ? 'development' : 'production';
 const sdk = dirname(fileURLToPath(import.meta.url));
 
 /**
@@ -65,7 +67,7 @@ const contextOf = ({ name, version, main, level }, prelude) =>
     alias: { 'raftlet-app': resolve(main) },
     external: ['raftlet:*'],
     plugins: level === '3' ? [database] : [database, drizzleBuffer, hostCrypto],
-    define: { RAFTLET_PACKAGE: JSON.stringify({ name, version }), 'globalThis.RAFTLET_FEATURE_LEVEL': level },
+    define: { RAFTLET_PACKAGE: JSON.stringify({ name, version }), 'globalThis.RAFTLET_FEATURE_LEVEL': level, 'process.env.NODE_ENV': JSON.stringify(NODE_ENV) },
   });
 
 /**

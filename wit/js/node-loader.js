@@ -3,6 +3,7 @@ import { readFileSync, realpathSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import { fileURLToPath, pathToFileURL } from 'node:url';
 import { build } from 'esbuild';
+import { NODE_ENV } from './bundle.js';
 import { drizzleBuffer } from './drizzle-plugin.js';
 
 const sdk = dirname(fileURLToPath(import.meta.url));
@@ -40,6 +41,7 @@ export async function load(url, context, next) {
     sourcemap: 'inline',
     sourcesContent: false,
     logLevel: 'silent',
+    define: { 'process.env.NODE_ENV': JSON.stringify(NODE_ENV) },
     plugins: [sharedSdk, drizzleBuffer],
   });
   return { format: 'module', source: outputFiles[0].text, shortCircuit: true };
