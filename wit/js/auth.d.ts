@@ -83,6 +83,7 @@ export function checkPassword(find: FindHash, options?: { rehash?: boolean }): M
 /**
  * Returns the name of the user whose password is correct, in the handler of a route with the hook `checkPassword`.
  * Responds with status 401 for wrong credentials, and with 429 after 10 failed logins for an account in 15 minutes.
+ * A failed login counts even if the application replaces that response, or rolls back a savepoint.
  */
 export function loggedIn(request: Request, env: Env, find: FindHash, saveHash?: (name: string, hash: string, env: Env) => unknown): Promise<string>;
 

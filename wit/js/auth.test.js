@@ -51,6 +51,26 @@ test('wrong passwords are counted', async () => {
   assert.equal((await (await host.fetch('/all')).json()).length, 3, 'old counts are forgotten');
 });
 
+test('a failed login counts whatever the application does with the error', async () => {
+  const withOwnWrite = (handle) => (request, env) => {
+    env.store.put('own', 1);
+    return loggedIn(request, env, find).then((name) => new Response(name), handle);
+  };
+  const handlers = {
+    replaces: withOwnWrite(() => new Response('no', { status: 403 })),
+    throws: withOwnWrite(() => Promise.reject(new Error('another error'))),
+    redirects: (request, env) => env.store.savepoint(() => loggedIn(request, env, find)).then((name) => new Response(name), () => new Response(null, { status: 303 })),
+  };
+  for (const [how, handle] of Object.entries(handlers)) {
+    const fetch = (request, env) => (request.url.endsWith('/login') ? handle : machine.fetch)(request, env);
+    const host = new TestHost({ fetch }, {}, before);
+    await post(host, '/signup', { name: 'ann', password: 'correct horse' });
+    for (let n = 0; n < 10; n++) assert.ok(![200, 429].includes(await logIn(host, 'ann', 'wrong horse')), how);
+    assert.equal(await logIn(host, 'ann', 'correct horse'), 429, how);
+    assert.ok(!(await (await host.fetch('/all')).text()).includes('"own"'), `${how}: other writes are rolled back`);
+  }
+});
+
 test('what is no password is refused', async () => {
   const host = await withAnn();
   for (const [path, body] of [

@@ -3,6 +3,7 @@ import { constantTimeEqual, toHex, utf8 } from './bytes.js';
 import { forgetExpired, RateLimit } from './rate-limit.js';
 import { hashOf, matches, parse, SALT_BYTES, unmatchable } from './password-hash.js';
 import { Problem } from './problem.js';
+import { writeDespiteRollback } from './store.js';
 /**
  * @import * as auth from './auth.js'
  * @import { Context } from './index.js'
@@ -91,13 +92,13 @@ export async function loggedIn(request, env, find, saveHash) {
   // A wrong password that can't be counted must look the same as the right one, or guesses would be unlimited.
   const [bytes, bytesMax] = (env.context.setting('raftlet:room') ?? '0/Infinity').split('/').map(Number);
   if (counters.reduce((sum, counter) => sum + COUNT_BYTES + utf8(counter).length, bytes) > bytesMax) {
-    forgetExpired(env);
+    writeDespiteRollback(env.store, () => forgetExpired(env));
     throw new Problem(507, 'logins are disabled because the store is full', { 'raftlet-keep': '1' });
   }
   /** @type {(shown: unknown, hash: string) => boolean} */
   const proves = (shown, hash) => typeof shown === 'string' && constantTimeEqual(utf8(proofOf(name, hash, env.context)), utf8(shown));
   if (!hash || !(proves(proof, hash) || proves(newProof, hash))) {
-    for (const counter of counters) FAILED_LOGIN_LIMIT.count(env, counter);
+    for (const counter of counters) FAILED_LOGIN_LIMIT._countDespiteRollback(env, counter);
     throw new Problem(401, 'name or password is wrong', { 'raftlet-keep': '1' });
   }
   if (typeof newHash === 'string' && newHash !== hash && proves(newProof, newHash)) {

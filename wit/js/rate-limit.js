@@ -1,5 +1,6 @@
 // Rate limits, for example on failed logins. See `auth.d.ts`.
 import { Problem } from './problem.js';
+import { writeDespiteRollback } from './store.js';
 /**
  * @import * as auth from './auth.js'
  * @import { Env } from './index.js'
@@ -46,6 +47,18 @@ export class RateLimit {
     const { key, count } = this.#soFar(env, what);
     forgetExpired(env);
     env.store.put(key, count + 1);
+  }
+
+  /**
+   * Like `count`, but no rollback undoes it.
+   * @type {(env: Env, what: string) => void}
+   */
+  _countDespiteRollback(env, what) {
+    const { key, count } = this.#soFar(env, what);
+    writeDespiteRollback(env.store, () => {
+      forgetExpired(env);
+      env.store.put(key, count + 1);
+    });
   }
 
   /** @type {(env: Env, what: string) => { key: string, count: number }} */

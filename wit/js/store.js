@@ -22,6 +22,16 @@ const USED_KEYS_MAX = 64;
 
 const parse = (/** @type {Uint8Array} */ json) => JSON.parse(decoder.decode(json));
 
+/**
+ * Makes a write that no rollback undoes, whatever the application responds or throws. It must be idempotent, because it is repeated when
+ * the request ends.
+ * @type {(store: raftlet.Store, write: () => void) => void}
+ */
+export function writeDespiteRollback(store, write) {
+  write();
+  (/** @type {Store} */ (store)._kept ??= []).push(write);
+}
+
 /** Values by key, in the order of the keys. See `index.d.ts`. */
 export class Store {
   #host;
@@ -30,6 +40,11 @@ export class Store {
    * @type {string[]}
    */
   _usedKeys = [];
+  /**
+   * The writes to repeat when the request ends.
+   * @type {(() => void)[] | undefined}
+   */
+  _kept;
 
   /** @param {Host} host */
   constructor(host) {

@@ -106,7 +106,8 @@ impl Drop for RecursionGuard {
 }
 
 /// Extracts the account whose name and password the request has. The route needs the hook [`check_password`]. Rejects
-/// wrong credentials with status 401, and a locked account with 429.
+/// wrong credentials with status 401, and a locked account with 429. A failed login counts even if the handler or a
+/// middleware replaces that response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedIn<T>(pub T);
 
@@ -312,7 +313,8 @@ impl<S: Send + Sync, T: HasPassword> FromRequest<S> for LoggedIn<T> {
         // A wrong password that can't be counted must look the same as the right one, or guesses would be unlimited.
         let needed: usize = counters.iter().map(|counter| COUNT_BYTES + COUNT_BYTES_PER_BYTE * counter.len()).sum();
         if ctx.store_usage().is_some_and(|usage| usage.bytes + needed as u64 > usage.bytes_max) {
-            super::rate_limit::forget_expired(&mut store, &ctx).map_err(Problem::into_response)?;
+            let forget = move |store: &mut Store| super::rate_limit::forget_expired(store, &ctx);
+            super::enforced::keep(&mut store, forget).map_err(Problem::into_response)?;
             return Err(
                 ([(KEEP, "1")], Problem::new(507, "logins are disabled because the store is full")).into_response()
             );
@@ -320,8 +322,9 @@ impl<S: Send + Sync, T: HasPassword> FromRequest<S> for LoggedIn<T> {
         let is_proven =
             |account: &T| shown.is_some_and(|shown| crypto::constant_time_eq(&shown, &proof(&ctx, &name, account)));
         account.filter(is_proven).map(LoggedIn).ok_or_else(|| {
-            let counted =
-                counters.iter().try_for_each(|counter| T::FAILED_LOGIN_LIMIT.count(&mut store, &ctx, counter));
+            let counted = counters
+                .iter()
+                .try_for_each(|counter| T::FAILED_LOGIN_LIMIT.count_despite_rollback(&mut store, &ctx, counter));
             let problem = counted.err().unwrap_or_else(|| Problem::new(401, "name or password is wrong"));
             ([(KEEP, "1")], problem).into_response()
         })
@@ -381,6 +384,22 @@ mod tests {
             .before("/login", check_password::<Customer>)
             .route("/careless", post(sign_up))
             .route("/open", post(log_in))
+            .route("/replaced/login", post(log_in_bearer).layer(axum::middleware::from_fn(replace_response)))
+            .before("/replaced/login", check_password::<Customer>)
+    }
+
+    async fn log_in_bearer(mut sessions: Sessions, LoggedIn(account): LoggedIn<Customer>) -> impl IntoResponse {
+        sessions.begin_bearer(&account, HOUR)
+    }
+
+    /// Keeps only the status.
+    async fn replace_response(
+        mut store: Store,
+        request: axum::extract::Request,
+        next: axum::middleware::Next,
+    ) -> StatusCode {
+        store.set(b"own", b"1");
+        next.run(request).await.status()
     }
 
     crate::serve!(router);
@@ -420,6 +439,20 @@ mod tests {
         assert_eq!(log_in_as(&mut host, "ann", "correct horse"), 200);
         assert_eq!(log_in_as(&mut host, "ann", "wrong horse"), 401);
         assert_eq!(host.store().scan(&crate::guest::KeyRange::prefix(b"raftlet-counts"), 9, 999).len(), 2);
+    }
+
+    #[test]
+    fn no_guarantee_depends_on_the_response() {
+        let mut host = with_ann();
+        let log_in = |host: &mut TestHost<Service>, password| {
+            host.call("POST /replaced/login", json!({ "name": "ann", "password": password }))
+        };
+        assert_eq!([(); 4].map(|()| log_in(&mut host, "wrong horse").status()), [401, 401, 401, 429]);
+        assert_eq!(log_in(&mut host, "correct horse").status(), 429);
+        assert_eq!(host.store().get(b"own"), None, "other writes are rolled back");
+        host.advance(Duration::from_secs(60));
+        let reply = log_in(&mut host, "correct horse").0;
+        assert!(reply.headers.iter().any(|header| header.name == "cache-control" && header.value == b"no-store"));
     }
 
     #[test]

@@ -78,6 +78,16 @@ impl RateLimit {
         Ok(store.save(&Count { count: so_far.count + 1, ..so_far })?)
     }
 
+    /// Like [`RateLimit::count`], but no rollback undoes it.
+    pub(super) fn count_despite_rollback(&self, store: &mut Store, ctx: &Context, what: &str) -> Result<(), Problem> {
+        let (so_far, ctx) = (self.so_far(store, ctx, what)?, *ctx);
+        let counted = Count { count: so_far.count + 1, ..so_far };
+        super::enforced::keep(store, move |store| {
+            forget_expired(store, &ctx)?;
+            Ok(store.save(&counted)?)
+        })
+    }
+
     fn so_far(&self, store: &StoreView, ctx: &Context, what: &str) -> Result<Count, Problem> {
         let ends_ms = (ctx.time_ms / self.per_ms + 1) * self.per_ms;
         let what: String = what.chars().take(WHAT_CHARACTERS_MAX).collect();

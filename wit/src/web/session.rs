@@ -149,6 +149,7 @@ impl Sessions {
     pub fn begin_bearer<T: Record<Key: Serialize>>(&mut self, of: &T, lives: Duration) -> SessionToken {
         let id = self.insert(of, lives, true);
         let signature = signature(&self.context, BEARER, id);
+        super::enforced::forbid_caching();
         SessionToken(format!("{SESSION_TOKEN_PREFIX}{id:032x}{signature:032x}"))
     }
 
