@@ -31,7 +31,9 @@ use raftlet_group::{Group, Stored};
 use raftlet_guest::{Engine, Worker};
 use raftlet_http::{LAST_REQUEST, Server};
 use raftlet_metrics::Metrics;
+use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::Identity;
+use raftlet_state::ExitGuard;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -53,7 +55,7 @@ pub use starting::mark_for_rejoin;
 pub use status::CLOCK_AHEAD_MAX;
 
 /// Files that may be in a data directory before the node's first start. `cluster start` creates the first four.
-const EARLY_FILES: [&str; 6] = ["log", "log.old", "pid", "pid.new", LOST_AND_FOUND, seeds::INVITING];
+const EARLY_FILES: [&str; 6] = ["log", "log.old", "pid", "pid.new", LOST_AND_FOUND, Bootstrap::INVITING];
 /// Exists at the root of a new ext4 volume.
 pub const LOST_AND_FOUND: &str = "lost+found";
 /// The default code cache, in the data directory.
@@ -82,6 +84,7 @@ pub struct Node {
     group: Arc<Group>,
     /// Background tasks, aborted on drop.
     tasks: JoinSet<()>,
+    exit: ExitGuard,
 }
 
 impl Node {
@@ -114,11 +117,12 @@ impl Node {
 
         let metrics = Arc::new(Metrics::new());
         let mut stored = Stored::open(&config, identity.cluster.is_some(), &metrics).await?;
-        starting::make_startable(&config, identity, &mut stored, &clients).await?;
+        starting::make_startable(&config, identity, &mut stored, &clients, &peers).await?;
         let dropped = logs.dropped.clone();
         let process = Arc::new(Process { config, engine, metrics, started: Instant::now(), admin_address, dropped });
         let (config, metrics) = (process.config.clone(), process.metrics.clone());
-        let group = Group::start(config, Arc::new(process.engine.clone()), metrics, stored, identity, peers).await?;
+        let (group, exit) =
+            Group::start(config, Arc::new(process.engine.clone()), metrics, stored, identity, peers).await?;
         let group = Arc::new(group);
 
         let service = Arc::new(Service {
@@ -131,7 +135,6 @@ impl Node {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(service.clone().watch_readiness());
-        tasks.spawn(seeds::invite(group.clone(), process.config.dir.clone(), process.config.seeds.0.clone()));
         let limits = &process.config.settings.limits;
         let limits = HttpLimits { connections_max: descriptors::for_clients(limits.connections_max), ..limits.clone() };
         let allowed_hosts = limits.allowed_hosts.clone();
@@ -163,7 +166,7 @@ impl Node {
         let note = Listening { address, tls, boot_id, certificate, shown: Vec::new() };
         tasks.spawn(note.keep(process.config.dir.clone()));
         tracing::info!("node {} serves clients on {address}", process.config.id);
-        Ok(Node { server, admin, group, tasks })
+        Ok(Node { server, admin, group, tasks, exit })
     }
 
     /// Resolves with the reason when the node hits a fatal error.
@@ -173,7 +176,7 @@ impl Node {
 
     /// Transfers leadership, finishes in-flight requests, and stops. Acknowledged writes are already on disk.
     pub async fn shutdown(self) {
-        let Node { server, admin, group, tasks } = self;
+        let Node { server, admin, group, tasks, exit: _exit } = self;
         drop((admin, tasks));
         group.consensus.transfer_leadership().await;
         let mut server = pin!(server.shutdown(DRAIN));

@@ -71,6 +71,7 @@ struct Nobody;
 
 impl Applied for Nobody {
     fn applied(&self, _: BatchId, _: LogId, _: BatchReplies) {}
+    fn changed(&self, _: raftlet_state::Deployed) {}
     fn term_began(&self, _: u64, _: &[BatchId]) {}
     fn withheld(&self, _: BatchId) {}
     fn replaced(&self) {}

@@ -10,7 +10,20 @@ use crate::{Cluster, wait};
 impl Cluster {
     /// Runs a CLI command on node 1, as an operator of the whole cluster.
     pub fn try_cli(&self, command: &[&str]) -> Finished {
-        run(&[command, &["--dir", self.data(1).to_str().expect("a plain path")]].concat(), wait::LONG)
+        self.try_cli_on(1, command)
+    }
+
+    /// The same on this node.
+    pub fn try_cli_on(&self, id: u64, command: &[&str]) -> Finished {
+        run(&[command, &["--dir", self.data(id).to_str().expect("a plain path")]].concat(), wait::LONG)
+    }
+
+    /// Makes this node the leader.
+    #[track_caller]
+    pub fn transfer_leadership(&self, to: u64) {
+        wait::until(&format!("node {to} is the leader"), wait::LONG, || {
+            self.try_cli_on(to, &["node", "transfer-leadership", &to.to_string()]).status.success().then_some(())
+        });
     }
 
     /// The same for a command that must succeed. Returns its output.

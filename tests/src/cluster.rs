@@ -40,6 +40,8 @@ pub struct Cluster {
     // Dropped first, so that nobody writes into the directory when it goes.
     nodes: Vec<Node>,
     peers: Vec<(u64, SocketAddr)>,
+    /// Stay reserved, so that no other test's node listens where this cluster's still dial.
+    old_ports: Vec<Reserved>,
     network: Option<Network>,
     options: Options,
     directory: TempDir,
@@ -155,7 +157,7 @@ impl Cluster {
         let peers: Vec<(u64, SocketAddr)> = nodes.iter().map(|n| (n.id, n.peer.address())).collect();
         let network = options.proxied.then(|| Network::between(&peers).expect("ports for the links"));
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
-        Cluster { peers, network, nodes, options, directory, _slot: slot }
+        Cluster { peers, old_ports: Vec::new(), network, nodes, options, directory, _slot: slot }
     }
 
     pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
@@ -243,6 +245,22 @@ impl Cluster {
         let bootstrap = id == 1 && !self.node(id).started_before;
         let args = self.arguments(id, bootstrap);
         self.restart_as(id, &args);
+    }
+
+    /// Starts a member without `--id` and `--peers`, so that it uses its stored membership. Does not wait.
+    pub fn restart_without_peers(&mut self, id: u64) {
+        let mut args = self.arguments(id, false);
+        for flag in ["--id", "--peers"] {
+            let at = args.iter().position(|arg| arg == flag).expect("every node has it");
+            args.drain(at..at + 2);
+        }
+        self.restart_as(id, &args);
+    }
+
+    /// Gives a stopped node a new peer port, of which the other nodes' `--peers` know nothing.
+    pub fn move_peer_port(&mut self, id: u64) {
+        let old = std::mem::replace(&mut self.node_mut(id).peer, Reserved::any().expect("a free port"));
+        self.old_ports.push(old);
     }
 
     /// Sets a variable in the environment of the node's next start, and of that one only.

@@ -224,6 +224,9 @@ pub fn chosen(reaches: &[Reach]) -> Vec<&'static Failpoint> {
     ALL.iter().filter(|f| reaches.contains(&f.reach)).filter(wanted).collect()
 }
 
+/// The value of `FAILPOINTS` with which a new cluster starts at feature level 3.
+pub const LEVEL_3: &str = "bootstrap.level-3=return";
+
 /// The failpoints in the host's source: each one's name, and whether it can inject an I/O error.
 pub fn in_source() -> BTreeMap<String, bool> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in the workspace");

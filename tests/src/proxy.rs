@@ -106,6 +106,11 @@ impl Network {
         self.set_one_way(from, to, Flow::Held);
     }
 
+    /// Holds what `from` sends on the connections that it has dialled to `to`. Its responses on the others still pass.
+    pub fn hold_dialled(&self, from: u64, to: u64) {
+        self.link(from, to).state.send_modify(|state| state.forward = Flow::Held);
+    }
+
     /// Cuts all links between nodes of different groups.
     pub fn partition(&self, one: &[u64], other: &[u64]) {
         for &a in one {

@@ -121,7 +121,12 @@ impl Canaries {
             for value in [format!("Bearer {token}"), format!("Basic {basic}"), token.into()] {
                 assert_eq!(self.send(&put().with("authorization", value))[0].status, 200);
             }
-            self.send(&put().with("token", token));
+            for name in ["token", "if-match", "if-none-match", "accept"] {
+                self.send(&put().with(name, token));
+            }
+            for entrance in Entrance::ALL {
+                entrance.send(self.cluster.address(1), &put().with("idempotency-key", format!("{token}-1")));
+            }
         }
         let password = self.marker();
         self.watch("an etcd password", &password);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
 use raftlet_tests::keyed::insist_json;
-use raftlet_tests::{Cluster, paths, released, seed, wait};
+use raftlet_tests::{Cluster, failpoints, paths, released, seed, slots, wait};
 use serde_json::{Value, json};
 
 /// Writes a version of the module `users`, and returns its path.
@@ -258,15 +258,11 @@ fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
 
 #[test]
 fn the_upgrade_to_level_4_repairs_the_indexes() {
-    if !released::can_run() {
-        return;
-    }
-    let mut cluster = start(1, Options { program: Some(released::program()), ..Options::with_admin() });
+    let options = Options { module: Some(paths::guest("users")), ..Options::with_admin() };
+    let mut cluster = Cluster::prepare(1, options, Some(slots::take()));
+    cluster.set_variable(1, "FAILPOINTS", failpoints::LEVEL_3);
+    cluster.restart_all();
     post(&cluster, "/users", &json!([user(1), user(2)]));
-    assert!(cluster.terminate(1).success());
-    cluster.set_program(1, &paths::raftlet());
-    cluster.restart(1);
-    cluster.wait_ready(1);
     says(&deploy(&cluster, 1, &["--dry-run"]), &["below feature level 4"]);
     deploy(&cluster, 1, &[]);
     assert_eq!(get(&cluster, "/by/name/0").json()[0], 0, "release 0.3.0 would compute the same");

@@ -297,6 +297,13 @@ fn an_invitation_is_single_use_and_expires() {
         assert!(stranger.process().stderr().contains(why), "{why}: {}", stranger.process().stderr());
     }
     assert_eq!(members(&cluster, 1).len(), 2);
+    done(node(&cluster, 1, &["remove", "2"]));
+    let mut again = Newcomer::start(&cluster, "again", &token);
+    wait::until("it is rejected", PROGRESS_WITHIN, || {
+        assert_eq!(members(&cluster, 1).len(), 1, "the invitation has admitted a second node");
+        again.process().exited()
+    });
+    assert!(again.process().stderr().contains("was used by a node that has been removed"));
 }
 
 #[test]

@@ -62,7 +62,7 @@ problems! {
         "A write has a `Content-Range` header, and the module hasn't requested that header."
         "Send the complete body.",
     BadIdempotencyKey 400 "bad-idempotency-key" "Invalid Idempotency-Key"
-        "The `Idempotency-Key` header is malformed or repeated, or was sent for a whole batch."
+        "The `Idempotency-Key` header is malformed or repeated, contains a token, or was sent for a whole batch."
         "Use the [key format](http.md#idempotency-keys). In a batch, give each write its own key.",
     BadBatch 400 "bad-batch" "Invalid batch"
         "The batch is empty or malformed, or contains an invalid request. No request in it was executed."
@@ -100,8 +100,8 @@ problems! {
     NotDeployed 409 "not-deployed" "The module was not changed"
         "On the admin port: a deployment, rollback, restore or removal of a module failed."
         "Fix the cause in `detail`, and retry.",
-    NotChanged 409 "not-changed" "The change was not completed"
-        "On the admin port: a change to the members, tokens, scheduled requests, feature level or a module's data was rejected or didn't complete."
+    NotChanged 409 "not-changed" "The change was rejected"
+        "On the admin port: a change to the members, tokens, scheduled requests, feature level or a module's data was rejected."
         "Fix the cause in `detail`, and retry.",
     TooLarge 413 "too-large" "Request too large"
         "A request body, a batch, or a request in a batch exceeds a size limit."
@@ -143,7 +143,7 @@ problems! {
         "The write would grow the module's store beyond its quota, `store_bytes_max`. Writes that don't grow the store still succeed."
         "Delete data, or raise the [quota](../operations/tenants.md#set-quotas). In SQL, also [optimize full-text indexes](../services/sql.md#limits).",
     Founding 503 "founding" "The cluster is still bootstrapping"
-        "Not all of the nodes in `--peers` have joined the new cluster yet."
+        "Not all of the nodes in `--peers` or `--seeds` have joined the new cluster yet."
         "Start the remaining nodes, and retry.",
     NoActiveModule 503 "no-module" "No module is active"
         "The cluster has no active module yet."
@@ -232,6 +232,9 @@ problems! {
     NoData 404 "no-data" "No such table, record or key"
         "On the admin port: the module's store doesn't have what a request to `/_/data` names."
         "Check the name against `raftlet data list`.",
+    ChangeUnconfirmed 504 "change-unconfirmed" "Outcome unknown: the change is not confirmed"
+        "On the admin port: the node didn't learn the result of a change, or only some of its steps were applied. It may still take effect."
+        "Don't retry blindly: admin requests have no idempotency keys. [Check whether it was applied](../operations/troubleshooting.md#the-outcome-of-a-command-is-unknown) first.",
 }
 
 impl ProblemType {
@@ -249,8 +252,8 @@ impl ProblemType {
     /// document's `outcome` field.
     pub fn is_outcome_unknown(self) -> bool {
         use ProblemType::{
-            ClientSessionExpired, IdempotencyKeyUnverifiable, InDoubt, InvalidStatus, Replaced, ReplayBudget,
-            RepliesTooLarge, Timeout,
+            ChangeUnconfirmed, ClientSessionExpired, IdempotencyKeyUnverifiable, InDoubt, InvalidStatus, Replaced,
+            ReplayBudget, RepliesTooLarge, Timeout,
         };
         matches!(
             self,
@@ -262,6 +265,7 @@ impl ProblemType {
                 | InvalidStatus
                 | IdempotencyKeyUnverifiable
                 | ClientSessionExpired
+                | ChangeUnconfirmed
         )
     }
 }

@@ -49,8 +49,8 @@ const NO_PANIC: &str = "no code panics under this lock";
 
 /// The batcher's interface to consensus. `group/src/port.rs` implements it with `raft/src/entries/proposals.rs`.
 pub trait Propose: Send + Sync + 'static {
-    /// Resolves when the batch can certainly never be applied.
-    type Lost: Future<Output = ()> + Send;
+    /// Resolves when the batch can certainly never be applied, or with an error when this node won't learn its outcome.
+    type Lost: Future<Output = Result<(), Refusal>> + Send;
 
     /// Submits a serialized batch to the leader, waiting as long as there is none. `basis` is the log index of the
     /// oldest state on which one of its commands was prepared. An error means that the batch was not submitted.

@@ -54,13 +54,14 @@ impl MixedWindows {
 
 impl Slots {
     /// Wraps the batch's [`Propose::Lost`](super::Propose::Lost), and keeps the slots for at most `duration`.
-    pub async fn hold(mut self, duration: Duration, lost: impl Future<Output = ()>) {
+    pub async fn hold<T>(mut self, duration: Duration, lost: impl Future<Output = T>) -> T {
         let mut lost = pin!(lost);
-        let is_lost = timeout(duration, &mut lost).await.is_ok();
+        let resolved = timeout(duration, &mut lost).await;
         self.since = None;
         drop(self);
-        if !is_lost {
-            lost.await;
+        match resolved {
+            Ok(resolution) => resolution,
+            Err(_) => lost.await,
         }
     }
 }
@@ -80,7 +81,7 @@ mod tests {
     async fn a_slow_batch_holds_up_batches_that_share_a_module_only_briefly() {
         let (windows, duration) = (MixedWindows::default(), Duration::from_millis(200));
         let started = Instant::now();
-        tokio::spawn(windows.try_enter(&[1, 2].into()).ok().unwrap().hold(duration, std::future::pending()));
+        tokio::spawn(windows.try_enter(&[1, 2].into()).ok().unwrap().hold(duration, std::future::pending::<()>()));
         let mut freed = windows.try_enter(&[2, 3].into()).err().unwrap();
         let _other = windows.try_enter(&[3, 4].into()).ok().unwrap();
         freed.changed().await.unwrap();

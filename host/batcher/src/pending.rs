@@ -241,23 +241,4 @@ impl PendingBatches {
             }
         });
     }
-
-    /// Reports that a batch was applied, but its responses must not be sent because the state may have diverged.
-    pub fn withheld(&self, id: BatchId) {
-        if (id.node, id.boot) == (self.node, self.boot) {
-            self.refuse(id.sequence, &Refusal::InDoubt);
-        }
-    }
-
-    /// Reports that a snapshot has replaced the state, and fails all pending batches, any of which may be in it.
-    ///
-    /// The term rule (`raft/src/entries/proposed.rs`) requires this node to see every entry. So this must be called
-    /// before any entry after the snapshot is reported. Otherwise a batch in the snapshot would seem lost, and be
-    /// applied twice.
-    pub fn replaced(&self) {
-        let open: Vec<u64> = self.lock().pending.keys().copied().collect();
-        for sequence in open {
-            self.refuse(sequence, &Refusal::Replaced);
-        }
-    }
 }

@@ -238,8 +238,10 @@ async fn drive_to_completion<P: Propose>(
             Ok(Ok(lost)) => lost,
         };
         *proposed_at = Some(Instant::now());
-        if tokio::time::timeout_at(deadline, lost).await.is_err() {
-            return Refusal::Timeout { waited_ms: waited_ms() };
+        match tokio::time::timeout_at(deadline, lost).await {
+            Err(_) => return Refusal::Timeout { waited_ms: waited_ms() },
+            Ok(Err(unknown)) => return unknown,
+            Ok(Ok(())) => {}
         }
         if Instant::now() + RETRY_PAUSE >= deadline {
             return no_leader();

@@ -27,11 +27,11 @@ struct Port {
     leader: watch::Sender<bool>,
     taken: Mutex<Vec<(u64, Bytes)>>,
     /// Batches that were taken and not lost.
-    held: Mutex<HashMap<u64, oneshot::Sender<()>>>,
+    held: Mutex<HashMap<u64, oneshot::Sender<Result<(), Refusal>>>>,
 }
 
 impl Propose for Port {
-    type Lost = Pin<Box<dyn Future<Output = ()> + Send>>;
+    type Lost = Pin<Box<dyn Future<Output = Result<(), Refusal>> + Send>>;
 
     async fn propose(&self, sequence: u64, batch: Bytes, _: u64) -> Result<Self::Lost, Refusal> {
         self.leader.subscribe().wait_for(|there| *there).await.unwrap();
@@ -90,9 +90,13 @@ impl Bench {
 
     /// Makes it certain that the batch wasn't logged.
     fn lose(&self, sequence: u64) {
-        let lose = self.port.held.lock().unwrap().remove(&sequence).expect("it was taken");
+        self.resolve(sequence, Ok(()));
+    }
+
+    fn resolve(&self, sequence: u64, resolution: Result<(), Refusal>) {
+        let resolve = self.port.held.lock().unwrap().remove(&sequence).expect("it was taken");
         // Nobody may wait any more.
-        let _ = lose.send(());
+        let _ = resolve.send(resolution);
     }
 
     fn apply(&self, sequence: u64) {

@@ -432,12 +432,6 @@ impl NodeConfig {
                 ids.join(", ")
             )
         })?;
-        let mut owner_of = BTreeMap::new();
-        for (id, address) in &self.peers {
-            if let Some(other) = owner_of.insert(address, id) {
-                return Err(ConfigError(format!("--peers gives nodes {other} and {id} the same address {address}")));
-            }
-        }
         let listeners = [Some(self.listen), Some(self.peer_listen), self.admin_listen, self.metrics_listen];
         let mut fixed: Vec<_> = listeners.into_iter().flatten().filter(|a| a.port() != 0).collect();
         fixed.sort_unstable();
@@ -447,6 +441,22 @@ impl NodeConfig {
             )));
         }
         self.settings.validate()
+    }
+
+    /// Like [`NodeConfig::validate`], for `peers` that the user gave. Stored members may share an address, while one of
+    /// them replaces the other.
+    ///
+    /// # Errors
+    /// Names the conflicting settings and the remedy.
+    pub fn validate_input(&self) -> Result<(), ConfigError> {
+        let mut owner_of = BTreeMap::new();
+        for (id, address) in &self.peers {
+            if let Some(other) = owner_of.insert(address, id) {
+                return Err(ConfigError(format!("--peers gives nodes {other} and {id} the same address {address}")));
+            }
+        }
+        // Otherwise the ID and peers come from the data directory or the cluster, and are validated later.
+        if self.id > 0 && !self.peers.is_empty() { self.validate() } else { Ok(()) }
     }
 }
 

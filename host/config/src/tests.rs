@@ -13,7 +13,7 @@ struct Node {
 fn node(flags: &str) -> Result<NodeConfig, String> {
     let good = "--id=1 --dir=data --peers=1=127.0.0.1:9080,2=db.example:9081,3=[::1]:9082";
     let node = Node::try_parse_from(good.split(' ').chain(flags.split_whitespace())).map_err(|e| e.to_string())?;
-    node.config.validate().map_err(|e| e.to_string())?;
+    node.config.validate_input().and_then(|()| node.config.validate()).map_err(|e| e.to_string())?;
     Ok(node.config)
 }
 

@@ -54,6 +54,16 @@ pub fn read_checked<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<O
     serde_json::from_value(read.value).map(Some).map_err(|e| damaged(e.to_string()))
 }
 
+/// Deletes a file if it exists, and syncs the directory.
+pub fn remove_durably(dir: &Path, name: &str) -> io::Result<()> {
+    let path = dir.join(name);
+    match fs::remove_file(&path) {
+        Ok(()) => File::open(dir)?.sync_all(),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(e) => Err(io::Error::new(e.kind(), format!("can't remove {}: {e}", path.display()))),
+    }
+}
+
 /// Replaces a file atomically and durably: writes a temporary file, syncs it, renames it, and syncs the directory.
 /// After a crash, the file has either its old or its new contents.
 pub fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {

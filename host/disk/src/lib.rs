@@ -9,7 +9,7 @@ mod owner;
 mod scratch;
 mod space;
 
-pub use durable::{checked, create_durably, read_checked, temporary, write_checked, write_durably};
+pub use durable::{checked, create_durably, read_checked, remove_durably, temporary, write_checked, write_durably};
 #[cfg(target_os = "linux")]
 pub use owner::make_files_for_owner;
 pub use scratch::{FREE_BYTES, ScratchFile, truncate_gradually};

@@ -45,9 +45,12 @@ pub fn plan(
         secret::keep(&config.dir, &Keys::draw())?;
         identity.join(&config.dir, random())?;
     }
-    let Some(module) = Bootstrap::pending(&config.dir)? else { return Ok(None) };
+    // Release 0.4.0 removed the module from the plan before it invited the seeds.
+    let is_inviting = identity.cluster.is_some() && Bootstrap::invites_seeds(&config.dir);
+    let Some(module) = Bootstrap::pending(&config.dir)?.or(is_inviting.then(Default::default)) else { return Ok(None) };
     let cluster = identity.cluster.context("the data directory has a bootstrap plan but no cluster id")?;
-    let (engine, view) = (compiler.identity(LEVEL).to_owned(), view.clone());
+    let level = initial_level();
+    let (engine, view) = (compiler.identity(level).to_owned(), view.clone());
     let program = compiler.compile(&module, Limits::default().of_engine(&engine));
     // A restored cluster already has its modules, and its plan holds a placeholder that doesn't compile.
     let needs = program.map(|program| program.description().limits.clone()).unwrap_or_default();
@@ -60,8 +63,17 @@ pub fn plan(
     };
     let active = move || view.borrow().is_founded();
     let secret = compiler.seal(&draw_secret()).map_err(anyhow::Error::msg)?;
-    let level = Upgrade { level: LEVEL, engine: compiler.identity(LEVEL).into(), secret };
-    Ok(Some(Bootstrap::new(config.dir.clone(), module, &level, activation, active)))
+    let level = Upgrade { level, engine: compiler.identity(level).into(), secret };
+    Ok(Some(Bootstrap::new(config.dir.clone(), module, &config.seeds.0, &level, activation, active)))
+}
+
+/// Tests use a failpoint to get a cluster from before the last release.
+fn initial_level() -> u32 {
+    #[cfg(debug_assertions)]
+    if raftlet_disk::failpoint_hit!("bootstrap.level-3") {
+        return 3;
+    }
+    LEVEL
 }
 
 fn check_founding_settings(module: &[u8], settings: &Settings, compiler: &dyn Compiler) -> Result<(), String> {

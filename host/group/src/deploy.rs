@@ -1,7 +1,7 @@
 //! Deploys and removes modules in a running cluster. `restore.rs` restores them, and `upload.rs` logs their bytes.
 //!
 //! A deployment has three phases: the module's bytes are written to the log in chunks, every voter compiles them in the
-//! background, and a single entry then switches all nodes to the new module. This file only proposes entries. Their
+//! background, and a single entry then switches all nodes to the new module. `propose.rs` logs the entries. Their
 //! effect is decided deterministically in `state/src/module/deploy.rs`.
 
 use std::sync::Arc;
@@ -13,30 +13,23 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
+use super::propose::APPLY_TIMEOUT;
 use super::settings::{changed, check_size};
 use raftlet_entry::{BatchId, Kind};
 use raftlet_machine::limits::counter_floor;
 use raftlet_program::{ChangeError, Compiler, Credential, Declared, Description, Feature, Limits, Program, Settings};
+use raftlet_raft::Consensus;
 use raftlet_raft::clock::now_ms;
-use raftlet_raft::{Consensus, Proposed};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
     Activation, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange, Removal,
     Retained, ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
 };
 
-/// How long a proposal waits for a leader.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a deployment waits for a new cluster's first module.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of attempts to start or continue an upload. A leader change can lose a chunk.
 pub(super) const ATTEMPTS: u32 = 20;
 /// How long a deployment waits for all voters to compile the module. After that, a quorum is enough.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for a change to be applied, including the first step of its migration.
-pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a restore, which loads the whole backup.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(1_800);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Deployer {
@@ -174,7 +167,7 @@ impl Deployer {
     /// same configuration.
     ///
     /// # Errors
-    /// The deployment was rejected, or its outcome is unknown. The message says which.
+    /// The deployment was rejected, or its outcome is unknown.
     pub async fn deploy(&self, new: NewModule) -> Result<Option<Arc<Deployed>>, ChangeError> {
         self.founded().await?;
         let mut activation = self.activation(&new)?;
@@ -206,9 +199,9 @@ impl Deployer {
             let order = activation.to_rehearsed_order(reach.as_ref(), &rehearsal);
             return match self.change_at(id, Kind::ActivateModule, order, basis).await {
                 Ok(deployed) => Ok(Some(deployed)),
-                // This node may have received the change in a snapshot, which doesn't contain the entry's result.
-                Err(_) if self.is_active(&activation, reach.as_ref()) => Ok(None),
-                Err(why) if why.to_string() == REHEARSAL_OUTDATED => Err(ChangeError::Outdated),
+                Err(ChangeError::Rejected(why)) if why == REHEARSAL_OUTDATED => Err(ChangeError::Outdated),
+                // The entry may still be applied, and would need the tracked writes.
+                Err(unknown @ ChangeError::Unknown(_)) => Err(unknown),
                 Err(why) => {
                     if !rehearsal.is_empty() {
                         drop(self.track_writes(&activation.path, Duration::ZERO).await);
@@ -221,13 +214,6 @@ impl Deployer {
              so try again when the cluster is stable"
             .to_owned()
             .into())
-    }
-
-    pub(super) async fn founded(&self) -> Result<(), String> {
-        let mut view = self.view.clone();
-        let founded = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_founded())).await;
-        let starting = "the cluster is still starting; nothing has changed, so try again when it is ready";
-        founded.map_err(|_| starting)?.map(drop).map_err(|e| e.to_string())
     }
 
     /// Has the module check its settings, if they change.
@@ -284,7 +270,7 @@ impl Deployer {
     ///
     /// # Errors
     /// As for [`Deployer::deploy`].
-    pub async fn remove(&self, path: &str) -> Result<Arc<Deployed>, String> {
+    pub async fn remove(&self, path: &str) -> Result<Arc<Deployed>, ChangeError> {
         loop {
             let is_bounded = self.view.borrow().has(Feature::NumberBounds);
             if is_bounded {
@@ -295,14 +281,14 @@ impl Deployer {
             match self.change_at(self.new_id(), Kind::RemoveModule, removal.to_bytes(), basis).await {
                 // A restore may have raised the module's command number.
                 Err(ChangeError::Outdated) => {}
-                result => return result.map_err(|why| why.to_string()),
+                result => return result,
             }
         }
     }
 
     /// # Errors
     /// As [`Deployer::deploy`].
-    pub async fn change_tokens(&self, change: &TokenChange) -> Result<Arc<Deployed>, String> {
+    pub async fn change_tokens(&self, change: &TokenChange) -> Result<Arc<Deployed>, ChangeError> {
         self.change(self.new_id(), Kind::ChangeTokens, change.to_bytes()).await
     }
 
@@ -313,12 +299,8 @@ impl Deployer {
 
     /// # Errors
     /// As [`Deployer::deploy`].
-    pub async fn change_schedule(&self, change: &ScheduleChange) -> Result<Arc<Deployed>, String> {
+    pub async fn change_schedule(&self, change: &ScheduleChange) -> Result<Arc<Deployed>, ChangeError> {
         self.change(self.new_id(), Kind::ChangeSchedule, change.to_bytes()).await
-    }
-
-    pub(super) fn new_id(&self) -> BatchId {
-        self.consensus.proposals.new_id()
     }
 
     fn is_active(&self, wanted: &Activation, reach: Option<&Reach>) -> bool {
@@ -333,50 +315,6 @@ impl Deployer {
                 && active.settings == wanted.settings
                 && active.engine == wanted.engine
         })
-    }
-
-    pub(super) async fn propose(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Proposed, String> {
-        self.propose_at(id, kind, bytes, None).await
-    }
-
-    async fn propose_at(&self, id: BatchId, kind: Kind, bytes: Bytes, basis: Option<u64>) -> Result<Proposed, String> {
-        match timeout(PROPOSE_TIMEOUT, self.consensus.proposals.propose_at(id, kind, bytes, basis)).await {
-            Ok(proposed) => proposed.map_err(|_| "this node is shutting down; use another node".into()),
-            Err(_) => {
-                Err("no leader was found; nothing has changed. Run `raftlet cluster status` to check that a quorum of \
-                 nodes is up"
-                    .into())
-            }
-        }
-    }
-
-    /// Waits until `is_done` holds or `lost` resolves, and returns the state at that moment.
-    pub(super) async fn applied(
-        &self,
-        within: Duration,
-        lost: impl Future<Output = ()>,
-        is_done: impl Fn(&State) -> bool,
-    ) -> Result<Arc<State>, String> {
-        let mut view = self.view.clone();
-        let lost = async {
-            lost.await;
-            // Back off before the caller retries: during an election, proposals are rejected at once.
-            sleep(POLL_INTERVAL).await;
-        };
-        let known = async {
-            tokio::select! {
-                state = view.wait_for(|state| is_done(state)) => state.ok().map(|state| state.clone()),
-                () = lost => Some(self.view.borrow().clone()),
-            }
-        };
-        match timeout(within, known).await {
-            Ok(Some(state)) => Ok(state),
-            _ => Err(
-                "timed out waiting for the change to be applied, but it may still take effect; check the result (for \
-                 a module, with `raftlet module list`) before you retry"
-                    .into(),
-            ),
-        }
     }
 
     /// Waits until all reachable voters have compiled the module. With `by_all`, every voter must compile it; otherwise
@@ -402,42 +340,6 @@ impl Deployer {
                 return Err(format!("{why}; nothing has changed. Check these nodes and their logs, and try again"));
             }
             sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Proposes an operator's change, again if it is lost, until it is applied. Returns its result.
-    pub(super) async fn change(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Arc<Deployed>, String> {
-        self.change_at(id, kind, bytes, None).await.map_err(|why| why.to_string())
-    }
-
-    /// Like [`Deployer::change`], but fails if the affected module has changed since `basis`.
-    pub(super) async fn change_at(
-        &self,
-        id: BatchId,
-        kind: Kind,
-        bytes: Bytes,
-        basis: Option<u64>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
-        loop {
-            let checked = |basis| {
-                let state = self.view.borrow();
-                if state.is_outdated(basis, kind, &bytes) {
-                    Err(ChangeError::Outdated)
-                } else {
-                    Ok(state.applied_index())
-                }
-            };
-            let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
-            let ours = |state: &State| state.deployed.iter().any(|deployed| deployed.id == id);
-            let loads = matches!(kind, Kind::RestoreModule | Kind::CreateFromBackup);
-            let within = if loads { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
-            let state = self.applied(within, proposed, ours).await?;
-            if let Some(deployed) = state.deployed.iter().find(|deployed| deployed.id == id) {
-                return match &deployed.result {
-                    Ok(_) => Ok(deployed.clone()),
-                    Err(why) => Err(why.clone().into()),
-                };
-            }
         }
     }
 

@@ -29,8 +29,8 @@ use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, StateSumma
 use raftlet_state::health::Health;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{
-    Applied, ApplyControl, ApplyFault, Backlog, Gate, Queries, State, StateHandles, StateMachine, Subscribers, Uploads,
-    View,
+    Applied, ApplyControl, ApplyFault, Backlog, Deployed, ExitGuard, Gate, Queries, State, StateHandles, StateMachine,
+    Subscribers, Uploads, View,
 };
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -52,6 +52,7 @@ mod deploy;
 mod dry_run;
 mod migrations;
 mod port;
+mod propose;
 mod rehearsal;
 mod restore;
 mod settings;
@@ -125,7 +126,8 @@ impl Stored {
 }
 
 impl Group {
-    /// Starts the group. `peers` is the listener for connections from other nodes.
+    /// Starts the group. `peers` is the listener for connections from other nodes. The guard must be dropped before
+    /// the process exits.
     pub fn start(
         config: NodeConfig,
         compiler: Arc<dyn Compiler>,
@@ -133,7 +135,7 @@ impl Group {
         stored: Stored,
         identity: Identity,
         peers: TcpListener,
-    ) -> BoxFuture<'static, anyhow::Result<Group>> {
+    ) -> BoxFuture<'static, anyhow::Result<(Group, ExitGuard)>> {
         // Boxing makes the compiler generate the future's code in this crate instead of the caller's.
         Box::pin(Group::begin(config, compiler, metrics, stored, identity, peers))
     }
@@ -145,11 +147,12 @@ impl Group {
         stored: Stored,
         mut identity: Identity,
         peers: TcpListener,
-    ) -> anyhow::Result<Group> {
+    ) -> anyhow::Result<(Group, ExitGuard)> {
         let Stored { log, snapshots } = stored;
         let compiler: Arc<dyn Compiler> = Arc::new(Sealing { compiler, dir: config.dir.clone() });
         let log_growth = log.metrics().growth.clone();
         let gate = Gate::open(&config.dir, &config.skip, quarantine::read(&config.dir)?)?;
+        let exit = ExitGuard(gate.clone());
         let space = Space::start(&config.dir, config.settings.disk.clone(), log_growth.clone())?;
         let asked = space.clone();
         snapshots.set_space_check(Box::new(move |bytes, makes_room| asked.check_room(bytes, makes_room)));
@@ -242,7 +245,7 @@ impl Group {
         let marking = tokio::spawn(mark(log.clone(), view.clone()));
         let tasks =
             [catching_up, remembering, migrating, ticking, polling, marking, freeing].map(|task| task.abort_handle());
-        Ok(Group {
+        let group = Group {
             config,
             consensus,
             batcher,
@@ -256,7 +259,8 @@ impl Group {
             apply_fault,
             needed,
             tasks,
-        })
+        };
+        Ok((group, exit))
     }
 
     /// Resolves with the reason when the group has a fatal fault. The node must then exit.
@@ -341,16 +345,20 @@ impl Applied for ApplyListener {
         self.pending.applied(id, log_id, replies);
     }
 
+    fn changed(&self, result: Deployed) {
+        self.in_flight.changed(result);
+    }
+
     fn term_began(&self, term: u64, unfinished: &[BatchId]) {
         self.in_flight.term_began(term, unfinished);
     }
 
     fn withheld(&self, id: BatchId) {
-        self.pending.withheld(id);
+        self.in_flight.withheld(id);
     }
 
     fn replaced(&self) {
-        self.pending.replaced();
+        self.in_flight.replaced();
     }
 }
 
@@ -419,7 +427,7 @@ async fn catch_up(port: &Port, contact: &Contact, committed: u64) -> u64 {
             if port.gate.health().poison.is_some() {
                 return 0;
             }
-            if contact.absence().is_some() && is_there(&port.view.borrow(), committed) {
+            if committed > 0 && contact.absence().is_some() && is_there(&port.view.borrow(), committed) {
                 return committed;
             }
             tokio::time::sleep(CATCH_UP_RETRY).await;

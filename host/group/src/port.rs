@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, Either};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Either, Map};
 use raftlet_batcher::{MixedWindows, PendingBatches, Propose, Ran, ReadPort};
 use raftlet_entry::{Kind, LogId};
 use raftlet_program::{Refusal, Run};
-use raftlet_raft::{Proposals, Proposed};
+use raftlet_raft::{Proposals, Proposed, Resolution};
 use raftlet_state::{Gate, Lag, Queries, State, View};
 use tokio::time::timeout;
 
@@ -56,7 +57,7 @@ impl Port {
 }
 
 impl Propose for Port {
-    type Lost = Either<Proposed, BoxFuture<'static, ()>>;
+    type Lost = Map<Either<Proposed, BoxFuture<'static, Resolution>>, fn(Resolution) -> Result<(), Refusal>>;
 
     async fn propose(&self, sequence: u64, batch: Bytes, basis: u64) -> Result<Self::Lost, Refusal> {
         let modules = self.view.borrow().queue_keys_of_batch(&batch);
@@ -69,11 +70,16 @@ impl Propose for Port {
             }
         };
         let proposed = self.proposals.propose_at(self.pending.id(sequence), Kind::Batch, batch, Some(basis)).await;
-        let lost = proposed.map_err(|_| Refusal::ShuttingDown)?;
-        Ok(match slots {
-            None => Either::Left(lost),
-            Some(slots) => Either::Right(Box::pin(slots.hold(BACKLOG_MAX, lost))),
-        })
+        let proposed = proposed.map_err(|_| Refusal::ShuttingDown)?;
+        let resolution = match slots {
+            None => Either::Left(proposed),
+            Some(slots) => Either::Right(slots.hold(BACKLOG_MAX, proposed).boxed()),
+        };
+        Ok(resolution.map(|resolution| match resolution {
+            Resolution::Lost => Ok(()),
+            Resolution::Unknown(why) => Err(why),
+            Resolution::Changed(_) => unreachable!("a batch is not an operator's change"),
+        }))
     }
 
     fn refusal(&self, batch: &[u8]) -> Option<Refusal> {

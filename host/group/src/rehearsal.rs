@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftlet_entry::Kind;
-use raftlet_program::{Compiler, Feature, Limits, LocalFault, Program, STACK_BYTES, Secret, Settings};
+use raftlet_program::{ChangeError, Compiler, Feature, Limits, LocalFault, Program, STACK_BYTES, Secret, Settings};
 use raftlet_state::{
     Activation, Active, ClusterSecret, ConsistentState, Installed, Rehearsal, Replica, RestoreOrder, State, TrackOrder,
 };
@@ -126,7 +126,15 @@ impl Deployer {
     /// Starts to track the writes at this path for at most this long, or stops if that is zero.
     pub(super) async fn track_writes(&self, path: &str, within: Duration) -> Result<(), String> {
         let order = TrackOrder { path: path.into(), for_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
-        self.change(self.new_id(), Kind::TrackWrites, order.to_bytes()).await.map(drop)
+        // Tracking only prepares a deployment, and expires by itself. So whatever becomes of it, nothing is deployed.
+        self.change(self.new_id(), Kind::TrackWrites, order.to_bytes()).await.map(drop).map_err(|error| match error {
+            ChangeError::Unknown(_) => {
+                "the cluster didn't confirm the start of the rehearsal; nothing has changed, so try \
+                                        again when it has a stable leader"
+                    .into()
+            }
+            rejected => rejected.to_string(),
+        })
     }
 
     /// Returns the result for the log entry, or nothing if the module has no maintenance. `created` is the module to deploy first.

@@ -73,20 +73,29 @@ impl Deployer {
         backup: &Bytes,
         (new, basis): (Option<NewModule>, Option<u64>),
         progress: &watch::Sender<RestoreProgress>,
-        before_creation: impl Future<Output = Result<(), String>>,
+        before_creation: impl Future<Output = Result<(), ChangeError>>,
     ) -> Result<Arc<Deployed>, ChangeError> {
         let _turn = self.turn_to_restore(backup).await;
         let is_atomic = self.view.borrow().has(Feature::LargeRestores);
-        let basis = match new {
-            Some(new) if is_atomic => {
-                return self.create_from_backup(new, order, backup, progress, before_creation).await;
-            }
+        match new {
+            None => self.replace_data(order, backup, basis, progress).await,
+            Some(new) if is_atomic => self.create_from_backup(new, order, backup, progress, before_creation).await,
             Some(new) => {
                 before_creation.await?;
-                self.deploy(new).await?.map(|created| created.index).or(basis)
+                let basis = self.deploy(new).await?.map(|created| created.index).or(basis);
+                let restored = self.replace_data(order, backup, basis, progress).await;
+                restored.map_err(|error| error.after(&format!("an empty module was deployed at {}", order.path)))
             }
-            None => basis,
-        };
+        }
+    }
+
+    async fn replace_data(
+        &self,
+        order: &RestoreOrder,
+        backup: &Bytes,
+        basis: Option<u64>,
+        progress: &watch::Sender<RestoreProgress>,
+    ) -> Result<Arc<Deployed>, ChangeError> {
         let _slot = self.upload_slot().await;
         let rehearsal = self.rehearse_restore(order.clone(), backup.clone(), None).await?;
         let id = self.upload_all(backup, reporter(progress)).await?;
@@ -102,7 +111,7 @@ impl Deployer {
         order: &RestoreOrder,
         backup: &Bytes,
         progress: &watch::Sender<RestoreProgress>,
-        before_creation: impl Future<Output = Result<(), String>>,
+        before_creation: impl Future<Output = Result<(), ChangeError>>,
     ) -> Result<Arc<Deployed>, ChangeError> {
         self.founded().await?;
         let mut activation = self.activation(&new)?;

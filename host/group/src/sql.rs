@@ -52,7 +52,7 @@ impl Deployer {
         mount: Arc<Mount>,
         (statements, may_write): (String, bool),
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Arc<Rows>, String> {
+    ) -> Result<Arc<Rows>, ChangeError> {
         mount.check_has_sql()?;
         let (path, text) = (mount.path().to_owned(), statements.clone());
         let own = Secrets { key: Secret::draw(), randomness: Randomness::Derived };
@@ -61,13 +61,14 @@ impl Deployer {
             Ok(rows) if rows.values.iter().map(memory_bytes).sum::<usize>() > RESULT_BYTES_MAX => Err(format!(
                 "the result is larger than {} MiB; select fewer rows at a time, or use `raftlet sql export`",
                 RESULT_BYTES_MAX >> 20
-            )),
+            )
+            .into()),
             Ok(rows) => Ok(Arc::new(rows)),
-            Err(error) if error.code != IS_WRITE => Err(error.message),
-            Err(_) if !may_write => Err("this statement writes, and is only run with --write".into()),
+            Err(error) if error.code != IS_WRITE => Err(error.message.into()),
+            Err(_) if !may_write => Err("this statement writes, and is only run with --write".to_owned().into()),
             Err(_) => {
                 let done = self.change_one(&path, DataChange::Sql(statements), is_authorized).await?;
-                done.result.clone().map(|change| change.rows)
+                Ok(done.result.clone()?.rows)
             }
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftlet_entry::{Kind, LEVEL, Upgrade};
 use raftlet_machine::CLUSTER;
+use raftlet_program::ChangeError;
 use raftlet_raft::Build;
 use raftlet_state::{Activation, Deployed, State, draw_secret};
 use tokio::time::sleep;
@@ -20,8 +21,8 @@ impl Deployer {
     /// Upgrades the cluster, and returns once this node has applied the entry. Returns None if it is up to date.
     ///
     /// # Errors
-    /// The upgrade was rejected, or its outcome is unknown. The message says which.
-    pub async fn upgrade(&self) -> Result<Option<Arc<Deployed>>, String> {
+    /// The upgrade was rejected, or its outcome is unknown.
+    pub async fn upgrade(&self) -> Result<Option<Arc<Deployed>>, ChangeError> {
         let mut upgrade = self.latest();
         if is_done(&self.view.borrow(), &upgrade) {
             return Ok(None);
@@ -40,15 +41,11 @@ impl Deployer {
             let (others, version) = (others.join("; "), &ours.version);
             return Err(format!(
                 "all members must run raftlet {version} and be reachable, but {others}; nothing has changed"
-            ));
+            )
+            .into());
         }
         self.prepare_modules(&upgrade.engine).await?;
-        match self.change(self.new_id(), Kind::Upgrade, upgrade.to_bytes()).await {
-            Ok(deployed) => Ok(Some(deployed)),
-            // This node may have received the change in a snapshot, which doesn't contain the entry's result.
-            Err(_) if is_done(&self.view.borrow(), &upgrade) => Ok(None),
-            Err(why) => Err(why),
-        }
+        self.change(self.new_id(), Kind::Upgrade, upgrade.to_bytes()).await.map(Some)
     }
 
     /// Has all voters recompile the modules for the new engine before the upgrade is logged. Otherwise they would serve
@@ -69,7 +66,7 @@ impl Deployer {
     ///
     /// # Errors
     /// The change was rejected, or its outcome is unknown.
-    pub async fn renew_secret(&self) -> Result<(), String> {
+    pub async fn renew_secret(&self) -> Result<(), ChangeError> {
         let level = self.view.borrow().level;
         if !self.view.borrow().has_secret() {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Writes a module or a backup to the log in chunks, slowly enough that no voter falls behind.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
 use raftlet_entry::{BatchId, Kind, LEVEL, NodeId};
 use raftlet_state::{CHUNK_BYTES, State, Uploads};
@@ -12,7 +12,8 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Deployer;
-use super::deploy::{APPLY_TIMEOUT, ATTEMPTS};
+use super::deploy::ATTEMPTS;
+use super::propose::{APPLY_TIMEOUT, RETRY_PAUSE};
 
 /// How many chunks of an upload are in the log and not yet applied. Other modules' writes queue behind them.
 const CHUNKS_AT_ONCE: usize = 4;
@@ -55,11 +56,27 @@ impl Deployer {
             }
             let end = arrived + proposed.len();
             // Or the upload has expired or was evicted.
-            let has_arrived = |state: &State| !(arrived..end).contains(&state.uploads.arrived(first));
-            let state = self.applied(APPLY_TIMEOUT, select_all(proposed).map(drop), has_arrived).await?;
-            // After a lost chunk, the next round continues with that one. Chunks that arrive out of turn are harmless:
-            // they start another upload, which expires.
-            let before = std::mem::replace(&mut arrived, state.uploads.arrived(first));
+            let has_arrived = |state: &Arc<State>| !(arrived..end).contains(&state.uploads.arrived(first));
+            let mut view = self.view.clone();
+            let round = async {
+                tokio::select! {
+                    is_running = async { view.wait_for(has_arrived).await.is_ok() } => is_running,
+                    _ = select_all(proposed) => {
+                        sleep(RETRY_PAUSE).await;
+                        true
+                    }
+                }
+            };
+            if timeout(APPLY_TIMEOUT, round).await != Ok(true) {
+                return Err(
+                    "the upload to the other nodes has stalled; nothing has changed. Run `raftlet cluster status` to \
+                     check that a quorum of nodes is up"
+                        .into(),
+                );
+            }
+            // After a lost chunk, the next round continues with that one. Chunks that arrive out of turn or twice are
+            // harmless: they start another upload, which expires.
+            let before = std::mem::replace(&mut arrived, self.view.borrow().uploads.arrived(first));
             stalls = if arrived > before { 0 } else { stalls + 1 };
             if arrived == 0 || stalls == ATTEMPTS {
                 return Ok(None);

@@ -134,15 +134,24 @@ impl Operator {
     async fn change(&self, node: &Node, at: &str, change: ModuleChange) -> Result<Vec<u8>, Problem> {
         let has_precedence = self.scope.is_none() && !matches!(change, ModuleChange::DryRun(_));
         let _claim = has_precedence.then(|| self.precedence.claim(at));
-        for _ in 0..ATTEMPTS_MAX {
-            self.wait_for_turn(at).await?;
-            match node.change(at, change.clone(), self.scope.as_ref()).await {
-                Ok(done) => return Ok(done),
-                Err(ChangeError::Failed(why)) => return Err(Problem::not_deployed(why)),
-                Err(ChangeError::Outdated) => {}
+        let mut revoked = Vec::new();
+        let attempts = async {
+            for _ in 0..ATTEMPTS_MAX {
+                self.wait_for_turn(at).await?;
+                match node.change(at, change.clone(), self.scope.as_ref(), &mut revoked).await {
+                    Err(ChangeError::Outdated) => {}
+                    done => return done.map_err(|error| Problem::of_change(error, Problem::not_deployed)),
+                }
             }
-        }
-        Err(Problem::not_deployed(format!("the module at {at} is being changed concurrently; retry")))
+            Err(Problem::not_deployed(format!("the module at {at} is being changed concurrently; retry")))
+        };
+        attempts.await.map_err(|problem| match &revoked[..] {
+            [] => problem,
+            names => {
+                let done = format!("the tokens {} were revoked", names.join(", "));
+                Problem::of_change(ChangeError::from(problem.detail).after(&done), Problem::not_deployed)
+            }
+        })
     }
 }
 
@@ -188,10 +197,15 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
                 operator.wait_for_turn(&at).await?;
             }
             let is_read = !matches!(request, DataRequest::Import { .. } | DataRequest::Delete { .. });
+            let may_write = matches!(request, DataRequest::Sql { may_write: true, .. });
             let response = node.data(&at, request, &|| operator.check().is_ok()).await;
             // While the read has waited, the path may have gone to another tenant.
-            if is_read {
-                operator.check()?;
+            if is_read && let Err(revoked) = operator.check() {
+                if may_write && matches!(response, Ok(_) | Err(DataError::Change(ChangeError::Unknown(_)))) {
+                    let why = "the token was revoked while the statements ran, so their result is withheld; they may have been applied";
+                    return Err(Problem::new(ProblemType::ChangeUnconfirmed, why));
+                }
+                return Err(revoked);
             }
             match response {
                 Ok(DataResponse::Json(done)) => Ok(json(done)),
@@ -199,7 +213,7 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
                 Ok(DataResponse::Database(pieces)) => Ok(streams::export(node, operator, streams::SQLITE, pieces)),
                 Err(DataError::NoModule) => Err(Problem::no_module(&at)),
                 Err(DataError::NotFound(why)) => Err(Problem::new(ProblemType::NoData, why)),
-                Err(DataError::Rejected(why)) => Err(Problem::not_changed(why)),
+                Err(DataError::Change(error)) => changed(Err(error)),
                 Err(DataError::Unavailable(why)) => Err(Problem::not_ready(why)),
             }
         }
@@ -259,6 +273,6 @@ fn json(bytes: Vec<u8>) -> Response {
     ([(CONTENT_TYPE, "application/json")], bytes).into_response()
 }
 
-fn changed(done: Result<Vec<u8>, String>) -> Result<Response, Problem> {
-    done.map(json).map_err(Problem::not_changed)
+fn changed(done: Result<Vec<u8>, ChangeError>) -> Result<Response, Problem> {
+    done.map(json).map_err(|error| Problem::of_change(error, Problem::not_changed))
 }

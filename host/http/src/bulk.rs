@@ -151,8 +151,12 @@ impl Format {
         let checked = check::check(batch, &Bounds::of(limits, asked)).map_err(problem)?;
         let count = batch.commands.len();
         // Most batches need no rewriting.
-        let has_credentials =
-            || batch.commands.iter().any(|r| r.headers.iter().any(|header| credentials::may_be_in(&header.name)));
+        let has_credentials = || {
+            batch
+                .commands
+                .iter()
+                .any(|r| r.headers.iter().any(|header| credentials::may_be_in(&header.name, &header.value)))
+        };
         let archive = if grant.caller().is_some() || !api.is_alone() || has_credentials() {
             completed(batch, grant, api)?.into()
         } else {

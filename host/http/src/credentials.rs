@@ -4,6 +4,7 @@
 //! - A cluster token is removed, valid or not. The module gets the caller's name instead (`head.rs`).
 //! - A login session, as a cookie or as a bearer token, is replaced by its id ([`SESSION`]), which is useless without the signature. Both
 //!   consist of an id and a signature, 32 hexadecimal digits each; see [`SESSION`] and [`SESSION_TOKEN_PREFIX`].
+//! - An idempotency key that contains either is rejected (`request.rs`), because retries must have the same key on every node.
 //!
 //! Header values are handled as bytes, and a credential is also found in a malformed header.
 
@@ -15,6 +16,7 @@ use raftlet_machine::{FORWARDED_HEADERS, Header, SESSION, SESSION_TOKEN_PREFIX};
 use super::api::{Api, Signer};
 use super::authentication::TOKEN_PREFIX;
 
+const REDACTED: &[u8] = b"\"redacted\"";
 const HALF: usize = 32;
 /// The names under which the SDKs issue session cookies.
 const COOKIE_NAMES: [&str; 3] = ["__Host-session", "__Secure-session", "session"];
@@ -25,9 +27,9 @@ const TOKEN_CHARS_MIN: usize = 43;
 /// Each check computes a few hashes per module. Further values that look like sessions are removed unchecked.
 const CHECKS_MAX: usize = 16;
 
-/// Whether [`protect`] has to look at a header with this name.
-pub(super) fn may_be_in(name: &str) -> bool {
-    !FORWARDED_HEADERS.contains(&name)
+/// Whether [`protect`] may change this header.
+pub(super) fn may_be_in(name: &str, value: &[u8]) -> bool {
+    !FORWARDED_HEADERS.contains(&name) || has_token(value)
 }
 
 /// Removes the credentials from a request for `path`, and adds the IDs of the sessions that its module has signed.
@@ -39,13 +41,22 @@ pub(super) fn protect(headers: &mut Vec<Header>, path: &str, api: &dyn Api) {
             sessions.note_bearer(value);
             !has_token(value) && !is_cluster_authorization(value)
         }
-        other => !may_be_in(other) || !has_token(value),
+        _ if !has_token(value) => true,
+        // Removing `If-Match` would make a conditional write unconditional.
+        standard if FORWARDED_HEADERS.contains(&standard) => {
+            *value = REDACTED.into();
+            true
+        }
+        _ => false,
     });
     headers.extend(sessions.ids.into_iter().map(|value| Header { name: SESSION.into(), value }));
 }
 
 /// Whether a cluster token or a bearer session is anywhere in the value.
-fn has_token(value: &[u8]) -> bool {
+pub(super) fn has_token(value: &[u8]) -> bool {
+    if value.len() <= TOKEN_CHARS_MIN {
+        return false;
+    }
     let is_followed_by = |prefix: &str, count: usize, is_part: fn(&u8) -> bool| {
         let mut rests = memmem::find_iter(value, prefix).map(|at| &value[at + prefix.len()..]);
         rests.any(|rest| rest.get(..count).is_some_and(|token| token.iter().all(is_part)))

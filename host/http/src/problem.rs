@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use serde::Serialize;
 
 use raftlet_machine::problems::{PROBLEMS, ProblemType};
-use raftlet_program::{Failure, Outcome, Refusal, RequestId};
+use raftlet_program::{ChangeError, Failure, Outcome, Refusal, RequestId};
 
 /// An error response from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -258,9 +258,17 @@ impl Problem {
         Problem::new(ProblemType::NotDeployed, why)
     }
 
-    /// An administrative change was rejected, or has not completed.
+    /// An administrative change was rejected.
     pub(super) fn not_changed(why: String) -> Self {
         Problem::new(ProblemType::NotChanged, why)
+    }
+
+    /// An administrative change didn't succeed. `rejected` builds the problem if it had no effect.
+    pub(super) fn of_change(error: ChangeError, rejected: fn(String) -> Problem) -> Self {
+        match error {
+            ChangeError::Unknown(why) => Problem::new(ProblemType::ChangeUnconfirmed, why),
+            ChangeError::Rejected(_) | ChangeError::Outdated => rejected(error.to_string()),
+        }
     }
 
     pub(super) fn not_ready(why: String) -> Self {
@@ -276,11 +284,15 @@ impl Problem {
         }
     }
 
-    pub(super) fn to_json(&self) -> Vec<u8> {
-        let outcome = match self.outcome {
+    /// The document's `outcome` field.
+    pub(super) fn outcome(&self) -> &'static str {
+        match self.outcome {
             Outcome::Rejected => "rejected",
             Outcome::Unknown => "unknown",
-        };
+        }
+    }
+
+    pub(super) fn to_json(&self) -> Vec<u8> {
         let document = Document {
             r#type: format!("{PROBLEMS}{}", self.kind.name()),
             title: self.kind.title(),
@@ -288,7 +300,7 @@ impl Problem {
             detail: &self.detail,
             code: self.grpc_code(),
             message: &self.detail,
-            outcome,
+            outcome: self.outcome(),
             id: self.id.as_deref(),
         };
         serde_json::to_vec(&document).expect("strings and a number can always be written as JSON")

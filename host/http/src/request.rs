@@ -95,6 +95,9 @@ pub(super) fn check_key(key: &[u8]) -> Result<(), String> {
     if !key.iter().all(u8::is_ascii_graphic) {
         return Err("an Idempotency-Key must consist of visible ASCII characters, without spaces".into());
     }
+    if super::credentials::has_token(key) {
+        return Err("the Idempotency-Key contains a token, which would be stored in the log; use a random value".into());
+    }
     Ok(())
 }
 

@@ -204,18 +204,41 @@ pub struct RestoreProgress {
     pub bytes: Option<u64>,
 }
 
-/// Why a module wasn't changed.
+/// Why an operator's change didn't succeed. Each variant has one [`Outcome`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     #[error("the module was changed concurrently; this change was not applied and is safe to retry")]
     Outdated,
+    /// The change had no effect and never will.
     #[error("{0}")]
-    Failed(String),
+    Rejected(String),
+    /// The change may have taken effect or may still do so, completely or in part.
+    #[error("{0}")]
+    Unknown(String),
 }
 
+impl ChangeError {
+    /// Rewrites the message, and keeps the outcome.
+    #[must_use]
+    pub fn reword(self, message: impl FnOnce(String) -> String) -> Self {
+        match self {
+            ChangeError::Outdated => self,
+            ChangeError::Rejected(why) => ChangeError::Rejected(message(why)),
+            ChangeError::Unknown(why) => ChangeError::Unknown(message(why)),
+        }
+    }
+
+    /// The error of an operation whose earlier step has taken effect, as `done` says. It is never a rejection.
+    #[must_use]
+    pub fn after(self, done: &str) -> Self {
+        ChangeError::Unknown(format!("{done}, but the next step didn't complete: {self}"))
+    }
+}
+
+/// For checks that run before anything is proposed.
 impl From<String> for ChangeError {
     fn from(why: String) -> Self {
-        ChangeError::Failed(why)
+        ChangeError::Rejected(why)
     }
 }
 
@@ -241,7 +264,9 @@ pub enum Refusal {
     ModuleBusy,
     #[error("the module was changed while this request was waiting; it was not applied and is safe to retry")]
     Outdated,
-    #[error("the cluster is still bootstrapping: the first node is waiting for all nodes in --peers to join")]
+    #[error(
+        "the cluster is still bootstrapping: the first node is waiting for all nodes in --peers or --seeds to join"
+    )]
     Founding,
     #[error("this node has just started and is still catching up; try again shortly, or use another node")]
     Starting,

@@ -117,8 +117,7 @@ impl Contact {
                     let (id, member) = (*id, member.clone());
                     let (contact, peers) = (self.clone(), peers.clone());
                     dials.spawn(async move {
-                        let address = peers.address_of(id, Some(&member)).unwrap_or_default();
-                        if peers.dial(id, &address, Some(member.identity)).await.is_ok() {
+                        if peers.dial(id, Some(&member)).await.is_ok() {
                             contact.heard(id);
                         }
                     });

@@ -54,7 +54,7 @@ pub use audit::quarantine;
 pub use contact::Contact;
 pub use entries::clock;
 pub use entries::proposals::{Proposals, StateSummary, Stopped};
-pub use entries::proposed::{InFlightProposals, Proposed};
+pub use entries::proposed::{InFlightProposals, Proposed, Resolution};
 pub use entries::rounds::was_never_logged;
 pub use members::bootstrap::Bootstrap;
 pub use members::change::{Listed, MemberChange, Members, NotChanged};
@@ -207,6 +207,7 @@ impl Consensus {
         };
         let mut peers = Peers::new(dir.clone(), identity, addresses)?;
         peers.metrics = metrics.peers.clone();
+        peers.advertised.clone_from(&parts.advertised);
         parts.client_url.into_iter().for_each(|url| peers.builds.client_url.set(url).expect("set once, here"));
         let peers = Arc::new(peers);
         let clocks = Arc::new(Clocks::default());
@@ -270,6 +271,7 @@ impl Consensus {
         let members = Members::new(
             raft.clone(),
             peers.clone(),
+            proposals.clone(),
             leadership.clone(),
             leader.clone(),
             parts.view.clone(),
@@ -314,6 +316,7 @@ impl Consensus {
                 raft.clone(),
                 peers.clone(),
                 proposals.clone(),
+                members.clone(),
                 leader.clone(),
                 set_bootstrapping,
             ));

@@ -330,13 +330,12 @@ impl ImportArgs {
         changes = 0;
         for part @ (first_line, _) in &parts {
             changes += self.send(part, false).await.map_err(|error| {
-                let earlier = if *first_line > 1 { format!("\nall lines before line {first_line} were imported") } else { String::new() };
-                let unknown = if error.is::<super::local::Interrupted>() {
-                    format!("\nsome lines from line {first_line} on may have been imported; import the file again to complete it")
+                let earlier = if *first_line > 1 {
+                    format!("\nall lines before line {first_line} were imported")
                 } else {
                     String::new()
                 };
-                anyhow!("{error:#}{earlier}{unknown}")
+                anyhow!("{error:#}{earlier}")
             })?;
         }
         say(format_args!("imported {} at {}", counted(changes, "item"), self.target.at));

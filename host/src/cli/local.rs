@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use super::cluster::start::DIR;
 use super::node_status::status;
+use super::outcome::Change;
 use crate::node::Listening;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -92,7 +93,7 @@ impl AdminArgs {
         }
     }
 
-    /// Sends a request to the admin API and returns the status and the body of any response.
+    /// Sends a request to the admin API and returns the status and the body of any response whose outcome is known.
     pub async fn exchange(
         &self,
         method: Method,
@@ -105,13 +106,14 @@ impl AdminArgs {
         }
         let changes_module = method != Method::GET && target.starts_with("/_/module");
         let within = if changes_module { MODULE_CHANGED_WITHIN } else { DONE_WITHIN };
-        let (admin, mut connection) = self.connect().await?;
+        let (change, (admin, mut connection)) = (Change::of(&method, target), self.connect().await?);
         let mut request = Request::builder().method(method).uri(target).body(body.into())?;
         request.headers_mut().extend(headers);
         let answer = tokio::time::timeout(within, connection.exchange(request)).await;
-        let answer = answer.map_err(|_| Interrupted(format!("{admin} did not respond within {within:?}")))?;
-        let broken = |detail| Interrupted(format!("{:#}", self.unreachable(format_args!("{admin}: {detail}"))));
-        let answer = answer.map_err(|error| broken(error.detail))?;
+        let answer = answer.map_err(|_| change.unknown(format_args!("{admin} did not respond within {within:?}")))?;
+        let answer =
+            answer.map_err(|error| change.unknown(self.unreachable(format_args!("{admin}: {}", error.detail))))?;
+        change.check_response(answer.status, &answer.body)?;
         Ok((answer.status, answer.body))
     }
 
@@ -127,6 +129,7 @@ impl AdminArgs {
         mut take: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let (admin, mut connection) = self.connect().await?;
+        let change = Change::of(request.method(), &request.uri().to_string());
         let read = async |mut response: hyper::Response<Incoming>| {
             if !response.status().is_success() {
                 let body = Limited::new(response.body_mut(), ERROR_BYTES_MAX).collect().await;
@@ -141,9 +144,12 @@ impl AdminArgs {
             }
             Ok(Ok(None))
         };
-        let broken = |detail| Interrupted(format!("{:#}", self.unreachable(format_args!("{admin}: {detail}"))));
+        let broken = |detail| change.unknown(self.unreachable(format_args!("{admin}: {detail}")));
         match connection.exchange_with(request, read).await.map_err(|error| broken(error.detail))?? {
-            Some((status, body)) => Err(self.rejection(status, &body).await),
+            Some((status, body)) => {
+                change.check_response(status, &body)?;
+                Err(self.rejection(status, &body).await)
+            }
             None => Ok(()),
         }
     }
@@ -154,11 +160,6 @@ impl AdminArgs {
         Ok((admin, connection))
     }
 }
-
-/// A request was sent, and no response has arrived.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Interrupted(String);
 
 /// The client URL of any running node in `dir`. `ca` is trusted in addition, for connections to the other members.
 pub async fn any(dir: &Path, ca: Option<&Path>) -> anyhow::Result<Url> {

@@ -34,6 +34,7 @@ mod new;
 mod node;
 mod node_status;
 mod out;
+mod outcome;
 mod progress;
 #[cfg(test)]
 mod reference;

@@ -140,10 +140,7 @@ impl NodeCommand {
         };
         // Must run before any other thread is started.
         make_files_for_owner(&config.dir);
-        // Otherwise the ID and peers come from the data directory or the cluster, and are validated later.
-        if config.id > 0 && !config.peers.is_empty() {
-            config.validate()?;
-        }
+        config.validate_input()?;
         if let Some(module) = config.module.as_deref().filter(|_| config.bootstrap) {
             read_module_file(module)?;
         }

@@ -169,7 +169,7 @@ async fn run(
     for (kind, bytes) in [(Kind::ModuleChunk, module.clone()), (Kind::ActivateModule, activation.clone())] {
         replica.apply(&entry(&replica, kind, bytes)).map_err(fault)?;
     }
-    if let Some(Err(why)) = replica.state.deployed.last().map(|deployed| &deployed.result) {
+    if let Some(Err(why)) = replica.change.as_ref().map(|change| &change.result) {
         bail!("cannot activate the module: {why}");
     }
     let queries = Queries::start(1)?;

@@ -7,7 +7,7 @@ use raftlet_group::data::{self, Import, Page, Selection};
 use raftlet_http::{DataError, DataRequest, DataResponse};
 use raftlet_machine::record_keys::to_hex;
 use raftlet_machine::sql::{Rows, Value};
-use raftlet_program::database;
+use raftlet_program::{ChangeError, database};
 use raftlet_state::Mount;
 use serde_json::json;
 
@@ -45,16 +45,19 @@ impl Operator {
             }
             DataRequest::Import { lines, first_line, table, force, is_dry_run } => {
                 let import = Import { lines, first_line, table, force, is_dry_run };
-                deployer.import(path, import, is_authorized).await.map(changed).map_err(DataError::Rejected)
+                deployer.import(path, import, is_authorized).await.map(changed).map_err(DataError::Change)
             }
             DataRequest::Delete { table, key } => {
                 let change = read(mount, move |mount| data::deletion(&mount, table.as_deref(), &key)).await?;
-                deployer.change_one(path, change, is_authorized).await.map(|_| changed(1)).map_err(DataError::Rejected)
+                deployer.change_one(path, change, is_authorized).await.map(|_| changed(1)).map_err(DataError::Change)
             }
             DataRequest::Sql { statements, may_write } => {
-                let rows = deployer.run_sql(mount.clone(), (statements, may_write), is_authorized).await;
-                let rows = rows.map_err(DataError::Rejected)?;
-                read(mount, move |_| Ok(DataResponse::Json(rows_json(&rows)))).await
+                let rows = deployer.run_sql(mount, (statements, may_write), is_authorized).await;
+                let rows = rows.map_err(DataError::Change)?;
+                // The statements may have written, so a failure here is no rejection.
+                let encoded = tokio::task::spawn_blocking(move || rows_json(&rows)).await;
+                let failed = |why| DataError::Change(ChangeError::Unknown(format!("the result can't be sent: {why}")));
+                encoded.map(DataResponse::Json).map_err(failed)
             }
             DataRequest::ExportDatabase => {
                 mount.check_has_sql().map_err(DataError::NotFound)?;

@@ -27,8 +27,8 @@ pub(super) struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    /// Returns the response for the operator.
-    pub async fn execute(&self, change: ModuleChange) -> Result<Value, ChangeError> {
+    /// Returns the response for the operator. Adds the names of the tokens that it revokes to `revoked`.
+    pub async fn execute(&self, change: ModuleChange, revoked: &mut Vec<String>) -> Result<Value, ChangeError> {
         let (subject, remedy) = match change {
             ModuleChange::Rollback => {
                 ("the previous version", "deploy a build of that version whose `migrate` converts the data back")
@@ -38,9 +38,9 @@ impl Plan<'_> {
             }
             _ => ("the new version", "correct its `migrate` function and deploy it again"),
         };
-        self.change(change).await.map_err(|error| match error {
+        self.change(change, revoked).await.map_err(|error| match error {
             // Matches the wording in `raftlet-state`; the system tests of deployments check that.
-            ChangeError::Failed(why) => ChangeError::Failed(match why.strip_prefix("its migration from ") {
+            ChangeError::Rejected(why) => ChangeError::Rejected(match why.strip_prefix("its migration from ") {
                 Some(rest) => {
                     format!("{subject}'s migration from {rest}. Nothing has changed at {}; {remedy}", self.path)
                 }
@@ -50,7 +50,7 @@ impl Plan<'_> {
         })
     }
 
-    async fn change(&self, change: ModuleChange) -> Result<Value, ChangeError> {
+    async fn change(&self, change: ModuleChange, revoked: &mut Vec<String>) -> Result<Value, ChangeError> {
         let (deployer, path) = (&self.group.deployer, self.path);
         // A change is logged only if the state that it was planned on is unchanged. Otherwise it could undo another
         // one that this node hasn't applied yet, and so make a module public again, or lift a tenant's limit.
@@ -68,7 +68,7 @@ impl Plan<'_> {
         }
         let state = self.group.view.borrow().clone();
         let is_new = state.mount(path).is_none();
-        let (mut revoked, mut warnings) = (Vec::new(), Vec::new());
+        let mut warnings = Vec::new();
         let is_restore = matches!(change, ModuleChange::Restore { .. });
         let done = match change {
             ModuleChange::DryRun(order) => {
@@ -85,14 +85,14 @@ impl Plan<'_> {
                 warnings.clone_from(&checked.warnings);
                 if revoke_tokens {
                     deployer.check(&new).await?;
-                    revoked = self.revoke_tokens().await?;
+                    self.revoke_tokens(revoked).await?;
                 }
                 deployer.deploy(new).await?
             }
             ModuleChange::Rollback => deployer.deploy(self.previous_module(&state, basis)?).await?,
             ModuleChange::Remove { revoke_tokens } => {
                 if revoke_tokens && !is_new {
-                    revoked = self.revoke_tokens().await?;
+                    self.revoke_tokens(revoked).await?;
                 }
                 Some(deployer.remove(path).await?)
             }
@@ -127,7 +127,7 @@ impl Plan<'_> {
                 let new = is_new.then(|| self.new_module(&state, spec, basis)).transpose()?;
                 let revoke = async {
                     if revoke_tokens {
-                        revoked = self.revoke_tokens().await?;
+                        self.revoke_tokens(revoked).await?;
                     }
                     Ok(())
                 };
@@ -252,14 +252,15 @@ impl Plan<'_> {
         present.or(retained).unwrap_or(IdempotencyLimits::for_quota(quota))
     }
 
-    /// Revokes the tokens that are for the module at the path alone, and returns their names.
-    async fn revoke_tokens(&self) -> Result<Vec<String>, String> {
+    /// Revokes the tokens that are for the module at the path alone, and adds their names to `revoked`.
+    async fn revoke_tokens(&self, revoked: &mut Vec<String>) -> Result<(), ChangeError> {
         let own = tokens(&self.group.view.borrow(), self.path).into_iter().filter(|(_, is_own)| *is_own);
-        let names: Vec<String> = own.map(|(name, _)| name).collect();
-        for name in &names {
-            self.group.deployer.change_tokens(&TokenChange::Revoke(name.clone())).await?;
+        for (name, _) in own {
+            let done = self.group.deployer.change_tokens(&TokenChange::Revoke(name.clone())).await;
+            done.map_err(|error| error.reword(|why| format!("revoking the token {name:?}: {why}")))?;
+            revoked.push(name);
         }
-        Ok(names)
+        Ok(())
     }
 }
 

@@ -3,7 +3,6 @@
 
 use anyhow::Context as _;
 use raftlet_config::{ConfigError, NodeConfig, check_peer_address};
-use raftlet_disk::create_durably;
 use raftlet_group::LOG_DIR;
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_raft::identity::Identity;
@@ -71,8 +70,8 @@ fn check_id(config: &NodeConfig, invitation: &str) -> Result<(), ConfigError> {
 pub(super) async fn join(config: &NodeConfig, invitation: &str) -> anyhow::Result<()> {
     let address = advertised(config)?;
     tracing::info!("joining the cluster with the peer address {address}");
-    // Create the log first: a member without one is assumed to have lost it.
-    create_durably(&config.dir)?;
+    // A log without this mark is assumed to have lost its identity, and a member without a log to have lost that.
+    joining::begin(&config.dir)?;
     let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::within(config.settings.disk.quota_bytes))?;
     log.close().await?;
     joining::join(&config.dir, invitation, &address, &config.seeds.0).await.context("this node can't join the cluster")

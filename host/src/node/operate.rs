@@ -180,9 +180,15 @@ impl Admin for Operator {
         })
     }
 
-    async fn change(&self, path: &str, change: ModuleChange, tenant: Option<&Scope>) -> Result<Vec<u8>, ChangeError> {
+    async fn change(
+        &self,
+        path: &str,
+        change: ModuleChange,
+        tenant: Option<&Scope>,
+        revoked: &mut Vec<String>,
+    ) -> Result<Vec<u8>, ChangeError> {
         let quota_bytes = self.service.process.config.settings.disk.quota_bytes;
-        let done = Plan { group: &self.group, quota_bytes, path, tenant }.execute(change).await?;
+        let done = Plan { group: &self.group, quota_bytes, path, tenant }.execute(change, revoked).await?;
         Ok(done.to_string().into_bytes())
     }
 
@@ -258,7 +264,7 @@ impl Admin for Operator {
         json!(self.group.consensus.members.list_of_leader().await).to_string().into_bytes()
     }
 
-    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, String> {
+    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError> {
         let members = &self.group.consensus.members;
         let change = match change {
             NodeChange::Invite { expires_in, is_learner, replaces } => {
@@ -287,20 +293,20 @@ impl Admin for Operator {
             NodeChange::Rekey => MemberChange::Rekey(secret::draw()),
         };
         let is_rekeyed = matches!(change, MemberChange::Rekey(_));
-        members.change(change).await.map_err(|e| e.to_string())?;
+        members.change_for_operator(change).await?;
         if is_rekeyed {
             let kept = |why| {
-                format!(
-                    "the cluster key was rotated, but the modules' random numbers and derived keys still use the old \
+                ChangeError::Unknown(format!(
+                    "the cluster key was rotated, but the modules' random numbers and derived keys may still use the old \
                      secret: {why}; run `raftlet node rekey` again"
-                )
+                ))
             };
             self.group.deployer.renew_secret().await.map_err(kept)?;
         }
         Ok(self.nodes().await)
     }
 
-    async fn upgrade(&self) -> Result<Vec<u8>, String> {
+    async fn upgrade(&self) -> Result<Vec<u8>, ChangeError> {
         let done = self.group.deployer.upgrade().await?;
         let level = self.group.view.borrow().level;
         Ok(json!({ "index": done.map(|done| done.index), "level": level }).to_string().into_bytes())
@@ -319,7 +325,7 @@ impl Admin for Operator {
         json!(state.tokens.iter().map(token).collect::<Vec<_>>()).to_string().into_bytes()
     }
 
-    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, String> {
+    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError> {
         let (mut token, mut note) = (None, None);
         let is_limited = self.limits_operators();
         let is_for_all = |caller: &Caller| caller.access == Access::Admin && caller.path.is_part() && !is_limited;
@@ -357,7 +363,7 @@ impl Admin for Operator {
                     && self.applied_now().await.is_ok()
                     && let Some(other) = other()
                 {
-                    return Err(format!("the token {other:?} is already for this certificate; revoke it first"));
+                    return Err(format!("the token {other:?} is already for this certificate; revoke it first").into());
                 }
                 TokenChange::create(certificate.credential(), caller)
             }
@@ -415,7 +421,7 @@ impl Admin for Operator {
         self.scheduled().to_string().into_bytes()
     }
 
-    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, String> {
+    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
         let place = |id: &str| {
             let (time_ms, number) = id.split_once('-')?;
             Some(Place { time_ms: time_ms.parse().ok()?, number: number.parse().ok()? })

@@ -2,30 +2,24 @@
 //!
 //! An empty node has no ID until it joins with an invitation, so it can't reuse one. The first seed creates a cluster only
 //! while every other seed says that it is empty too, so one surviving data directory prevents a second cluster, even if its
-//! node is down. That seed then invites each of the others once. Later, only an operator does.
+//! node is down. Its bootstrap then invites the others. Later, only an operator does.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::join_all;
 use raftlet_config::{ConfigError, NodeConfig};
-use raftlet_disk::{create_durably, write_durably};
-use raftlet_group::{Group, LOG_DIR};
+use raftlet_group::LOG_DIR;
 use raftlet_raft::identity::{Identity, IdentityError};
-use raftlet_raft::{joining, seed};
+use raftlet_raft::{Bootstrap, joining, seed};
 use tokio::time::{sleep, timeout};
 
 use super::joining::{advertised, is_member, join};
 use super::probes::Health;
 
-/// Exists in the first seed's data directory until all seeds are voters.
-pub(super) const INVITING: &str = "inviting-seeds";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this time, an invitation is given up, so that the node can get another one.
-const JOINED_WITHIN: Duration = Duration::from_secs(120);
 
 /// Waits until an empty node has joined a cluster, or may create one. In that case it sets `bootstrap`.
 pub async fn discover(config: &mut NodeConfig, health: &Health) -> anyhow::Result<()> {
@@ -53,7 +47,7 @@ pub async fn discover(config: &mut NodeConfig, health: &Health) -> anyhow::Resul
             }
         };
         health.set_waiting(Some("it is joining the cluster".into()));
-        match timeout(JOINED_WITHIN, join(config, &invitation)).await {
+        match timeout(seed::JOIN_TIMEOUT, join(config, &invitation)).await {
             Ok(Ok(())) => {}
             Ok(Err(why)) => tracing::warn!("{why:#}"),
             Err(_) => tracing::warn!("no member has admitted this node; the cluster may have lost its quorum"),
@@ -107,33 +101,5 @@ async fn may_bootstrap(seeds: &[String], own: &str, health: &Health) {
 
 /// Durably notes that this node has to invite the other seeds, if it creates the cluster.
 pub fn plan_invitations(config: &NodeConfig) -> io::Result<()> {
-    if config.seeds.0.is_empty() || !config.bootstrap {
-        return Ok(());
-    }
-    create_durably(&config.dir)?;
-    write_durably(&config.dir, INVITING, b"")
-}
-
-/// Background task: carries out that plan. It invites one seed at a time, so that their IDs follow their order.
-pub(super) async fn invite(group: Arc<Group>, dir: PathBuf, seeds: Vec<String>) {
-    let (members, marker) = (&group.consensus.members, dir.join(INVITING));
-    while marker.exists() {
-        let listed = members.list();
-        let is_voter = |seed: &String| listed.iter().any(|member| member.address == *seed && member.is_voter());
-        let has_cluster = group.view.borrow().is_founded() && !group.consensus.proposals.is_bootstrapping();
-        let done = match seeds.iter().find(|seed| !is_voter(seed)) {
-            None => std::fs::remove_file(&marker).map_err(Into::into),
-            Some(seed) if has_cluster && seed::is_empty(seed).await.unwrap_or(false) => {
-                match members.invite(JOINED_WITHIN, false, None) {
-                    Ok(invitation) => seed::send(seed, &invitation).await,
-                    Err(why) => Err(anyhow::Error::msg(why)),
-                }
-            }
-            Some(_) => Ok(()),
-        };
-        if let Err(why) = done {
-            tracing::warn!("can't invite the other seeds yet: {why:#}");
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    if config.seeds.0.is_empty() || !config.bootstrap { Ok(()) } else { Bootstrap::plan_invitations(&config.dir) }
 }

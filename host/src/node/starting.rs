@@ -36,6 +36,7 @@ pub async fn make_startable(
     identity: Identity,
     Stored { log, snapshots }: &mut Stored,
     clients: &TcpListener,
+    peers: &TcpListener,
 ) -> anyhow::Result<()> {
     if let Some(reason) = Reload::reason(&config.dir, log, snapshots).await? {
         let (progress, seen) = watch::channel("starting".to_string());
@@ -57,7 +58,7 @@ pub async fn make_startable(
             snapshots: snapshots.clone(),
             progress,
         };
-        let reloaded = reload.run(&reason, log).await;
+        let reloaded = reload.run(&reason, log, peers).await;
         server.release_listener(DRAIN, clients).await;
         reloaded?;
     }

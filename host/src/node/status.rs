@@ -135,6 +135,9 @@ impl Service {
         if busy > DISK_WRITE_MAX {
             return Err(format!("a disk write has been stalled for {} s", busy.as_secs()));
         }
+        if self.follows_bootstrap() {
+            return Err("the cluster is still bootstrapping: the first node is waiting for the others to join".into());
+        }
         if !self.group.has_caught_up() {
             return Err(Refusal::Starting.to_string());
         }
@@ -251,7 +254,13 @@ impl Service {
     fn waits_for_others(&self) -> bool {
         let consensus = &self.group.consensus;
         let is_joining = consensus.status().cluster.is_none() || consensus.proposals.is_bootstrapping();
-        is_joining || consensus.contact.absence().is_some()
+        is_joining || self.follows_bootstrap() || consensus.contact.absence().is_some()
+    }
+
+    /// Whether the leader seems to be bootstrapping: it has given no read index, and its entries have no timestamps.
+    fn follows_bootstrap(&self) -> bool {
+        let state = self.group.view.borrow();
+        !self.group.has_caught_up() && state.is_founded() && state.time_ms == 0
     }
 
     fn clock_ahead(&self) -> Duration {

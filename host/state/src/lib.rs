@@ -39,7 +39,7 @@ pub use cluster::secret::{ClusterSecret, draw_secret};
 pub use cluster::tokens::{Token, TokenChange, Tokens};
 pub use cluster::uploads::{CHUNK_BYTES, Upload, Uploads};
 pub use cluster::{ClusterState, EntryContext, Leading};
-pub use divergence::gate::Gate;
+pub use divergence::gate::{ExitGuard, Gate};
 pub use divergence::modules::{ModuleDigest, ModuleHistory, TaskId};
 pub use divergence::ring::{INDICES_MAX, Short};
 pub use divergence::{crash_marker, digest, health, skips};

@@ -11,10 +11,8 @@ use raftlet_machine::Batch;
 use raftlet_program::{MIXED_QUEUES, Route};
 use tokio::sync::watch;
 
-use crate::{ClusterState, Deployed, EntryContext, Mount, Mounts, ROOT};
+use crate::{ClusterState, EntryContext, Mount, Mounts, ROOT};
 
-/// How many results of changes are kept for their proposers.
-const DEPLOYED_MAX: usize = 256;
 /// See [`State::may_have`].
 const FEW_MODULES: usize = 16;
 
@@ -27,8 +25,6 @@ pub type View = watch::Receiver<Arc<State>>;
 pub struct State {
     pub cluster: ClusterState,
     pub mounts: Mounts,
-    /// The results of the most recent changes, the newest last. Not replicated.
-    pub deployed: Arc<Vec<Arc<Deployed>>>,
     /// For the node's status: the digest chain, if no module lags.
     pub settled_digest: Option<[u8; 32]>,
 }
@@ -102,21 +98,6 @@ impl State {
         let requests = batch.into_iter().flat_map(|batch| batch.commands.iter());
         let mounts = requests.filter_map(|request| Some(&*self.mounts[self.route(&request.path)?.0]));
         mounts.filter(move |mount| condition(mount))
-    }
-
-    /// Logs the result of an operator's change, and keeps it for its proposer.
-    pub(crate) fn conclude(&mut self, deployed: Deployed, last_before: u64) {
-        let index = deployed.index;
-        match &deployed.result {
-            Ok(done) => tracing::info!(index, "{done}"),
-            Err(why) if index > last_before => tracing::warn!(index, "nothing has changed: {why}"),
-            Err(_) => {}
-        }
-        let all = Arc::make_mut(&mut self.deployed);
-        if all.len() == DEPLOYED_MAX {
-            all.remove(0);
-        }
-        all.push(Arc::new(deployed));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Which token a client certificate matches, over HTTP and gRPC.
 
-use raftlet_tests::released;
+use raftlet_tests::failpoints;
 
 use super::*;
 
@@ -141,16 +141,13 @@ fn operators_learn_of_tokens_that_trust_every_ca() {
 }
 
 #[test]
-fn tokens_of_the_last_release_keep_working_and_issuers_need_feature_level_4() {
-    if !released::can_run() {
-        return;
-    }
+fn tokens_of_feature_level_3_keep_working_and_issuers_need_level_4() {
     let pki = Pki::new();
     pki.root("unrelated");
     pki.issue("named", "app", "ca", EC);
     pki.issue("pinned", "app", "unrelated", EC);
     pki.bundle("clients", &["ca"]);
-    let mut node = Node::start_program(&pki, &released::program());
+    let mut node = Node::start_with(&pki, &[("FAILPOINTS".into(), failpoints::LEVEL_3.into())]);
     node.create("named", "--certificate-name app");
     node.create("pinned", "--certificate pinned.pem");
     let tokens = [("named", Some("named")), ("pinned", Some("pinned"))];

@@ -30,10 +30,10 @@ struct Node<'p> {
 impl<'p> Node<'p> {
     /// Its `--client-ca` is `clients.pem`.
     fn start(pki: &'p Pki) -> Node<'p> {
-        Node::start_program(pki, &paths::raftlet())
+        Node::start_with(pki, &[])
     }
 
-    fn start_program(pki: &'p Pki, program: &Path) -> Node<'p> {
+    fn start_with(pki: &'p Pki, environment: &[(String, String)]) -> Node<'p> {
         let ports = [(); 3].map(|()| Reserved::any().expect("a free port"));
         let [listen, admin, peer] = ports.each_ref().map(Reserved::address);
         let dir = pki.0.path().join("data");
@@ -51,13 +51,12 @@ impl<'p> Node<'p> {
             ]
             .map(Into::into),
         );
-        let process = Process::start_program(program, "node", pki.0.path(), &args, &[], Signal::KILL);
+        let process = Process::start_in("node", pki.0.path(), &args, environment, Signal::KILL);
         let node = Node { pki, dir, ports, args, process };
         node.wait_ready();
         node
     }
 
-    /// With the binary under test.
     fn restart(&mut self) {
         self.process.kill();
         self.process = Process::start_in("restarted", self.pki.0.path(), &self.args, &[], Signal::KILL);

@@ -110,16 +110,12 @@ async fn what_is_known_of_it_decides_whether_it_goes_again() {
     assert_eq!(bodies(task.await.unwrap().unwrap()), [b"x", b"y"]);
 
     // In a snapshot, or applied in doubt: never.
-    for (close, refusal) in [
-        ((|t: &PendingBatches, _| t.replaced()) as fn(&PendingBatches, u64), Refusal::Replaced),
-        (|t: &PendingBatches, sequence| t.withheld(t.id(sequence)), Refusal::InDoubt),
-    ] {
+    for refusal in [Refusal::Replaced, Refusal::InDoubt] {
         let b = Bench::new(|_| {});
         let task = b.submit_batch(&[b"x"]);
         b.settle().await;
-        close(&b.pending, 0);
+        b.resolve(0, Err(refusal.clone()));
         assert_eq!(task.await.unwrap().unwrap_err(), refusal);
-        b.lose(0);
         tokio::time::sleep(10 * RETRY_PAUSE).await;
         assert_eq!(b.sizes(), [1], "{refusal}");
     }

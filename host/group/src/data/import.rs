@@ -88,7 +88,7 @@ impl Deployer {
         path: &str,
         import: Import,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<u64, String> {
+    ) -> Result<u64, ChangeError> {
         let (state, compiler, is_dry_run) =
             (self.state_to_change(path).await?, self.compiler.clone(), import.is_dry_run);
         let (copy, own_path) = (state.clone(), path.to_owned());
@@ -119,14 +119,16 @@ impl Deployer {
             let may_force = rejections.iter().any(|(_, why)| why.contains(" can't be saved: "));
             let hint = if may_force { "; --force stores records even if they are invalid or duplicates" } else { "" };
             let more = if rejections.len() >= REJECTIONS_MAX { "there may be more bad lines; " } else { "" };
-            return Err(format!("{}{more}none of these lines was imported{hint}", lines.collect::<String>()));
+            return Err(format!("{}{more}none of these lines was imported{hint}", lines.collect::<String>()).into());
         }
         let mut done = None;
-        for order in orders.iter().filter(|_| !is_dry_run) {
-            if let Err(why) = self.change_data(&state, order, is_authorized).await {
+        for (position, order) in orders.iter().enumerate().filter(|_| !is_dry_run) {
+            if let Err(error) = self.change_data(&state, order, is_authorized).await {
                 let before =
                     done.map_or("no line before those was".into(), |line| format!("the lines up to {line} were"));
-                return Err(format!("{}{why}\n{before} imported, and no line after them", lines_of(order)));
+                let why = format!("{}{error}\n{before} imported, and no line after those", lines_of(order));
+                let had_no_effect = position == 0 && !matches!(error, ChangeError::Unknown(_));
+                return Err(if had_no_effect { ChangeError::Rejected(why) } else { ChangeError::Unknown(why) });
             }
             done = order.changes.last().map(|(line, _)| *line).or(done);
         }
@@ -142,7 +144,7 @@ impl Deployer {
         path: &str,
         change: DataChange,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Arc<Deployed>, String> {
+    ) -> Result<Arc<Deployed>, ChangeError> {
         let order = DataOrder { path: path.into(), changes: vec![(0, change)], ..DataOrder::default() };
         self.change_data(&*self.state_to_change(path).await?, &order, is_authorized).await
     }
@@ -161,21 +163,21 @@ impl Deployer {
         checked: &State,
         order: &DataOrder,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Arc<Deployed>, String> {
+    ) -> Result<Arc<Deployed>, ChangeError> {
         let identity = |state: &State| {
             state.mount(&order.path).map(|mount| (mount.since, mount.restored, *mount.module.program.digest()))
         };
         loop {
             let basis = self.settled(&order.path).await?;
             if identity(&self.view.borrow()) != identity(checked) {
-                return Err(format!("the module at {} was changed meanwhile", order.path));
+                return Err(format!("the module at {} was changed meanwhile", order.path).into());
             }
             if !is_authorized() {
-                return Err("the token has been revoked".into());
+                return Err("the token has been revoked".to_owned().into());
             }
             match self.change_at(self.new_id(), Kind::ChangeData, order.to_bytes(), Some(basis)).await {
                 Err(ChangeError::Outdated) => {}
-                result => return result.map_err(|why| why.to_string()),
+                result => return result,
             }
         }
     }

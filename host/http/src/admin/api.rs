@@ -68,14 +68,21 @@ pub struct ModuleSpec {
 /// The node, as the admin port sees it.
 ///
 /// Results of type `Vec<u8>` are JSON response bodies. Methods that change something return when the change is
-/// complete. Errors are messages for operators, who can retry.
+/// complete. Their errors say whether it may have taken effect. Other errors are messages for operators.
 #[async_trait]
 pub trait Admin: Send + Sync + 'static {
     /// Takes a snapshot that includes every write acknowledged before the call. With `module`, it contains only the
     /// module at that path.
     async fn snapshot(&self, module: Option<&str>) -> Result<Backup, String>;
-    /// Changes the module at `path`. `tenant` is the caller's scope, if the caller is a tenant's operator.
-    async fn change(&self, path: &str, change: ModuleChange, tenant: Option<&Scope>) -> Result<Vec<u8>, ChangeError>;
+    /// Changes the module at `path`. `tenant` is the caller's scope, if the caller is a tenant's operator. The names
+    /// of the tokens that it revokes are added to `revoked`, also if it fails afterwards.
+    async fn change(
+        &self,
+        path: &str,
+        change: ModuleChange,
+        tenant: Option<&Scope>,
+        revoked: &mut Vec<String>,
+    ) -> Result<Vec<u8>, ChangeError>;
     /// Prepares to receive a backup for the module at `path`.
     async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String>;
     /// Sends a POST for `to` to the module at `path`, with the header that marks it as an operator's.
@@ -86,12 +93,12 @@ pub trait Admin: Send + Sync + 'static {
     fn limits_operators(&self) -> bool;
     /// Lists the cluster's members.
     async fn nodes(&self) -> Vec<u8>;
-    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, String>;
+    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError>;
     /// Raises the cluster's feature level.
-    async fn upgrade(&self) -> Result<Vec<u8>, String>;
+    async fn upgrade(&self) -> Result<Vec<u8>, ChangeError>;
     /// Lists the tokens.
     fn tokens(&self) -> Vec<u8>;
-    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, String>;
+    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError>;
     /// The data of the status page for operators: `status`, `nodes`, `schedule`, and the recent problems in `log`.
     async fn overview(&self) -> Vec<u8>;
     /// The same metrics as on the client port.
@@ -108,7 +115,7 @@ pub trait Admin: Send + Sync + 'static {
     ) -> Result<DataResponse, DataError>;
     /// Lists the scheduled requests.
     fn schedule(&self) -> Vec<u8>;
-    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, String>;
+    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError>;
     /// Recent and future log lines of the modules on this node.
     fn module_lines(&self) -> ModuleLines;
     /// Whether a tenant's operator may read this line of [`Admin::module_lines`].
@@ -165,8 +172,7 @@ pub enum DataError {
     NoModule,
     /// There is no such table or key.
     NotFound(String),
-    /// A change was rejected or didn't complete.
-    Rejected(String),
+    Change(ChangeError),
     Unavailable(String),
 }
 

@@ -166,7 +166,7 @@ const ROUTES: &[Route] = &[
     (("POST", "/_/modules/restore?at=&revoke_tokens=", JSON,
         "Restore one module's data. The body is a backup of a module. If no module is deployed at the path, the one in \
          the backup is deployed first. With `Accept: application/x-ndjson`, the response has lines with the `phase` and \
-         its `bytes` so far, and ends with a line that has `result` or `error`."),
+         its `bytes` so far, and ends with a line that has `result`, or `error` and its `outcome`."),
         restore),
     (("POST", "/_/modules/ask/{*path}?at=", BYTES,
         "Call a module as an operator. The module receives a POST with this body and the header `raftlet-operator`, \

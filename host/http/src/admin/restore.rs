@@ -27,7 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const WRITE_BYTES: usize = 1 << 20;
 
 /// `change` gets the file and [`BackupFile::replaces`]. With `shows_progress`,
-/// the response is a line for each [`RestoreProgress`], and a last one with `result` or `error`.
+/// the response is a line for each [`RestoreProgress`], and a last one with `result`, or with `error` and `outcome`.
 pub(super) async fn answer(
     node: Node,
     operator: Operator,
@@ -50,7 +50,7 @@ pub(super) async fn answer(
         let (mut restore, seen) = running?;
         let (line, running) = match timeout(PROGRESS_INTERVAL, &mut restore).await {
             Ok(Ok(done)) => (json!({ "result": serde_json::from_slice::<Value>(&done).ok() }), None),
-            Ok(Err(problem)) => (json!({ "error": problem.detail }), None),
+            Ok(Err(problem)) => (json!({ "error": problem.detail, "outcome": problem.outcome() }), None),
             Err(_) => {
                 let line = json!(*seen.borrow());
                 (line, Some((restore, seen)))

@@ -26,11 +26,23 @@ impl Admin for Snapshots {
         Ok(Backup { name: "seven".into(), index: 42, term: 7, bytes: self.bytes, read })
     }
 
-    async fn change(&self, path: &str, change: ModuleChange, _: Option<&Scope>) -> Result<Vec<u8>, ChangeError> {
-        if path == "/refused" {
-            Err(ChangeError::Failed("it isn't wanted".into()))
-        } else {
-            Ok(format!("{path} {change:?}").into_bytes())
+    async fn change(
+        &self,
+        path: &str,
+        change: ModuleChange,
+        _: Option<&Scope>,
+        revoked: &mut Vec<String>,
+    ) -> Result<Vec<u8>, ChangeError> {
+        match path {
+            "/refused" => Err(ChangeError::Rejected("it isn't wanted".into())),
+            "/unknown" => Err(ChangeError::Unknown("it may still take effect".into())),
+            // The first attempt revokes a token, and the second one is rejected.
+            "/partly" if revoked.is_empty() => {
+                revoked.push("ci".into());
+                Err(ChangeError::Outdated)
+            }
+            "/partly" => Err(ChangeError::Rejected("it isn't wanted".into())),
+            _ => Ok(format!("{path} {change:?}").into_bytes()),
         }
     }
 
@@ -59,11 +71,15 @@ impl Admin for Snapshots {
         b"[1]".to_vec()
     }
 
-    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, String> {
-        if change == NodeChange::Remove(9) { Err("it votes".into()) } else { Ok(format!("{change:?}").into_bytes()) }
+    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError> {
+        if change == NodeChange::Remove(9) {
+            Err(ChangeError::Rejected("it votes".into()))
+        } else {
+            Ok(format!("{change:?}").into_bytes())
+        }
     }
 
-    async fn upgrade(&self) -> Result<Vec<u8>, String> {
+    async fn upgrade(&self) -> Result<Vec<u8>, ChangeError> {
         Ok(b"{\"level\":2}".to_vec())
     }
 
@@ -71,7 +87,7 @@ impl Admin for Snapshots {
         b"[2]".to_vec()
     }
 
-    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, String> {
+    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError> {
         Ok(format!("{order:?}").into_bytes())
     }
 
@@ -95,7 +111,7 @@ impl Admin for Snapshots {
         b"[3]".to_vec()
     }
 
-    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, String> {
+    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
         Ok(format!("{order:?}").into_bytes())
     }
 
@@ -130,6 +146,19 @@ pub(super) async fn ask_at(authenticator: Authenticator, bytes: usize, request: 
     let mut client = Raw { socket: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() };
     client.send(format!("{request} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
     (server, client)
+}
+
+#[tokio::test]
+async fn a_change_is_reported_as_rejected_only_if_no_step_of_it_had_an_effect() {
+    for (at, status, outcome) in
+        [("/refused", 409, "rejected"), ("/unknown", 504, "unknown"), ("/partly", 504, "unknown")]
+    {
+        let (_server, mut client) = ask(0, &format!("DELETE /_/modules?at={at}")).await;
+        let seen = client.reply().await;
+        let problem: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
+        assert_eq!((seen.status, problem["outcome"].as_str()), (status, Some(outcome)), "{problem}");
+        assert_eq!(problem["detail"].to_string().contains("tokens ci were revoked"), at == "/partly", "{problem}");
+    }
 }
 
 #[tokio::test]

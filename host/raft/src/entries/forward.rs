@@ -39,9 +39,12 @@ const RECONNECT_WITHIN: Duration = Duration::from_secs(10);
 
 type Rounds = Arc<StdMutex<HashMap<u64, oneshot::Sender<Option<u64>>>>>;
 
-/// The latest batches that were written to a connection and not rejected. Each may have been logged or lost.
+/// The latest batches that were written to a connection. Each may have been logged or lost.
+///
+/// A rejected one is `None` and keeps its place, as it does in the leader's record. So this node never asks about a batch
+/// that the leader has evicted, which leaders before 0.5.0 would report as missing.
 #[derive(Clone, Default)]
-struct Unconfirmed(Arc<StdMutex<VecDeque<Sent>>>);
+struct Unconfirmed(Arc<StdMutex<VecDeque<Option<Sent>>>>);
 
 pub struct Forwarder {
     peers: Arc<Peers>,
@@ -97,21 +100,21 @@ impl Unconfirmed {
         if sent.len() == SENT_MAX {
             sent.pop_front();
         }
-        sent.push_back(batch);
+        sent.push_back(Some(batch));
     }
 
     fn remove(&self, (term, sequence): (u64, u64)) {
-        self.lock().retain(|(of, _, number)| (*of, *number) != (term, sequence));
+        for sent in self.lock().iter_mut() {
+            sent.take_if(|(of, _, number)| (*of, *number) == (term, sequence));
+        }
     }
 
-    /// Returns the batches for this term and forgets the others, which the term rule resolves.
+    /// Returns the batches for this term. The term rule resolves the others.
     fn of(&self, term: u64) -> Vec<Sent> {
-        let mut sent = self.lock();
-        sent.retain(|(of, ..)| *of == term);
-        sent.iter().copied().collect()
+        self.lock().iter().flatten().copied().filter(|(of, ..)| *of == term).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Sent>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Option<Sent>>> {
         self.0.lock().expect("no code panics under this lock")
     }
 }
@@ -192,10 +195,7 @@ impl Forwarder {
             // Wait for the old connection to stop: a late rejection from it would be attributed to the next attempt.
             last.tasks.shutdown().await;
         }
-        let member = self.peers.member.get().and_then(|lookup| lookup(to.node));
-        let address = self.peers.address_of(to.node, member.as_ref());
-        let identity = member.map(|m| m.identity);
-        let dialled = self.peers.dial(to.node, &address.ok_or(())?, identity).await;
+        let dialled = self.peers.dial(to.node, None).await;
         let (reader, writer, _) = dialled.map_err(|e| tracing::debug!("can't reach the leader: {e}"))?;
         let (out, waiting) = mpsc::channel(WAITING_MAX);
         let unconfirmed = self.unconfirmed.of(to.term);
@@ -294,5 +294,22 @@ async fn read_all(mut reader: FrameReader, rounds: &Rounds, context: &Connection
             }
             _ => return Err(io::Error::other("the leader sent an unexpected message")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_batches_count_towards_the_limit_as_they_do_at_the_leader() {
+        let unconfirmed = Unconfirmed::default();
+        unconfirmed.add((5, 7, 0));
+        for attempt in 1..=SENT_MAX {
+            assert_eq!(unconfirmed.of(5), [(5, 7, 0)], "before attempt {attempt}");
+            unconfirmed.add((5, 7, 1));
+            unconfirmed.remove((5, 1));
+        }
+        assert_eq!(unconfirmed.of(5), []);
     }
 }

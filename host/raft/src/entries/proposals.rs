@@ -109,8 +109,8 @@ impl Proposals {
         BatchId { node: *self.inner.raft.node_id(), boot: random(), sequence }
     }
 
-    /// Submits an entry to the leader, waiting as long as there is none. The returned [`Proposed`] resolves if the
-    /// entry is certainly lost.
+    /// Submits an entry to the leader, waiting as long as there is none. The returned [`Proposed`] says what
+    /// becomes of it.
     pub async fn propose(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Proposed, Stopped> {
         self.propose_at(id, kind, bytes, None).await
     }
@@ -118,6 +118,31 @@ impl Proposals {
     /// Like [`Proposals::propose`], for an entry that was prepared on the state at the index `basis`. The leader
     /// rejects it if the affected modules have changed since (`fence.rs`).
     pub async fn propose_at(
+        &self,
+        id: BatchId,
+        kind: Kind,
+        bytes: Bytes,
+        basis: Option<u64>,
+    ) -> Result<Proposed, Stopped> {
+        if self.waits_for_bootstrap(kind) {
+            self.inner
+                .bootstrapping
+                .clone()
+                .wait_for(|is_bootstrapping| !is_bootstrapping)
+                .await
+                .map_err(|_| Stopped)?;
+        }
+        self.submit(id, kind, bytes, basis).await
+    }
+
+    /// The bootstrap node alone is a quorum, so losing its disk would lose whatever it had acknowledged, to a client or to
+    /// an operator.
+    fn waits_for_bootstrap(&self, kind: Kind) -> bool {
+        kind != Kind::Tick && self.is_bootstrapping()
+    }
+
+    /// Like [`Proposals::propose_at`], for the cluster's own entries, which don't wait for the end of the bootstrap.
+    pub(crate) async fn submit(
         &self,
         id: BatchId,
         kind: Kind,
@@ -132,11 +157,6 @@ impl Proposals {
                 return Err(Stopped);
             }
             match leader {
-                // The bootstrap node alone is a quorum, so losing one disk would lose acknowledged writes.
-                Some(Leader { here: true, .. }) if kind == Kind::Batch && self.is_bootstrapping() => {
-                    let mut bootstrapping = self.inner.bootstrapping.clone();
-                    bootstrapping.wait_for(|f| !f).await.map_err(|_| Stopped)?;
-                }
                 Some(Leader { here: true, term, .. }) if kind == Kind::Batch && self.shortage().is_some() => {
                     let proposed = begin(term);
                     self.inner.disks.leader_refused();
@@ -228,7 +248,7 @@ impl Proposals {
             return nack_as(true);
         }
         let nack = move || nack_as(false);
-        if kind == Kind::Batch && self.is_bootstrapping() {
+        if self.waits_for_bootstrap(kind) {
             return nack();
         }
         if kind == Kind::Batch && raftlet_machine::Batch::access(&bytes).is_err() {

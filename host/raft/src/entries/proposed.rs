@@ -1,4 +1,4 @@
-//! Tracks this node's proposals, and detects when one of them can never be applied.
+//! Tracks all of this node's proposals, clients' and operators' alike, and decides when one of them may be retried.
 //!
 //! The *term rule* makes retries safe. A batch is proposed for one specific term, and the leader of that term either
 //! logs it in that term or rejects it. Suppose that a node has routed a committed entry of a later term without having
@@ -8,6 +8,9 @@
 //!
 //! A batch may be proposed again only then, or after an explicit rejection. A batch that the node has seen but its
 //! module hasn't run yet is committed, and simply keeps waiting. So a failover doesn't wait for the slowest module.
+//!
+//! The rule requires the node to see every entry. A snapshot from a peer skips entries, so it makes the outcome of every
+//! proposal in flight unknown.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -15,7 +18,20 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use raftlet_entry::BatchId;
+use raftlet_program::Refusal;
+use raftlet_state::Deployed;
 use tokio::sync::oneshot;
+
+/// How a proposal has ended. A client batch that is applied has no resolution: its responses go to the batcher.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Resolution {
+    /// It will never be applied, so it may be proposed again.
+    Lost,
+    /// It may have been applied, for this reason, so it must not be proposed again.
+    Unknown(Refusal),
+    /// It is an operator's change, and was applied with this result.
+    Changed(Arc<Deployed>),
+}
 
 /// This node's proposals whose outcome is still awaited.
 #[derive(Default)]
@@ -25,45 +41,61 @@ pub struct InFlightProposals(Mutex<Open>);
 struct Open {
     /// The term of the newest entry that this node has routed.
     applied_term: u64,
-    /// By sequence number: the proposal's id, the term that it is for, and the sender that reports its loss.
-    proposals: HashMap<u64, (BatchId, u64, oneshot::Sender<()>)>,
+    /// By sequence number: the proposal's id, the term that it is for, and where its resolution goes.
+    proposals: HashMap<u64, (BatchId, u64, oneshot::Sender<Resolution>)>,
 }
 
-/// A proposal for one term. As a future, it resolves when the proposal can certainly never be applied.
+/// A proposal for one term. As a future, it returns its [`Resolution`].
 pub struct Proposed {
     in_flight: Arc<InFlightProposals>,
     sequence: u64,
-    lost: oneshot::Receiver<()>,
+    resolution: oneshot::Receiver<Resolution>,
 }
 
 impl InFlightProposals {
     /// Registers a proposal. Must be called before the proposal is sent, or a rejection could be missed.
     pub fn begin(self: &Arc<Self>, id: BatchId, term: u64) -> Proposed {
-        let (lose, lost) = oneshot::channel();
+        let (resolve, resolution) = oneshot::channel();
         let mut open = self.lock();
         if term < open.applied_term {
-            let _ = lose.send(());
+            let _ = resolve.send(Resolution::Lost);
         } else {
-            open.proposals.insert(id.sequence, (id, term, lose));
+            open.proposals.insert(id.sequence, (id, term, resolve));
         }
-        Proposed { in_flight: self.clone(), sequence: id.sequence, lost }
+        Proposed { in_flight: self.clone(), sequence: id.sequence, resolution }
     }
 
     /// Reports that the leader of `term` rejected the proposal without logging it.
     pub fn refused(&self, sequence: u64, term: u64) {
-        self.lose(|id, of| (id.sequence, of) == (sequence, term));
+        self.resolve(&Resolution::Lost, |id, of| (id.sequence, of) == (sequence, term));
     }
 
     /// Reports that this node has routed a committed entry of `term`. Every earlier entry must have been reported to
     /// its proposer, or be in `unfinished`.
     pub fn term_began(&self, term: u64, unfinished: &[BatchId]) {
         self.lock().applied_term = term;
-        self.lose(|id, of| of < term && !unfinished.contains(&id));
+        self.resolve(&Resolution::Lost, |id, of| of < term && !unfinished.contains(&id));
     }
 
-    fn lose(&self, is_lost: impl Fn(BatchId, u64) -> bool) {
-        for (_, (.., lose)) in self.lock().proposals.extract_if(|_, (id, term, _)| is_lost(*id, *term)) {
-            let _ = lose.send(());
+    /// Reports the result of an operator's change, which may be another node's.
+    pub fn changed(&self, result: Deployed) {
+        let applied = result.id;
+        self.resolve(&Resolution::Changed(Arc::new(result)), |id, _| id == applied);
+    }
+
+    /// Reports that an entry was applied, but its result must not be sent because the state may have diverged.
+    pub fn withheld(&self, applied: BatchId) {
+        self.resolve(&Resolution::Unknown(Refusal::InDoubt), |id, _| id == applied);
+    }
+
+    /// Reports that a snapshot replaces the state. This must precede the report of any later term.
+    pub fn replaced(&self) {
+        self.resolve(&Resolution::Unknown(Refusal::Replaced), |_, _| true);
+    }
+
+    fn resolve(&self, resolution: &Resolution, is_affected: impl Fn(BatchId, u64) -> bool) {
+        for (_, (.., resolve)) in self.lock().proposals.extract_if(|_, (id, term, _)| is_affected(*id, *term)) {
+            let _ = resolve.send(resolution.clone());
         }
     }
 
@@ -73,19 +105,19 @@ impl InFlightProposals {
 }
 
 impl Future for Proposed {
-    type Output = ();
+    type Output = Resolution;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        Pin::new(&mut self.lost).poll(context).map(|lost| lost.expect("it is kept as long as somebody waits"))
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Resolution> {
+        Pin::new(&mut self.resolution).poll(context).map(|sent| sent.expect("it is kept as long as somebody waits"))
     }
 }
 
 impl Drop for Proposed {
     fn drop(&mut self) {
-        self.lost.close();
+        self.resolution.close();
         let mut open = self.in_flight.lock();
         // A retry may already be registered under the same sequence number.
-        if open.proposals.get(&self.sequence).is_some_and(|(.., lose)| lose.is_closed()) {
+        if open.proposals.get(&self.sequence).is_some_and(|(.., resolve)| resolve.is_closed()) {
             open.proposals.remove(&self.sequence);
         }
     }
@@ -110,7 +142,7 @@ mod tests {
     }
 
     fn is_lost(proposed: &mut Proposed) -> bool {
-        proposed.now_or_never().is_some()
+        proposed.now_or_never() == Some(Resolution::Lost)
     }
 
     #[test]
@@ -138,6 +170,30 @@ mod tests {
         in_flight.term_began(3, &[]);
         assert!(is_lost(&mut proposed));
         assert!(is_lost(&mut in_flight.begin(id(1), 2)), "it was handed over for a term that had ended");
+    }
+
+    #[test]
+    fn a_proposal_that_may_have_been_applied_is_never_lost() {
+        type Event<'a> = &'a dyn Fn(&InFlightProposals);
+        let change = BatchId { boot: 9, ..id(BatchId::OTHERS) };
+        for own in [id(0), change] {
+            let result = Deployed { id: own, index: 5, result: Err("rejected".into()) };
+            let cases: [(Event<'_>, _); 3] = [
+                (&|all| all.replaced(), Resolution::Unknown(Refusal::Replaced)),
+                (&|all| all.withheld(own), Resolution::Unknown(Refusal::InDoubt)),
+                (&|all| all.changed(result.clone()), Resolution::Changed(result.clone().into())),
+            ];
+            for (event, expected) in cases {
+                let in_flight = Arc::new(InFlightProposals::default());
+                let proposed = in_flight.begin(own, 2);
+                // Other nodes use the same sequence numbers.
+                in_flight.changed(Deployed { id: BatchId { node: 2, ..own }, ..result.clone() });
+                in_flight.withheld(BatchId { node: 2, ..own });
+                event(&in_flight);
+                in_flight.term_began(3, &[]);
+                assert_eq!(proposed.now_or_never(), Some(expected));
+            }
+        }
     }
 
     #[test]

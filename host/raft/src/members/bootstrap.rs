@@ -1,7 +1,9 @@
 //! Bootstraps a new cluster.
 //!
 //! One node starts alone, so that a node with an empty data directory never votes. It elects itself, logs the first
-//! module, and then asks each node in `--peers` to join. `change.rs` promotes them to voters like any other new member.
+//! module, and then asks each node in `--peers` to join, or invites each of `--seeds`. `change.rs` promotes them to voters
+//! like any other new member. Until all are, the cluster accepts no write (`entries/proposals.rs`).
+//!
 //! The file `bootstrap.wasm` in the data directory marks an unfinished bootstrap, which resumes after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +14,16 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use raftlet_disk::write_durably;
+use raftlet_disk::{create_durably, remove_durably, write_durably};
 
 use crate::network::Peers;
 use crate::network::ask::ask;
 use crate::network::message::{Call, PeerReply};
-use crate::{Leader, Proposals, Raft, secret};
+use crate::{Leader, Members, Proposals, Raft, secret, seed};
 use raftlet_entry::{Kind, Member, NodeId, Upgrade};
 use raftlet_state::CHUNK_BYTES;
 
@@ -38,7 +41,10 @@ type Encode = Box<dyn Fn(&[u8]) -> Bytes + Send + Sync>;
 /// An unfinished cluster bootstrap.
 pub struct Bootstrap {
     dir: PathBuf,
+    /// Empty if the cluster certainly has its first module.
     module: Bytes,
+    /// The peer addresses of the nodes to invite, including this one.
+    seeds: Vec<String>,
     /// The entry that sets the cluster's feature level.
     level: Bytes,
     /// Encodes the entry that activates the given module.
@@ -48,6 +54,20 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
+    /// Exists in the first seed's data directory until all seeds are voters.
+    pub const INVITING: &str = "inviting-seeds";
+
+    /// Durably records that the bootstrap includes the other seeds.
+    pub fn plan_invitations(dir: &Path) -> std::io::Result<()> {
+        create_durably(dir)?;
+        write_durably(dir, Self::INVITING, b"")
+    }
+
+    /// Whether [`Bootstrap::plan_invitations`] was called, and the bootstrap hasn't finished.
+    pub fn invites_seeds(dir: &Path) -> bool {
+        dir.join(Self::INVITING).exists()
+    }
+
     /// Durably records that this node is to bootstrap a cluster with this module.
     pub fn plan(dir: &Path, module: &[u8]) -> std::io::Result<()> {
         write_durably(dir, FILE, module)
@@ -65,11 +85,20 @@ impl Bootstrap {
     pub fn new(
         dir: PathBuf,
         module: Bytes,
+        seeds: &[String],
         level: &Upgrade,
         activation: impl Fn(&[u8]) -> Bytes + Send + Sync + 'static,
         active: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        Bootstrap { dir, module, level: level.to_bytes(), activation: Box::new(activation), active: Box::new(active) }
+        let seeds = if Self::invites_seeds(&dir) { seeds.to_vec() } else { Vec::new() };
+        Bootstrap {
+            dir,
+            module,
+            seeds,
+            level: level.to_bytes(),
+            activation: Box::new(activation),
+            active: Box::new(active),
+        }
     }
 
     /// Completes the bootstrap, skipping the steps that are already done.
@@ -78,6 +107,7 @@ impl Bootstrap {
         raft: Raft,
         peers: Arc<Peers>,
         proposals: Proposals,
+        members: Arc<Members>,
         mut leader: watch::Receiver<Option<Leader>>,
         bootstrapping: watch::Sender<bool>,
     ) {
@@ -89,7 +119,7 @@ impl Bootstrap {
         }
         let mut told = String::new();
         loop {
-            match self.step(&raft, &peers, &proposals, &mut leader).await {
+            match self.step(&raft, &peers, &proposals, &members, &mut leader).await {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(e) => {
@@ -110,7 +140,7 @@ impl Bootstrap {
             }
             tokio::time::sleep(RETRY).await;
         }
-        if let Err(e) = std::fs::remove_file(self.dir.join(FILE)) {
+        if let Err(e) = [Self::INVITING, FILE].into_iter().try_for_each(|file| remove_durably(&self.dir, file)) {
             tracing::warn!("can't remove {FILE}: {e}; the next start will check the bootstrap again");
         }
         bootstrapping.send_replace(false);
@@ -123,6 +153,7 @@ impl Bootstrap {
         raft: &Raft,
         peers: &Peers,
         proposals: &Proposals,
+        members: &Members,
         leader: &mut watch::Receiver<Option<Leader>>,
     ) -> anyhow::Result<bool> {
         let me = peers.identity();
@@ -139,22 +170,40 @@ impl Bootstrap {
             let member = Member { address: address(me.node)?, identity: me.identity, ..Member::default() };
             raft.initialize(BTreeMap::from([(me.node, member)])).await?;
         }
+        let (known, voters) = membership(raft);
+        let is_voter = |seed: &String| known.iter().any(|(id, member)| member.address == *seed && voters.contains(id));
+        let next_seed = self.seeds.iter().find(|seed| !is_voter(seed));
+        // A seed that has lost its data during the bootstrap leaves a member behind that never votes.
+        let has_peers = || !self.seeds.is_empty() || peers.addresses.keys().all(|id| voters.contains(id));
+        if (self.active)() && next_seed.is_none() && has_peers() {
+            return Ok(true);
+        }
         let lead = timeout(LEADERLESS, leader.wait_for(|l| l.is_some_and(|l| l.here))).await.is_ok();
         if !lead {
             // Only this node can continue the bootstrap, and it must be the leader to do so.
             let other = *leader.borrow();
             if let Some(Leader { node, .. }) = other {
-                call(peers, node, &address(node)?, Call::Lead { node: me.node }).await?;
+                call(peers, node, &peers.address_of(node, None).unwrap_or_default(), Call::Lead { node: me.node })
+                    .await?;
             }
             return Ok(false);
         }
         if !(self.active)() {
-            self.log_module(proposals).await?;
+            // After a restart, the log may already contain the module.
+            if has_applied_log(raft) && !(self.active)() && !self.module.is_empty() {
+                self.log_module(proposals).await?;
+            }
             return Ok(false);
         }
-        let (members, voters) = membership(raft);
+        if let Some(seed) = next_seed {
+            // One at a time, so that their IDs follow their order.
+            let is_empty = seed::is_empty(seed).await.with_context(|| format!("the seed {seed} is unreachable"))?;
+            anyhow::ensure!(is_empty, "the seed {seed} is not a voter yet");
+            let invitation = members.invite(seed::JOIN_TIMEOUT, false, None).map_err(anyhow::Error::msg)?;
+            return seed::send(seed, &invitation).await.map(|()| false);
+        }
         for (&id, address) in &peers.addresses {
-            if !members.contains_key(&id) {
+            if !membership(raft).0.contains_key(&id) {
                 let cluster = me.cluster.context("a bootstrapping node has a cluster")?;
                 let keys = secret::read(&self.dir)?.context("a bootstrapping node has its cluster's key")?;
                 let identity = call(peers, id, address, Call::Join { cluster, keys }).await?;
@@ -163,7 +212,7 @@ impl Bootstrap {
                 raft.add_learner(id, member, false).await.with_context(|| format!("adding node {id}"))?;
             }
         }
-        Ok(peers.addresses.keys().all(|id| voters.contains(id)))
+        Ok(false)
     }
 
     /// Logs the feature level, the module in chunks, and the entry that activates it. An interrupted attempt leaves
@@ -173,7 +222,7 @@ impl Bootstrap {
         let mut propose = async |kind, bytes| {
             let id = next;
             next.sequence += 1;
-            proposals.propose(id, kind, bytes).await
+            proposals.submit(id, kind, bytes, None).await
         };
         propose(Kind::Upgrade, self.level.clone()).await?;
         for start in (0..self.module.len()).step_by(CHUNK_BYTES) {
@@ -191,6 +240,14 @@ impl Bootstrap {
     }
 }
 
+fn has_applied_log(raft: &Raft) -> bool {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    metrics
+        .last_applied
+        .is_some_and(|last| Some(last.index) == metrics.last_log_index && last.leader_id.term == metrics.current_term)
+}
+
 fn is_local(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
@@ -198,7 +255,6 @@ fn is_local(address: &str) -> bool {
 
 /// Returns all members and the voters. The voters are empty while a membership change is in progress.
 fn membership(raft: &Raft) -> (BTreeMap<NodeId, Member>, BTreeSet<NodeId>) {
-    use openraft::async_runtime::watch::WatchReceiver;
     let metrics = raft.server_metrics();
     let m = metrics.borrow_watched();
     let membership = m.membership_config.membership();
@@ -211,10 +267,11 @@ fn membership(raft: &Raft) -> (BTreeMap<NodeId, Member>, BTreeSet<NodeId>) {
 async fn call(peers: &Peers, id: NodeId, address: &str, call: Call) -> anyhow::Result<u64> {
     // A joining node has no certificate yet, unless it joined during an earlier attempt that was interrupted.
     let is_new = matches!(call, Call::Join { .. });
-    let mut dialled = if is_new { peers.dial_anybody(id, address).await } else { peers.dial(id, address, None).await };
+    let mut dialled =
+        if is_new { peers.dial_anybody(id, address).await } else { peers.dial_at(id, address, None).await };
     if is_new && dialled.is_err() && peers.cluster_of(id).is_some_and(|theirs| Some(theirs) == peers.identity().cluster)
     {
-        dialled = peers.dial(id, address, None).await;
+        dialled = peers.dial_at(id, address, None).await;
     }
     let (reader, writer, caller) = dialled?;
     match timeout(ANSWER_WITHIN, ask((reader, writer), call)).await.context("no response")??.0 {

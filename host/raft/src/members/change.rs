@@ -26,9 +26,10 @@ use crate::network::Peers;
 use crate::network::ask::Calls;
 use crate::network::message::{Call, PeerReply};
 use crate::network::tls::authority_of;
-use crate::{Leader, Raft, joining, secret};
-use raftlet_entry::{Member, NodeId, Role};
-use raftlet_state::View;
+use crate::{Leader, Proposals, Raft, Resolution, joining, secret};
+use raftlet_entry::{Kind, Member, NodeId, Role};
+use raftlet_program::ChangeError;
+use raftlet_state::{TokenChange, View};
 
 /// Timeout for finding a leader and committing a change.
 const CHANGED_WITHIN: Duration = Duration::from_secs(30);
@@ -39,7 +40,7 @@ const ALIVE_WITHIN: Duration = Duration::from_secs(2);
 pub(super) const BEHIND_MAX: u64 = 1000;
 /// Timeout for each request that is made to list the members.
 const LIST_TIMEOUT: Duration = Duration::from_millis(200);
-const REVOKED: &str = "this invitation has been revoked; create a new one with `raftlet node invite`";
+const REVOKED: &str = "this invitation has been revoked, or was used by a node that has been removed; create a new one with `raftlet node invite`";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A requested membership change.
@@ -85,7 +86,7 @@ impl Listed {
 /// Why a membership change was not made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotChanged {
-    /// The change is not possible, and retrying won't help.
+    /// The change is not possible, and retrying won't help. This attempt had no effect.
     #[error("{0}")]
     Final(String),
     /// The change is still in progress or may succeed on a retry.
@@ -96,6 +97,7 @@ pub enum NotChanged {
 pub struct Members {
     pub(super) raft: Raft,
     pub(super) calls: Calls,
+    proposals: Proposals,
     rekeying: Rekeying,
     pub(super) leadership: Leadership,
     pub(super) leader: watch::Receiver<Option<Leader>>,
@@ -107,6 +109,7 @@ impl Members {
     pub(crate) fn new(
         raft: Raft,
         peers: Arc<Peers>,
+        proposals: Proposals,
         leadership: Leadership,
         leader: watch::Receiver<Option<Leader>>,
         view: View,
@@ -114,7 +117,7 @@ impl Members {
     ) -> Arc<Members> {
         let calls = || Calls::new(peers.clone());
         let (rekeying, calls) = (Rekeying { peers: peers.clone(), calls: calls(), one: Mutex::default() }, calls());
-        Arc::new(Members { raft, calls, rekeying, leadership, leader, view, dir })
+        Arc::new(Members { raft, calls, proposals, rekeying, leadership, leader, view, dir })
     }
 
     /// All members, according to this node.
@@ -247,11 +250,30 @@ impl Members {
     /// # Errors
     /// The change is not possible, or didn't complete in time.
     pub async fn change(&self, change: MemberChange) -> Result<NodeId, NotChanged> {
+        self.retry(&change, &mut false).await
+    }
+
+    /// Like [`Members::change`], with an error that says whether the change may take effect anyway.
+    ///
+    /// # Errors
+    /// The change was rejected, or its outcome is unknown.
+    pub async fn change_for_operator(&self, change: MemberChange) -> Result<NodeId, ChangeError> {
+        let mut may_have_begun = false;
+        self.retry(&change, &mut may_have_begun).await.map_err(|why| match may_have_begun {
+            true => ChangeError::Unknown(format!("{why}; the change may have begun, and may still take effect")),
+            false => ChangeError::Rejected(why.to_string()),
+        })
+    }
+
+    /// Sets `may_have_begun` once a leader may have recorded the change. Any later leader would then complete it.
+    async fn retry(&self, change: &MemberChange, may_have_begun: &mut bool) -> Result<NodeId, NotChanged> {
         let until = Instant::now() + CHANGED_WITHIN;
         loop {
             let leader = *self.leader.borrow();
             let done = match leader {
-                Some(Leader { here: true, .. }) => self.decide(&change).await,
+                Some(Leader { here: true, .. }) => timeout(CHANGED_WITHIN, self.decide(change))
+                    .await
+                    .unwrap_or_else(|_| Err(NotChanged::NotNow("no quorum has confirmed the change".into()))),
                 Some(Leader { node, .. }) => match self.calls.call(node, Call::Members(change.clone())).await {
                     Ok(PeerReply::Member(id)) => Ok(id),
                     Ok(PeerReply::Refused(why)) => Err(NotChanged::Final(why)),
@@ -260,10 +282,12 @@ impl Members {
                 },
                 None => Err(NotChanged::NotNow("no leader is known".into())),
             };
-            match done {
-                Err(NotChanged::NotNow(_)) if Instant::now() < until => sleep(RETRY).await,
-                done => return done,
+            let Err(NotChanged::NotNow(_)) = done else { return done };
+            *may_have_begun |= leader.is_some();
+            if Instant::now() >= until {
+                return done;
             }
+            sleep(RETRY).await;
         }
     }
 
@@ -295,10 +319,11 @@ impl Members {
             let none = || NotChanged::Final(format!("node {id} is not a member of this cluster"));
             return if was_there { Ok(id) } else { Err(none()) };
         };
-        if votes && role != Role::Voter {
-            self.check(&without(&now.voters, id)).await?;
-        }
+        // Once the role is recorded, the change can't be rejected any more: `step` completes it when that is safe.
         if member.role != role {
+            if votes && role != Role::Voter {
+                self.check(&without(&now.voters, id)).await?;
+            }
             let member = Member { role, replaces: None, ..member.clone() };
             self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, member)]))).await?;
         }
@@ -471,10 +496,27 @@ impl Members {
         let gone: BTreeSet<NodeId> =
             now.nodes.iter().filter(|(_, member)| member.role == Role::Gone).map(|(id, _)| *id).collect();
         if !gone.is_empty() {
+            for id in &gone {
+                self.revoke(now.nodes[id].invitation).await?;
+            }
             self.commit(ChangeMembers::RemoveNodes(gone.clone())).await?;
             tracing::info!("removed nodes {} from the cluster", list(&gone));
         }
         Ok(())
+    }
+
+    /// Revokes the invitation of a node that is about to be removed, because only its membership records that it was used.
+    async fn revoke(&self, invitation: u64) -> Result<(), NotChanged> {
+        if invitation == 0 || self.view.borrow().revoked.contains_key(&invitation) {
+            return Ok(());
+        }
+        let revocation = TokenChange::RevokeInvitation(invitation, u64::MAX).to_bytes();
+        let proposed = self.proposals.submit(self.proposals.new_id(), Kind::ChangeTokens, revocation, None).await;
+        // If apply is suspended, it is enough that the entry precedes the removal in the log.
+        match timeout(ALIVE_WITHIN, proposed.map_err(not_now)?).await {
+            Ok(Resolution::Lost) => Err(NotChanged::NotNow("the node's invitation is not revoked yet".into())),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -63,6 +63,16 @@ pub(crate) fn remember(dir: &Path, members: &BTreeMap<NodeId, String>) -> io::Re
     write_checked(dir, MEMBERS, members)
 }
 
+/// Marks the directory as that of a joining node, unless it is already, and returns its identity.
+pub fn begin(dir: &Path) -> io::Result<u64> {
+    create_durably(dir)?;
+    if let Some(identity) = read_checked(dir, PENDING_IDENTITY)? {
+        return Ok(identity);
+    }
+    let identity = random();
+    write_checked(dir, PENDING_IDENTITY, &identity).map(|()| identity)
+}
+
 /// Whether an attempt to join has begun in this directory, and hasn't succeeded.
 pub fn has_begun(dir: &Path) -> bool {
     dir.join(PENDING_IDENTITY).exists()
@@ -77,15 +87,7 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
     let Invitation { cluster, mut members, authority, .. } =
         Invitation::read(invitation).map_err(anyhow::Error::msg)?;
     members.retain(|member| seeds.is_empty() || seeds.contains(member));
-    create_durably(dir)?;
-    let identity = match read_checked(dir, PENDING_IDENTITY)? {
-        Some(identity) => identity,
-        None => {
-            let identity = random();
-            write_checked(dir, PENDING_IDENTITY, &identity)?;
-            identity
-        }
-    };
+    let identity = begin(dir)?;
     let join_request = JoinRequest { invitation: invitation.into(), address: address.into(), identity };
     let mut said = String::new();
     let welcome = loop {

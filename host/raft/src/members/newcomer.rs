@@ -40,15 +40,13 @@ pub(crate) async fn probe_members(peers: Arc<Peers>, contact: Arc<Contact>, raft
             all.filter(|(id, _)| **id != m.id).map(|(id, member)| (*id, member.clone())).collect()
         };
         for (id, member) in &known {
-            let address = peers.address_of(*id, Some(member)).unwrap_or_default();
             // `dial` stops the node if a peer reports that it was removed.
-            drop(peers.dial(*id, &address, Some(member.identity)).await);
+            drop(peers.dial(*id, Some(member)).await);
         }
         if known.is_empty() {
             // This node may have been admitted and then removed before it received any entry.
-            let me = peers.identity().node;
-            for (id, address) in peers.addresses.iter().filter(|(id, _)| **id != me) {
-                drop(peers.dial(*id, address, None).await);
+            for id in peers.others() {
+                drop(peers.dial(id, None).await);
             }
         }
     }

@@ -63,18 +63,20 @@ impl Rekeying {
         };
         let told = members();
         let refusal = |id: NodeId, why: &str| {
-            let help = "The old key is still valid. Start the node or remove it, then retry";
-            NotChanged::Final(format!("node {id} did not accept the new key: {why}. {help}"))
+            format!(
+                "node {id} did not accept the new key: {why}. The old key is still valid. Start the node or remove it, then retry"
+            )
         };
         if let Some((id, _)) = told.iter().find(|(_, answers)| !**answers) {
-            return Err(refusal(*id, "it can't be reached"));
+            return Err(NotChanged::Final(refusal(*id, "it can't be reached")));
         }
         for step in [Rekey::Accept(new), Rekey::Use(new), Rekey::Forget(new)] {
             if !told.keys().eq(members().keys()) {
                 return Err(NotChanged::NotNow("the membership changed during the key rotation".into()));
             }
             for &id in told.keys() {
-                self.tell(id, &step).await.map_err(|why| refusal(id, &why))?;
+                // Other nodes may use the new key already.
+                self.tell(id, &step).await.map_err(|why| NotChanged::NotNow(refusal(id, &why)))?;
             }
         }
         tracing::info!("rotated the cluster key");

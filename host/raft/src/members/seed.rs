@@ -24,6 +24,8 @@ use crate::members::invitation::Invitation;
 use crate::members::joining::BODY_BYTES_MAX;
 use crate::network::tls::{Tls, server_name};
 
+/// After this time, a seed gives up its invitation, so that it can get another one.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 const PATH: &str = "/seed";
 const EMPTY: &str = "empty";
 /// Timeout for a whole connection.

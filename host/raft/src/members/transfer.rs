@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raftlet_entry::NodeId;
+use raftlet_program::ChangeError;
 use tokio::time::timeout;
 
 use super::change::{BEHIND_MAX, Listed, Members};
@@ -17,8 +18,8 @@ impl Members {
     ///
     /// # Errors
     /// There is no leader or no suitable successor, or the successor wasn't elected.
-    pub async fn transfer_leadership(&self, mut to: Option<NodeId>) -> Result<(), String> {
-        let mut why = "no leader responds; run `raftlet cluster status`".to_owned();
+    pub async fn transfer_leadership(&self, mut to: Option<NodeId>) -> Result<(), ChangeError> {
+        let mut error = ChangeError::Rejected("no leader responds; run `raftlet cluster status`".into());
         for _ in 0..ATTEMPTS {
             let mut changes = self.leader.clone();
             drop(timeout(ELECTED_WITHIN, changes.wait_for(Option::is_some)).await);
@@ -30,7 +31,9 @@ impl Members {
             if to == Some(leader.node) {
                 return Ok(());
             }
-            let successor = successor(&members, leader.node, to.or_else(|| self.leadership.successor()))?;
+            let successor = successor(&members, leader.node, to.or_else(|| self.leadership.successor()));
+            // An earlier attempt may still lead to an election.
+            let successor = successor.map_err(|why| error.reword(|_| why))?;
             to = Some(successor);
             tracing::info!("an operator transfers leadership from node {} to node {successor}", leader.node);
             if leader.here {
@@ -42,9 +45,11 @@ impl Members {
             if timeout(ELECTED_WITHIN, elected).await.is_ok() {
                 return Ok(());
             }
-            why = format!("node {successor} was not elected; check its log, and `raftlet cluster status`");
+            error = ChangeError::Unknown(format!(
+                "node {successor} was not elected in time; check its log, and `raftlet cluster status`"
+            ));
         }
-        Err(why)
+        Err(error)
     }
 }
 

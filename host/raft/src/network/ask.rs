@@ -50,12 +50,7 @@ impl Calls {
     }
 
     async fn dial(&self, node: NodeId) -> io::Result<Open> {
-        let member = self.peers.member.get().and_then(|lookup| lookup(node));
-        let address = self
-            .peers
-            .address_of(node, member.as_ref())
-            .ok_or_else(|| io::Error::other(format!("node {node} has no address")))?;
-        let dialled = self.peers.dial(node, &address, member.map(|m| m.identity)).await;
+        let dialled = self.peers.dial(node, None).await;
         dialled.map(|(reader, writer, _)| (reader, writer)).map_err(io::Error::other)
     }
 }

@@ -131,8 +131,7 @@ impl Peers {
     /// Connects to these members and returns their current builds, or why a member is unreachable.
     pub async fn builds_now(&self, members: &[(NodeId, Member)]) -> Vec<(NodeId, Result<Build, String>)> {
         let ask = async |(node, member): &(NodeId, Member)| {
-            let address = self.address_of(*node, Some(member)).unwrap_or_default();
-            let met = self.dial(*node, &address, Some(member.identity)).await;
+            let met = self.dial(*node, Some(member)).await;
             (*node, met.map(|_| self.builds.of(*node).expect("it was just met")).map_err(|e| e.to_string()))
         };
         join_all(members.iter().map(ask)).await

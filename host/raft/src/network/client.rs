@@ -107,8 +107,7 @@ impl Link {
         if let Some(failed) = self.failed {
             tokio::time::sleep_until(failed + RETRY).await;
         }
-        let address = self.peers.address_of(self.target, Some(&self.member)).unwrap_or_default();
-        let dialled = self.peers.dial(self.target, &address, Some(self.member.identity)).await;
+        let dialled = self.peers.dial(self.target, Some(&self.member)).await;
         self.failed = dialled.is_err().then(Instant::now);
         dialled.map(|(reader, writer, _)| (reader, writer)).map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))
     }
@@ -160,6 +159,11 @@ impl Link {
         vote: Vote,
         file: SnapshotFile,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        if !self.serving.is_complete_or_replace(&file).await {
+            // openraft then offers the new snapshot.
+            tokio::time::sleep(REFUSED_PAUSE).await;
+            return Err(Unreachable::new(&AnyError::error("the snapshot's file is missing or truncated")).into());
+        }
         let call = Call::InstallSnapshot { vote: vote.into(), offer: Offer::of(&file) };
         loop {
             self.serving.hold(file.clone());

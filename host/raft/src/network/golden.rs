@@ -323,7 +323,7 @@ async fn a_handshake_has_the_released_headers() {
         let stream = TokioIo::new(TlsStream::from(stream));
         http1::Builder::new().serve_connection(stream, service).with_upgrades().await.unwrap();
     };
-    let (met, ()) = tokio::join!(caller.dial(2, &address, Some(0x1d02)), serve);
+    let (met, ()) = tokio::join!(caller.dial_at(2, &address, Some(0x1d02)), serve);
     let expected = Caller { node: 2, identity: 0x1d02, cluster: Some(0xc1) };
     assert_eq!(met.map(|(.., caller)| caller).unwrap(), expected);
     let request: Request<()> = sent.into_inner().unwrap();

@@ -20,6 +20,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use crate::members::identity::Identity;
 use crate::members::rekey::Rekey;
 use crate::members::secret;
+use crate::network::addresses::Learned;
 use crate::network::builds::Builds;
 use crate::network::frame::{FrameReader, FrameWriter};
 use crate::network::message::PROTOCOL;
@@ -46,6 +47,9 @@ pub struct Peers {
     pub replaced: watch::Sender<()>,
     /// The addresses from `--peers`, including this node's.
     pub addresses: BTreeMap<NodeId, String>,
+    /// The address that this node announces, if one is configured.
+    pub advertised: Option<String>,
+    pub learned: Learned,
     /// Looks a node up in the membership. Set once Raft runs.
     pub member: OnceLock<Box<dyn Fn(NodeId) -> Option<Member> + Send + Sync>>,
     /// Returns whether a node was removed from the cluster. Set together with `member`.
@@ -74,6 +78,8 @@ pub struct Caller {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
+    #[error("node {0} has no known address")]
+    NoAddress(NodeId),
     #[error("node {0} did not respond in time")]
     Timeout(NodeId),
     #[error("node {node} at {address}: {error}")]
@@ -103,6 +109,8 @@ impl Peers {
             replaced: watch::Sender::new(()),
             me: RwLock::new(me),
             addresses,
+            advertised: None,
+            learned: Learned::default(),
             member: OnceLock::new(),
             removed: OnceLock::new(),
             builds: Builds::default(),
@@ -150,18 +158,6 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns a node's peer address. An address that the node announced takes precedence over `--peers`, which takes
-    /// precedence over the address with which it joined. `known` is a fallback for the membership, and may be outdated.
-    pub fn address_of(&self, node: NodeId, known: Option<&Member>) -> Option<String> {
-        let newest = self.member.get().and_then(|lookup| lookup(node));
-        let member = newest.as_ref().or(known);
-        match (self.addresses.get(&node), member) {
-            (Some(given), Some(member)) if !member.has_moved => Some(given.clone()),
-            (given, None) => given.cloned(),
-            (_, Some(member)) => Some(member.address.clone()),
-        }
-    }
-
     pub fn tls(&self) -> Arc<Tls> {
         self.tls.read().expect("no code panics under this lock").clone()
     }
@@ -170,8 +166,19 @@ impl Peers {
         *self.me.read().expect("no code panics under this lock")
     }
 
-    /// Opens an authenticated connection to `target`. `identity` is the expected one from the membership, if known.
+    /// Opens an authenticated connection to `target`. For `known`, see [`Peers::address_of`].
     pub async fn dial(
+        &self,
+        target: NodeId,
+        known: Option<&Member>,
+    ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
+        let address = self.address_of(target, known).ok_or(DialError::NoAddress(target))?;
+        let identity = known.cloned().or_else(|| self.member(target)).map(|member| member.identity);
+        self.dial_at(target, &address, identity).await.inspect_err(|_| self.learned.failed(target, &address))
+    }
+
+    /// The same for a node that may not be a member yet. `identity` is the expected one, if known.
+    pub async fn dial_at(
         &self,
         target: NodeId,
         address: &str,
@@ -257,7 +264,7 @@ impl Peers {
             .header(TARGET, target)
             .header(IDENTITY, hex(me.identity))
             .header(CLUSTER, me.cluster.map_or("none".into(), hex));
-        for (name, value) in self.builds.headers() {
+        for (name, value) in self.builds.headers().chain(self.announcement()) {
             request = request.header(name, value);
         }
         let request = request.body(Empty::<Bytes>::new()).map_err(|e| protocol(e.to_string()))?;
@@ -316,8 +323,7 @@ impl Peers {
             let why = format!("this is node {}, not node {target}; check --peers", me.node);
             return Err(refuse(StatusCode::MISDIRECTED_REQUEST, why));
         }
-        let member = self.member.get().and_then(|lookup| lookup(caller.node));
-        if member.is_some_and(|m| m.identity != caller.identity) {
+        if self.member(caller.node).is_some_and(|m| m.identity != caller.identity) {
             self.complain(caller.node, replaced(caller.node));
             return Err(refuse(StatusCode::FORBIDDEN, replaced(caller.node)));
         }
@@ -348,6 +354,9 @@ impl Peers {
         if let Err(why) = self.builds.meet(caller.node, headers) {
             self.complain(caller.node, why.clone());
             return Err(refuse(StatusCode::FORBIDDEN, why));
+        }
+        if is_certified {
+            self.learned.announced(caller.node, headers);
         }
         Ok(caller)
     }
@@ -487,7 +496,7 @@ mod tests {
         {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
-            let (result, ()) = tokio::join!(peers.dial(2, &address, None), async {
+            let (result, ()) = tokio::join!(peers.dial_at(2, &address, None), async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 // Read the whole ClientHello: closing with unread data would send a reset.
                 let mut header = [0; 5];

@@ -1,6 +1,7 @@
 //! The peer protocol. Each connection begins with TLS and an HTTP upgrade, so that versions, identities and rejections
 //! are plain HTTP (`handshake.rs`). After that it carries frames (`frame.rs`, `message.rs`).
 
+mod addresses;
 pub mod ask;
 mod builds;
 mod client;
@@ -18,4 +19,4 @@ pub use builds::Build;
 pub use client::Links;
 pub use frame::{FrameReader, FrameWriter, Outgoing};
 pub use handshake::{Caller, DialError, Peers, REMOVED, REPLACED};
-pub use server::{Served, serve};
+pub use server::{Served, learn_addresses, serve};

@@ -86,15 +86,50 @@ pub async fn serve(listener: TcpListener, served: Arc<Served>) {
     }
 }
 
+/// Stands in for [`serve`] while Raft can't start yet: rejects every caller, but learns the address that it announces.
+pub async fn learn_addresses(listener: &TcpListener, peers: Arc<Peers>) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let peers = peers.clone();
+        connections.spawn(timeout(HEADER_TIMEOUT, async move {
+            let (stream, is_certified) = accept_tls(stream, &peers).await?;
+            let service = service_fn(|request: Request<Incoming>| {
+                let response = peers.admit(&request, is_certified).err().unwrap_or_else(|| {
+                    respond(StatusCode::SERVICE_UNAVAILABLE, b"it is fetching its state from a peer".to_vec())
+                });
+                std::future::ready(Ok::<_, Infallible>(response))
+            });
+            let mut http = hyper::server::conn::http1::Builder::new();
+            http.keep_alive(false).serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
+        }));
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+/// Also returns whether the caller has presented a certificate of this cluster.
+async fn accept_tls(stream: TcpStream, peers: &Peers) -> io::Result<(TlsStream<TcpStream>, bool)> {
+    let accepted = timeout(HEADER_TIMEOUT, TlsAcceptor::from(peers.tls().server.clone()).accept(stream)).await;
+    let stream = accepted.map_err(|_| io::ErrorKind::TimedOut)??;
+    let is_certified = stream.get_ref().1.peer_certificates().is_some();
+    Ok((stream.into(), is_certified))
+}
+
+fn respond(status: StatusCode, body: Vec<u8>) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(body));
+    *response.status_mut() = status;
+    response
+}
+
 /// Serves one connection. Later connections have a higher `number`.
 async fn connection(number: u64, stream: TcpStream, served: Arc<Served>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // Subscribe before the TLS handshake, so that a key that is retired during it also ends the session.
     let replaced = served.peers.replaced.subscribe();
-    let accepted = timeout(HEADER_TIMEOUT, TlsAcceptor::from(served.peers.tls().server.clone()).accept(stream)).await;
-    let stream = accepted.map_err(|_| io::ErrorKind::TimedOut)??;
-    let is_certified = stream.get_ref().1.peer_certificates().is_some();
-    let stream = TlsStream::from(stream);
+    let (stream, is_certified) = accept_tls(stream, &served.peers).await?;
     let (admitted, mut admission) = mpsc::channel(1);
     let shared = served.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -130,23 +165,18 @@ async fn connection(number: u64, stream: TcpStream, served: Arc<Served>) -> io::
 
 /// Handles a new node's join request.
 async fn handle_join(request: Request<Incoming>, served: &Served) -> Response<Full<Bytes>> {
-    let answer = |status, body: Vec<u8>| {
-        let mut response = Response::new(Full::from(body));
-        *response.status_mut() = status;
-        response
-    };
     if let Err(why) = served.peers.builds.check(request.headers()) {
-        return answer(StatusCode::FORBIDDEN, format!("the new node is incompatible: {why}").into_bytes());
+        return respond(StatusCode::FORBIDDEN, format!("the new node is incompatible: {why}").into_bytes());
     }
     let body = timeout(HEADER_TIMEOUT, Limited::new(request.into_body(), joining::BODY_BYTES_MAX).collect()).await;
     let join_request = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
     let Some(joining::JoinRequest { invitation, address, identity }) = join_request else {
-        return answer(StatusCode::BAD_REQUEST, b"invalid join request".to_vec());
+        return respond(StatusCode::BAD_REQUEST, b"invalid join request".to_vec());
     };
     match served.members.enter(&invitation, address.clone(), identity).await {
         Ok((node, members, keys)) => {
             let welcome = serde_json::to_vec(&joining::JoinResponse { node, members, keys });
-            answer(StatusCode::OK, welcome.expect("numbers and text can be written as JSON"))
+            respond(StatusCode::OK, welcome.expect("numbers and text can be written as JSON"))
         }
         Err(why) => {
             tracing::warn!("did not admit the node at {address}: {why}");
@@ -155,7 +185,7 @@ async fn handle_join(request: Request<Incoming>, served: &Served) -> Response<Fu
                 NotChanged::Final(_) => StatusCode::FORBIDDEN,
                 NotChanged::NotNow(_) => StatusCode::SERVICE_UNAVAILABLE,
             };
-            answer(status, why.to_string().into_bytes())
+            respond(status, why.to_string().into_bytes())
         }
     }
 }
@@ -263,7 +293,11 @@ async fn read_all(
             Message::ReadIndex { round, term } => {
                 let (proposals, out) = (served.proposals.clone(), out.clone());
                 tasks.spawn(async move {
-                    let index = proposals.confirmed_index(term.map(|term| Follower { node: caller.node, term })).await;
+                    // A follower is ready only after its first read index, so not before the cluster accepts writes.
+                    let index = match proposals.is_bootstrapping() {
+                        true => None,
+                        false => proposals.confirmed_index(term.map(|term| Follower { node: caller.node, term })).await,
+                    };
                     let _ = out.send(Message::ReadFrom { round, index }).await;
                 });
             }

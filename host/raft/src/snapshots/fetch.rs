@@ -39,9 +39,6 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Source {
     pub peers: Arc<Peers>,
     pub node: NodeId,
-    pub address: String,
-    /// The peer's identity according to the membership, if known.
-    pub identity: Option<u64>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -221,7 +218,7 @@ impl Source {
     }
 
     async fn dial(&self) -> io::Result<(FrameReader, FrameWriter)> {
-        let dialled = self.peers.dial(self.node, &self.address, self.identity).await;
+        let dialled = self.peers.dial(self.node, None).await;
         dialled.map(|(reader, writer, _)| (reader, writer)).map_err(io::Error::other)
     }
 }

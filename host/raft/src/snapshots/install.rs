@@ -142,7 +142,8 @@ impl Installer {
         let (progress, have) = watch::channel(0);
         let (end, ended) = watch::channel(None);
         let (cancel, cancelled) = watch::channel(false);
-        let work = Work { inner: self.inner.clone(), vote, offer: offer.clone(), source: self.inner.source(caller) };
+        let work =
+            Work { inner: self.inner.clone(), vote, offer: offer.clone(), source: self.inner.source(caller, offer) };
         let mut tasks = self.tasks.lock().expect("no code panics under this lock");
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
@@ -198,11 +199,12 @@ impl Inner {
         }
     }
 
-    fn source(&self, caller: &Caller) -> Source {
-        let known = self.peers.member.get().and_then(|lookup| lookup(caller.node));
-        let given = self.peers.addresses.get(&caller.node).cloned();
-        let address = given.or_else(|| known.map(|m| m.address)).unwrap_or_default();
-        Source { peers: self.peers.clone(), node: caller.node, address, identity: Some(caller.identity) }
+    fn source(&self, caller: &Caller, offer: &Offer) -> Source {
+        // A leader before 0.5.0 doesn't announce its address.
+        if let Some(leader) = offer.meta.last_membership.membership().get_node(&caller.node) {
+            self.peers.learned.reported(caller.node, &leader.address, leader.has_moved);
+        }
+        Source { peers: self.peers.clone(), node: caller.node }
     }
 }
 

@@ -5,22 +5,23 @@
 //! runs `reconcile` (`compaction.rs`) and `Consensus::start`.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::Log;
 use crate::audit::quarantine;
 use crate::members::identity::Identity;
-use crate::network::Peers;
+use crate::members::joining;
+use crate::network::{Peers, learn_addresses};
 use crate::snapshots::fetch::{FetchError, Source, percent};
-use raftlet_disk::write_durably;
+use raftlet_disk::{remove_durably, write_durably};
 use raftlet_entry::{LogId, NodeId, SnapshotFile, Vote};
 use raftlet_state::crash_marker;
 use raftlet_state::snapshot::Snapshots;
@@ -72,14 +73,19 @@ impl Reload {
         Ok(snapshots.gap(purged).map(|gap| Reason::Gap(gap.to_string())))
     }
 
-    /// Tries all peers repeatedly, and returns once a peer's snapshot is stored durably.
-    pub async fn run(self, reason: &Reason, log: &mut impl Log) -> anyhow::Result<()> {
+    /// Tries all peers repeatedly, and returns once a peer's snapshot is stored durably. `listener` is the peer port.
+    pub async fn run(self, reason: &Reason, log: &mut impl Log, listener: &TcpListener) -> anyhow::Result<()> {
         let purged = log.get_log_state().await?.last_purged_log_id;
         let why = match reason {
             Reason::Rejoin => "this data directory was marked by `raftlet node rejoin`",
             Reason::Gap(text) => text,
         };
-        if self.addresses.keys().all(|id| *id == self.identity.node) {
+        let peers = Arc::new(Peers::new(self.dir.clone(), self.identity, self.addresses.clone())?);
+        // `--peers` may lack the members that have joined or moved. A damaged file must not prevent the repair.
+        for (node, address) in joining::members(&self.dir).unwrap_or_default() {
+            peers.learned.reported(node, &address, true);
+        }
+        if peers.others().is_empty() {
             let advice = match reason {
                 Reason::Rejoin => {
                     format!("remove {} to continue with the local state", self.dir.join(MARKER).display())
@@ -94,13 +100,15 @@ impl Reload {
         }
         tracing::warn!("{why}; fetching the state from a peer; the vote and the log are kept");
         self.progress.send_replace("reloading the state: looking for a peer".into());
-        let peers = Arc::new(Peers::new(self.dir.clone(), self.identity, self.addresses.clone())?);
         if *reason == Reason::Rejoin {
             for file in self.snapshots.kept() {
                 self.snapshots.set_aside(&file, "`raftlet node rejoin` replaces it with a peer's state")?;
             }
         }
-        let file = self.search(reason, &peers, purged).await?;
+        let file = tokio::select! {
+            file = self.search(reason, &peers, purged) => file?,
+            never = learn_addresses(listener, peers.clone()) => match never {},
+        };
         self.done(&file)
     }
 
@@ -110,8 +118,8 @@ impl Reload {
         loop {
             let past = if began.elapsed() < PATIENCE { past } else { 0 };
             let mut complaints = Vec::new();
-            for (node, address) in self.addresses.iter().filter(|(id, _)| **id != self.identity.node) {
-                let source = Source { peers: peers.clone(), node: *node, address: address.clone(), identity: None };
+            for node in peers.others() {
+                let source = Source { peers: peers.clone(), node };
                 match self.from(&source, purged, past).await {
                     Ok(file) => return Ok(file),
                     Err(e) => complaints.push(e.to_string()),
@@ -173,14 +181,6 @@ impl Reload {
             remove_durably(&self.dir, MARKER)?;
         }
         Ok(())
-    }
-}
-
-fn remove_durably(dir: &Path, name: &str) -> anyhow::Result<()> {
-    match fs::remove_file(dir.join(name)) {
-        Ok(()) => Ok(fs::File::open(dir)?.sync_all()?),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(e).with_context(|| format!("can't remove {}", dir.join(name).display())),
     }
 }
 

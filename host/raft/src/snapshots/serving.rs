@@ -118,8 +118,16 @@ impl Serving {
     /// `within`.
     pub async fn at_least(&self, index: u64, within: Duration) -> Result<SnapshotFile, String> {
         (self.may_serve)()?;
+        if let Some(file) = self.newest(0) {
+            drop(timeout(within, self.is_complete_or_replace(&file)).await);
+        }
         if let Some(file) = self.newest(index) {
-            return Ok(file);
+            let is_complete = self.is_complete(&file).await.is_ok();
+            return if is_complete {
+                Ok(file)
+            } else {
+                Err("the snapshot is damaged and isn't replaced yet; retry later".into())
+            };
         }
         let raft = self.raft.get().ok_or("this node is starting")?;
         let mut view = self.view.clone();
@@ -196,12 +204,12 @@ impl Serving {
     }
 
     /// Answers [`crate::network::message::Call::SnapshotPiece`]: the bytes from `offset`, when the bandwidth allows it.
-    pub async fn piece(&self, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
+    pub async fn piece(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
         let piece = self.try_piece(name, offset, bytes).await;
         piece.inspect_err(|e| tracing::warn!("can't read the snapshot {name} at offset {offset}: {e}"))
     }
 
-    async fn try_piece(&self, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
+    async fn try_piece(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
         raftlet_disk::failpoint!("transfer.serve", io);
         if let Err(why) = (self.may_serve)() {
             return Ok(Message::Answer(PeerReply::Refused(why)));
@@ -216,13 +224,10 @@ impl Serving {
             return Ok(Message::Answer(PeerReply::Refused(why)));
         }
         self.bandwidth.take(u64::from(bytes)).await;
-        match read_at(file, offset, bytes as usize).await {
-            // A part is missing or truncated. The peer reports these zeros as damage, and the snapshot is then replaced.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Ok(Message::Piece(vec![0; bytes as usize].into()))
-            }
-            read => read.map(Message::Piece),
-        }
+        read_at(file.clone(), offset, bytes as usize).await.map(Message::Piece).inspect_err(|_| {
+            let this = self.clone();
+            tokio::spawn(async move { this.recheck(file).await });
+        })
     }
 
     /// Waits until the bandwidth limit allows `bytes` of a backup to be sent.
@@ -230,7 +235,19 @@ impl Serving {
         self.bandwidth.take(bytes).await;
     }
 
-    /// Verifies a snapshot that a peer has reported as damaged, and replaces it if it is.
+    /// Returns whether all files of a snapshot exist and have their length. If not, builds a new snapshot first.
+    pub async fn is_complete_or_replace(&self, file: &SnapshotFile) -> bool {
+        let Err(why) = self.is_complete(file).await else { return true };
+        self.replace(file, &why).await;
+        false
+    }
+
+    async fn is_complete(&self, file: &SnapshotFile) -> Result<(), String> {
+        let (snapshots, file) = (self.snapshots.clone(), file.clone());
+        tokio::task::spawn_blocking(move || snapshots.check_lengths(&file)).await.unwrap_or(Ok(()))
+    }
+
+    /// Verifies a snapshot that can't be read or that a peer has reported as damaged, and replaces it if it is.
     pub async fn recheck(&self, file: SnapshotFile) {
         {
             let mut rechecked = self.rechecked.lock().expect("no code panics under this lock");
@@ -242,38 +259,38 @@ impl Serving {
         let path = file.path.clone();
         match tokio::task::spawn_blocking(move || snapshot::verify(&path)).await {
             Ok(Ok(_)) => {
-                tracing::warn!("a peer reported {} as damaged, but the local file is intact", file.path.display())
+                tracing::warn!("a transfer of {} has failed, but the local file is intact", file.path.display())
             }
-            Ok(Err(e @ SnapshotError::Damaged { .. })) => {
-                tracing::error!(
-                    "a peer reported a damaged snapshot, and the local file is damaged too: {e}; building a new one"
-                );
-                if let Err(why) = self.replace(&file, &e.to_string()).await {
-                    tracing::warn!("can't replace the damaged snapshot yet: {why}");
-                }
-            }
-            Ok(Err(e)) => tracing::warn!("a peer reported a damaged snapshot, and the local file can't be read: {e}"),
+            Ok(Err(e)) => self.replace(&file, &e.to_string()).await,
             Err(e) => tracing::warn!("can't verify {}: {e}", file.path.display()),
         }
     }
 
     /// Builds a new snapshot and only then sets the damaged one aside. openraft stops a leader that has purged its log
     /// and has no snapshot to send.
-    async fn replace(&self, damaged: &SnapshotFile, why: &str) -> Result<(), String> {
+    async fn replace(&self, damaged: &SnapshotFile, why: &str) {
+        if let Err(error) = self.try_replace(damaged.clone(), why.to_owned()).await {
+            tracing::warn!("can't replace the damaged snapshot yet: {error}");
+        }
+    }
+
+    async fn try_replace(&self, damaged: SnapshotFile, why: String) -> Result<(), String> {
         (self.may_serve)()?;
-        let raft = self.raft.get().ok_or("this node is starting")?;
+        let raft = self.raft.get().ok_or("this node is starting")?.clone();
         let build_lock = self.build_lock.clone().lock_owned().await;
+        if self.snapshots.kept().iter().all(|kept| kept.path != damaged.path) {
+            return Ok(());
+        }
+        tracing::error!("{why}; building a new snapshot");
         let (snapshots, loader) = (self.snapshots.clone(), self.loader.clone());
-        let (damaged, why) = (damaged.clone(), why.to_string());
         let replacing = tokio::spawn(async move {
             let _guard = build_lock;
             let state = loader.consistent_state().await.map_err(|e| e.to_string())?;
             snapshots.build_in_place_of(state, &damaged).await.map_err(|e| e.to_string())?;
+            let _ = raft.trigger().snapshot().await;
             snapshots.set_aside(&damaged, &why).map_err(|e| e.to_string())
         });
-        replacing.await.map_err(|e| e.to_string())??;
-        let _ = raft.trigger().snapshot().await;
-        Ok(())
+        replacing.await.map_err(|e| e.to_string())?
     }
 }
 

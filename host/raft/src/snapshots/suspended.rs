@@ -50,9 +50,8 @@ impl SuspendedApply {
         let newest = snapshots.kept().first().and_then(|file| file.meta.last_log_id).map_or(0, |last| last.index);
         let members = self.raft.server_metrics().borrow_watched().membership_config.membership().clone();
         let mut complaints = Vec::new();
-        for (id, member) in members.nodes().filter(|(id, _)| *id != self.raft.node_id()) {
-            let address = self.peers.address_of(*id, Some(member)).unwrap_or_default();
-            let source = Source { peers: self.peers.clone(), node: *id, address, identity: Some(member.identity) };
+        for (id, _) in members.nodes().filter(|(id, _)| *id != self.raft.node_id()) {
+            let source = Source { peers: self.peers.clone(), node: *id };
             match self.take(&source, snapshots, newest + 1).await {
                 Ok(()) => return Ok(()),
                 Err(why) => complaints.push(why),

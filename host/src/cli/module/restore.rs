@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use clap::Args;
 use hyper::header::ACCEPT;
@@ -14,8 +14,9 @@ use serde_json::Value;
 
 use super::{ask, revoking};
 use crate::backup::{self, BackupDir, Readable, readable};
-use crate::cli::local::{AdminArgs, Interrupted};
+use crate::cli::local::AdminArgs;
 use crate::cli::out::complain;
+use crate::cli::outcome::Change;
 use crate::cli::progress::Progress;
 use crate::cli::snapshot::BackupArgs;
 use crate::cli::sources::ValueSources;
@@ -106,6 +107,7 @@ fn mapped(backup: &Readable) -> std::io::Result<Bytes> {
 /// Sends a backup or a database, and shows the progress of its restore.
 pub async fn upload(node: &AdminArgs, (method, target): (Method, &str), backup: Bytes) -> anyhow::Result<Value> {
     let (progress, total, mut last_line) = (Progress::new(), backup.len() as u64, Vec::new());
+    let change = Change::of(&method, target);
     let request =
         Request::builder().method(method).uri(target).header(ACCEPT, "application/x-ndjson").body(backup.into())?;
     let take = |piece: &[u8]| {
@@ -119,13 +121,11 @@ pub async fn upload(node: &AdminArgs, (method, target): (Method, &str), backup: 
         }
         Ok(())
     };
-    let unknown = "the backup may or may not have been restored; it is safe to run the command again";
-    let explain = |error: anyhow::Error| if error.is::<Interrupted>() { anyhow!("{error}\n{unknown}") } else { error };
-    node.stream(request, take).await.map_err(explain)?;
+    node.stream(request, take).await?;
     let mut last: Value =
-        serde_json::from_slice(&last_line).with_context(|| format!("the response is incomplete; {unknown}"))?;
-    if let Some(why) = last["error"].as_str() {
-        bail!("{}", one_line(why));
+        serde_json::from_slice(&last_line).map_err(|_| change.unknown("the response is incomplete"))?;
+    if let Some(why) = last["error"].as_str().map(one_line) {
+        return Err(if last["outcome"] == "unknown" { change.unknown(why) } else { anyhow!(why) });
     }
     if let Some(result) = last.get_mut("result") {
         return Ok(result.take());

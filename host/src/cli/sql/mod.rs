@@ -14,7 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use self::output::{Format, Rows};
 use self::statements::Splitter;
 use super::hints::Name;
-use super::local::{AdminArgs, Interrupted};
+use super::local::AdminArgs;
 use super::on_this_thread;
 use super::out::{complain, complain_lines};
 
@@ -104,11 +104,7 @@ impl SqlArgs {
 
     async fn ask(&self, sql: String) -> anyhow::Result<Rows> {
         let (node, uri) = (&self.target.node, format!("{}&write={}", self.target.uri(""), self.write));
-        let (status, body) =
-            node.exchange(Method::POST, &uri, Default::default(), sql.into()).await.map_err(|error| {
-                let is_unknown = self.write && error.is::<Interrupted>();
-                if is_unknown { error.context("the statements may or may not have been applied") } else { error }
-            })?;
+        let (status, body) = node.exchange(Method::POST, &uri, Default::default(), sql.into()).await?;
         if status != 200 {
             return self.target.explained(Err(node.rejection(status, &body).await)).await;
         }

@@ -30,16 +30,20 @@ mod tests;
 use raftlet_entry::{BatchId, LogId};
 use raftlet_program::BatchReplies;
 
+use crate::Deployed;
+
 /// Receives the results of apply. The calls never overlap, and the state that they refer to is already readable.
 pub trait Applied: Send + Sync + 'static {
     /// A batch was applied. `replies` are in the order of its commands.
     fn applied(&self, id: BatchId, log_id: LogId, replies: BatchReplies);
+    /// An operator's change was applied.
+    fn changed(&self, result: Deployed);
     /// An entry of this term was committed. A proposal for an earlier term will never be applied, unless it has been
     /// reported already or is in `unfinished`: those are committed and wait for their modules.
     fn term_began(&self, term: u64, unfinished: &[BatchId]);
-    /// A batch was applied, but this node may have diverged, so its responses must not be sent.
+    /// An entry was applied, but this node may have diverged, so its result must not be sent.
     fn withheld(&self, id: BatchId);
-    /// A snapshot is about to replace the state. This node won't learn the outcome of any pending batch.
+    /// A snapshot is about to replace the state. This node won't learn the outcome of any proposal in flight.
     fn replaced(&self);
 }
 

@@ -23,7 +23,7 @@ use super::scheduler::{Action, Budgets, Scheduler};
 use super::state_machine::THREAD_STACK_BYTES;
 use crate::crash_marker::MARKERS;
 use crate::divergence::gate::{APPLY_THREAD, Pass};
-use crate::{Applied, Backlog, Gate, Mount, State, Subscribers, Tools};
+use crate::{Applied, Backlog, Deployed, Gate, Mount, State, Subscribers, Tools};
 
 /// A job starts no further task after this long, so that its responses go out and another module gets its turn.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -40,6 +40,7 @@ const OTHER_INSTANCES: usize = 3;
 const IDLE: Duration = Duration::from_secs(2);
 /// The interval at which a failed log read is retried, and a discarded module is checked for readers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PANICKED: &str = "an apply thread panicked";
 
 /// Where the actions go, and where entries come from that weren't kept in memory.
 pub(super) struct Ports {
@@ -109,9 +110,15 @@ impl Pool {
         let run = move || match catch_unwind(AssertUnwindSafe(|| main(&pool))) {
             Ok(Ok(())) => {}
             Ok(Err(fault)) => pool.stop(Some(fault.to_string())),
-            Err(_) => pool.stop(Some("an apply thread panicked".into())),
+            Err(_) => pool.stop(Some(PANICKED.into())),
         };
         thread::Builder::new().name(name).stack_size(THREAD_STACK_BYTES).spawn(run).map(drop)
+    }
+
+    /// Works on an entry. A failure is recorded at once, before any other thread can notice it and end the process.
+    fn counting_failure<T>(&self, work: impl FnOnce() -> Result<T, LocalFault>) -> Result<T, LocalFault> {
+        let result = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(LocalFault(PANICKED.into())));
+        result.inspect_err(|_| self.ports.gate.failed())
     }
 
     fn stop(&self, fault: Option<String>) {
@@ -183,7 +190,7 @@ impl Pool {
             if pass == Pass::Hold {
                 break;
             }
-            shared.scheduler.commit(entry, pass, routed_at)?;
+            self.counting_failure(|| shared.scheduler.commit(entry, pass, routed_at))?;
             gate.end(APPLY_THREAD);
             if pass == Pass::Checkpoint {
                 let gate = gate.clone();
@@ -199,7 +206,7 @@ impl Pool {
         let began = Instant::now();
         let took = loop {
             self.ports.gate.begin(thread, job.next_entry().expect("a task is left"));
-            let has_run = job.step(&self.tools, &*self.ports.backlog)?;
+            let has_run = self.counting_failure(|| job.step(&self.tools, &*self.ports.backlog))?;
             self.ports.gate.end(thread);
             if !has_run {
                 thread::sleep(POLL_INTERVAL);
@@ -236,10 +243,15 @@ impl Pool {
                         None => subscribers.tell_all(),
                     }
                 }
-                Action::Respond(Response { id, .. }) if gate.may_serve().is_err() => sink.withheld(id),
+                Action::Respond(Response { id, .. }) | Action::Changed(Deployed { id, .. })
+                    if gate.may_serve().is_err() =>
+                {
+                    sink.withheld(id);
+                }
                 Action::Respond(Response { id, log_id, replies }) => {
                     id.span().in_scope(|| sink.applied(id, log_id, replies));
                 }
+                Action::Changed(result) => sink.changed(result),
                 Action::TermBegan(term, unfinished) => sink.term_began(term, &unfinished),
                 Action::BarrierReached(on_reached, state) => on_reached(*state),
                 Action::Discard(mounts) => free_in_background(mounts),

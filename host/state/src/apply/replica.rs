@@ -29,6 +29,8 @@ pub struct Replica {
     pub digest: [u8; 32],
     /// The last cursor of maintenance that has run without an entry.
     pub maintenance_cursor: Vec<u8>,
+    /// The result of the last entry, if that was an operator's change.
+    pub change: Option<Deployed>,
 }
 
 /// The effect of the first migration step of a deployment.
@@ -48,7 +50,7 @@ impl Replica {
     /// Continues from an existing state.
     pub fn of(state: ConsistentState, compiler: Arc<dyn Compiler>, metrics: Arc<Metrics>) -> Self {
         let tools = Tools { compiler, metrics, last_before: 0 };
-        Replica { tools, state: state.state, digest: state.digest, maintenance_cursor: Vec::new() }
+        Replica { tools, state: state.state, digest: state.digest, maintenance_cursor: Vec::new(), change: None }
     }
 
     pub fn state(&self) -> ConsistentState {
@@ -86,10 +88,11 @@ impl Replica {
         }
         self.extend_digest(&effects);
         let log_id = entry.log_id;
+        self.change = None;
         match id.zip(outcome) {
             Some((id, Outcome::Responses(replies))) => return Ok(Some(Response { id, log_id, replies })),
             Some((id, Outcome::Change(result))) => {
-                self.state.conclude(Deployed { id, index: log_id.index, result }, self.tools.last_before);
+                self.change = Some(Deployed { id, index: log_id.index, result }.logged(self.tools.last_before));
             }
             _ => {}
         }

@@ -25,7 +25,7 @@ const JOB_TASKS_MAX: usize = 64;
 
 /// What the caller must do, in this order.
 pub(super) enum Action {
-    /// Fail all pending batches, because a snapshot replaces the state.
+    /// A snapshot replaces the state, so the outcome of all proposals in flight is unknown.
     Replaced,
     /// This entry and all earlier ones are finished, and this is the digest chain.
     Settled(LogId, [u8; 32]),
@@ -34,6 +34,7 @@ pub(super) enum Action {
     /// Make this state readable, and wake the subscribers of these writes; of all keys if there is no list.
     Publish(Arc<State>, Option<Vec<Written>>),
     Respond(Response),
+    Changed(Deployed),
     /// See [`crate::Applied::term_began`].
     TermBegan(u64, Vec<BatchId>),
     BarrierReached(OnBarrier, Box<ConsistentState>),
@@ -133,6 +134,7 @@ struct Output {
     wakes_all: bool,
     digests: Vec<(TaskId, ModuleDigest)>,
     responses: Vec<Response>,
+    changes: Vec<Deployed>,
     discarded: Vec<Arc<Mount>>,
 }
 
@@ -368,7 +370,7 @@ impl Scheduler {
                 self.output.responses.push(Response { id, log_id, replies });
             }
             Some((id, log_id, Outcome::Change(result))) => {
-                self.state.conclude(Deployed { id, index: log_id.index, result }, self.tools.last_before);
+                self.output.changes.push(Deployed { id, index: log_id.index, result }.logged(self.tools.last_before));
                 self.output.wakes_all = true;
             }
             Some((.., Outcome::SomeResponses(..))) => unreachable!("they are merged into the batch's responses"),
@@ -392,7 +394,7 @@ impl Scheduler {
             return;
         }
         self.buffer = ReorderBuffer::new(state.applied, digest);
-        self.state = State { deployed: self.state.deployed.clone(), ..state };
+        self.state = state;
         self.barriers.clear();
         self.removals.clear();
         self.removal_excess = 0;
@@ -406,10 +408,10 @@ impl Scheduler {
     ///
     /// - A digest mismatch is known before any result that it affects is visible.
     /// - A write is readable before it is acknowledged, even by a stale read.
-    /// - When a term is announced, every earlier batch has got its responses, is listed as unfinished, or was failed
-    ///   because of a snapshot. The term rule depends on this (`raft/src/entries/proposed.rs`).
+    /// - When a term is announced, every earlier entry has had its result reported, is listed as unfinished, or was
+    ///   replaced by a snapshot. The term rule depends on this (`raft/src/entries/proposed.rs`).
     pub fn actions(&mut self) -> Vec<Action> {
-        let Output { is_replaced, is_changed, written, wakes_all, digests, responses, discarded } =
+        let Output { is_replaced, is_changed, written, wakes_all, digests, responses, changes, discarded } =
             std::mem::take(&mut self.output);
         let (mut actions, mut reached) = (Vec::new(), Vec::new());
         if is_replaced {
@@ -433,6 +435,7 @@ impl Scheduler {
             actions.push(Action::Publish(self.readable_state(), (!wakes_all).then_some(written)));
         }
         actions.extend(responses.into_iter().map(Action::Respond));
+        actions.extend(changes.into_iter().map(Action::Changed));
         let term = self.state.applied.map_or(0, |applied| applied.leader_id.term);
         if term > self.announced_term {
             self.announced_term = term;

@@ -60,6 +60,8 @@ pub struct Gate {
     /// The last term whose wrong stamps were logged, so that there is one warning per term.
     complained_term: AtomicU64,
     is_ending: AtomicBool,
+    /// An entry could not be applied, so the exit counts as a crash.
+    has_failed: AtomicBool,
 }
 
 /// The leader's digest chain at an index, from an entry header.
@@ -74,6 +76,16 @@ struct Skip {
     checksum: Checksum,
     /// The skip is in `skip.json`.
     durable: bool,
+}
+
+/// Calls [`Gate::ending`] when it is dropped. So no exit that unwinds the node counts as a crash, whatever its reason: a
+/// signal, the node's removal, or an error that no entry has caused.
+pub struct ExitGuard(pub Arc<Gate>);
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        self.0.ending();
+    }
 }
 
 impl Gate {
@@ -116,6 +128,7 @@ impl Gate {
             distrusted_term: AtomicU64::new(0),
             complained_term: AtomicU64::new(0),
             is_ending: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
         }))
     }
 
@@ -168,11 +181,18 @@ impl Gate {
         if proposal.header.kind == Kind::Checkpoint { Pass::Checkpoint } else { Pass::Apply }
     }
 
-    /// The process is about to exit cleanly, perhaps in the middle of a long entry, which must not count as a crash. No
+    /// The process is about to exit on purpose, perhaps in the middle of a long entry, which must not count as a crash. No
     /// further entry is admitted. One that was just admitted may count as a single crash, which is harmless.
     pub fn ending(&self) {
         self.is_ending.store(true, Relaxed);
-        self.markers.clear();
+        if !self.has_failed.load(Relaxed) {
+            self.markers.clear();
+        }
+    }
+
+    /// This node can't apply an entry, and is about to stop. That counts as a crash.
+    pub(crate) fn failed(&self) {
+        self.has_failed.store(true, Relaxed);
     }
 
     /// Digests the state after an entry that was admitted as [`Pass::Checkpoint`].

@@ -76,6 +76,19 @@ pub struct Deployed {
     pub result: Result<Change, String>,
 }
 
+impl Deployed {
+    /// Logs the result. A rejection at or before the index `last_before` is only being replayed, and isn't logged again.
+    pub(crate) fn logged(self, last_before: u64) -> Deployed {
+        let index = self.index;
+        match &self.result {
+            Ok(done) => tracing::info!(index, "{done}"),
+            Err(why) if index > last_before => tracing::warn!(index, "nothing has changed: {why}"),
+            Err(_) => {}
+        }
+        self
+    }
+}
+
 /// Describes a successful change.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Change {

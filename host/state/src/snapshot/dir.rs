@@ -27,7 +27,7 @@ use super::write::Data;
 use super::write_parts::{KnownDigests, Plan};
 use super::{Header, SnapshotError, file_name};
 use crate::ConsistentState;
-use raftlet_disk::failpoint;
+use raftlet_disk::{create_durably, failpoint};
 use raftlet_entry::{LogId, SnapshotFile};
 
 const DIR: &str = "snapshots";
@@ -112,9 +112,7 @@ impl Snapshots {
     pub fn open(node_dir: &Path) -> Result<Arc<Snapshots>, SnapshotError> {
         let dir = node_dir.join(DIR);
         let io = |error| SnapshotError::Io { path: dir.clone(), error };
-        if !dir.exists() {
-            fs::create_dir(&dir).and_then(|()| sync_dir(node_dir)).map_err(io)?;
-        }
+        create(&dir).map_err(io)?;
         let mut names = Vec::new();
         for file in fs::read_dir(&dir).map_err(io)? {
             let name = file.map_err(io)?.file_name().to_string_lossy().into_owned();
@@ -197,6 +195,15 @@ impl Snapshots {
         lock(&self.kept).iter().map(|kept| kept.file.clone()).collect()
     }
 
+    /// A quick check, without reading them, that no file of a kept snapshot is missing or truncated. Blocks.
+    ///
+    /// # Errors
+    /// Names the first such file.
+    pub fn check_lengths(&self, file: &SnapshotFile) -> Result<(), String> {
+        let kept = lock(&self.kept).iter().find(|kept| kept.file.path == file.path).cloned();
+        kept.map_or(Ok(()), |kept| kept.stored.check_lengths(&file.path))
+    }
+
     /// Checks for a gap between the newest snapshot and the log, which was purged up to `purged`. Call it before Raft
     /// starts, which would otherwise begin with an empty state.
     pub fn gap(&self, purged: Option<u64>) -> Option<Gap> {
@@ -258,6 +265,8 @@ impl Snapshots {
         let bytes_max = if let [last, _] = &kept[..] { 2 * last.file.bytes } else { u64::MAX };
         let write = || {
             self.space.check(plan.plain_bytes().min(bytes_max), true).map_err(ReadError::Io)?;
+            // It may have been deleted while the node ran.
+            create(&self.dir).map_err(ReadError::Io)?;
             let mut pace = Pace::yielding();
             if !plan.is_empty() {
                 header.parts = plan.write(&directory, &self.space, &mut pace)?;
@@ -444,6 +453,7 @@ impl Snapshots {
         for other in superfluous {
             match Unlinked::new(&other.file.path) {
                 Ok(gone) => unlinked.push((gone, other)),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => tracing::warn!(
                     "can't delete the old snapshot {}: {e}; the next start will try again",
                     other.file.path.display()
@@ -468,7 +478,10 @@ impl Snapshots {
 
     fn rename_damaged(&self, name: &str, why: &str) -> io::Result<()> {
         let aside = self.dir.join(format!("{DAMAGED}{name}"));
-        fs::rename(self.dir.join(name), &aside)?;
+        match fs::rename(self.dir.join(name), &aside) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            renamed => renamed?,
+        }
         // Most snapshots have no parts.
         drop(fs::rename(self.dir.join(name).with_extension(parts::EXTENSION), aside.with_extension(parts::EXTENSION)));
         sync_dir(&self.dir)?;
@@ -476,6 +489,10 @@ impl Snapshots {
         lock(&self.damaged).push((name.into(), why.into()));
         Ok(())
     }
+}
+
+fn create(dir: &Path) -> io::Result<()> {
+    if dir.exists() { Ok(()) } else { create_durably(dir) }
 }
 
 fn adopting() -> io::Result<()> {

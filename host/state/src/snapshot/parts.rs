@@ -95,6 +95,16 @@ impl Stored {
         self.directory.as_ref().map(|directory| directory.join(part.to_string()))
     }
 
+    /// Checks that the main file, which is at this path, and each part have their length.
+    pub fn check_lengths(&self, main: &Path) -> Result<(), String> {
+        let main = (main.to_owned(), if self.directory.is_some() { self.ends[0] } else { self.bytes() });
+        let parts = self.header.parts.iter().enumerate().filter_map(|(at, part)| Some((self.path_of(at)?, part.bytes)));
+        std::iter::once(main).chain(parts).try_for_each(|(path, bytes)| match fs::metadata(&path) {
+            Ok(found) if found.len() == bytes => Ok(()),
+            _ => Err(format!("the snapshot file {} is missing or truncated", path.display())),
+        })
+    }
+
     /// Reads the main file, or with a position that part. An error names the part.
     fn read<T>(
         &self,

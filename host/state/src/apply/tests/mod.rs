@@ -125,6 +125,7 @@ struct Expected {
     pass: Pass,
     state: ConsistentState,
     responses: Option<Vec<String>>,
+    change: Option<crate::Deployed>,
 }
 
 impl Backlog for Log {
@@ -166,8 +167,8 @@ impl Log {
         let entry =
             Entry { log_id: log_id(log.term, index), payload: EntryPayload::Normal(Proposal { header, bytes }) };
         let responses = log.reference.apply_or_skip(&entry, pass).unwrap().map(|response| texts(response.replies));
-        let state = log.reference.state();
-        log.entries.push(Expected { entry, pass, state, responses });
+        let (state, change) = (log.reference.state(), log.reference.change.clone());
+        log.entries.push(Expected { entry, pass, state, responses, change });
         index
     }
 

@@ -17,6 +17,8 @@ impl Applied for Sink {
         let _ = self.0.send((id.sequence, texts(replies)));
     }
 
+    fn changed(&self, _: crate::Deployed) {}
+
     fn term_began(&self, _: u64, _: &[BatchId]) {}
 
     fn withheld(&self, id: BatchId) {

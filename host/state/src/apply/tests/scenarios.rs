@@ -19,17 +19,13 @@ fn fast_and_slow(level: u32) -> (Log, Node) {
     (log, node)
 }
 
-fn awaited(node: &Node) -> Vec<u64> {
-    node.awaited.iter().copied().collect()
-}
-
 #[test]
 fn a_slow_module_delays_only_its_own_responses_and_the_digest_chain() {
     let (log, mut node) = fast_and_slow(LEVEL);
     let slow = log.batch(&[("/slow", "a")]);
     let fast = log.batch(&[("/fast", "a")]);
     node.run();
-    assert_eq!((awaited(&node), node.settled), (vec![slow], Some(slow - 1)));
+    assert_eq!((node.awaited_batches(), node.settled), (vec![slow], Some(slow - 1)));
     assert!(node.view.covers(&["/fast"], fast) && !node.view.covers(&["/slow"], slow));
     assert!(node.view.covers(&[], slow - 1) && !node.view.covers(&[], slow));
 }
@@ -57,7 +53,7 @@ fn after_the_removal_of_a_busy_module_a_new_one_waits_only_below_feature_level_4
         let new = log.batch(&[("/new", "a")]);
         log.batch(&[("/fast", "a")]);
         node.run();
-        assert_eq!(awaited(&node), if level == 4 { vec![slow] } else { vec![slow, new] });
+        assert_eq!(node.awaited_batches(), if level == 4 { vec![slow] } else { vec![slow, new] });
         node.stuck.clear();
         node.run();
         // The removed module has used the numbers 1 to 4.
@@ -119,7 +115,7 @@ fn skipped_commands_consume_their_numbers_and_have_no_other_effect() {
     assert!((after.first_command, after.keys()) == (3, 0) && after.digest != before.digest);
     for kind in [Kind::ModuleChunk, Kind::ActivateModule, Kind::Batch] {
         let last = log.state(log.append_as(kind, "x".into(), Pass::Skip));
-        assert!(last.uploads.0.is_empty() && last.digest == after.digest && last.deployed == after.deployed);
+        assert!(last.uploads.0.is_empty() && last.digest == after.digest && log.lock().reference.change.is_none());
     }
 }
 
@@ -131,7 +127,8 @@ fn an_upgrade_never_lowers_the_level_and_moves_modules_to_the_new_engine() {
     let state = log.state(log.append(Kind::Upgrade, upgrade(2)));
     assert_eq!((state.level, &*state.mounts[0].module.active.activation.engine), (2, "new"));
     assert_eq!(log.state(log.upgrade(1)).level, 2);
-    assert!(log.state(log.append(Kind::Upgrade, Bytes::new())).deployed.last().unwrap().result.is_err());
+    log.append(Kind::Upgrade, Bytes::new());
+    assert!(log.lock().reference.change.as_ref().unwrap().result.is_err());
 
     let mut entry = log.read(0, 1).unwrap().remove(0);
     let EntryPayload::Normal(proposal) = &mut entry.payload else { unreachable!() };

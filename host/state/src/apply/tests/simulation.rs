@@ -43,7 +43,7 @@ pub(super) struct Node {
     /// The jobs of the modules at these paths don't end.
     pub stuck: BTreeSet<&'static str>,
     pub view: Arc<State>,
-    /// The indices of the batches that are routed and have no responses yet.
+    /// The indices of the batches and changes that are routed, and whose results are not reported yet.
     pub awaited: BTreeSet<u64>,
     pub settled: Option<u64>,
     /// The tasks whose digests the divergence check knows.
@@ -70,9 +70,9 @@ impl Node {
                 break;
             }
             let log = self.log.lock();
-            let Expected { entry, pass, responses, .. } = &log.entries[index as usize];
+            let Expected { entry, pass, responses, change, .. } = &log.entries[index as usize];
             self.scheduler.commit(entry, *pass, self.epoch).unwrap();
-            self.awaited.extend(responses.as_ref().map(|_| index));
+            self.awaited.extend((responses.is_some() || change.is_some()).then_some(index));
         }
         self.check();
     }
@@ -153,10 +153,14 @@ impl Node {
                     self.view = state;
                 }
                 Action::Respond(response) => self.check_response(response),
+                Action::Changed(change) => {
+                    assert!(self.awaited.remove(&change.index), "{change:?} is reported twice, or after a snapshot");
+                    assert_eq!(Some(&change), self.log.lock().entries[change.index as usize].change.as_ref());
+                }
                 Action::TermBegan(term, unfinished) => {
                     let unfinished: Vec<u64> = unfinished.iter().map(|id| id.sequence).collect();
                     let seems_lost = self.awaited.iter().find(|index| !unfinished.contains(index));
-                    assert_eq!(seems_lost, None, "a committed batch would be proposed again in term {term}");
+                    assert_eq!(seems_lost, None, "a committed entry would be proposed again in term {term}");
                     self.term = (term, unfinished);
                 }
                 Action::BarrierReached(on_reached, state) => on_reached(*state),
@@ -187,10 +191,6 @@ impl Node {
             assert!(is_listed || before.is_some_and(|before| before.map.iter().eq(mount.map.iter())), "{path}");
             assert!(self.view.find_context(path).is_none_or(|before| before.log_id.index <= index), "{path} went back");
         }
-        let last = |state: &State| state.deployed.last().cloned();
-        if let Some(result) = last(state).filter(|result| Some(result) != last(&self.view).as_ref()) {
-            assert_eq!(Some(&result), log.entries[result.index as usize].state.deployed.last());
-        }
     }
 
     fn check_response(&mut self, Response { log_id: LogId { index, .. }, replies, .. }: Response) {
@@ -215,6 +215,11 @@ impl Node {
         commands.filter_map(|command| Some(state.mounts[state.route(&command.path)?.0].path().into())).collect()
     }
 
+    pub fn awaited_batches(&self) -> Vec<u64> {
+        let log = self.log.lock();
+        self.awaited.iter().copied().filter(|index| log.entries[*index as usize].responses.is_some()).collect()
+    }
+
     /// After [`Node::run`], only stuck modules have work left. Below feature level 4, so have new modules while a stuck
     /// one is being removed.
     fn check_isolation(&self, unbounded_removals: &[(u64, &str)]) {
@@ -226,10 +231,10 @@ impl Node {
         for mount in self.view.mounts.iter() {
             assert!(mount.lag.is_none() || may_lag(mount), "{} waits for one of {:?}", mount.path(), self.stuck);
         }
-        for index in &self.awaited {
-            let state = self.log.state(*index);
+        for index in self.awaited_batches() {
+            let state = self.log.state(index);
             let may_wait = |path: &String| may_lag(state.mount(path).unwrap());
-            assert!(self.modules_of(*index).iter().any(may_wait), "{index} waits for one of {:?}", self.stuck);
+            assert!(self.modules_of(index).iter().any(may_wait), "{index} waits for one of {:?}", self.stuck);
         }
         let routed = self.scheduler.next_index();
         assert!(routed == self.log.len() || self.scheduler.is_full(), "the router waits");

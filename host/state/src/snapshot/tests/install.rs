@@ -29,6 +29,8 @@ impl Applied for Recorder {
         self.note(format!("applied {}", id.sequence));
     }
 
+    fn changed(&self, _: crate::Deployed) {}
+
     fn term_began(&self, term: u64, _: &[Id]) {
         self.note(format!("term {term}"));
     }

@@ -1,0 +1,174 @@
+//! Every write, a client's or an operator's, is applied at most once, and is reported as rejected only if it never is.
+
+use std::thread;
+use std::time::Duration;
+
+use raftlet_tests::cluster::{CALM, Options};
+use raftlet_tests::process::{Finished, Signal, send};
+use raftlet_tests::snapshots::leave_behind;
+use raftlet_tests::{Client, Cluster, paths, released, wait};
+
+const UNKNOWN: &str = "the outcome is unknown";
+
+fn start(args: &[&str], options: Options) -> Cluster {
+    let args = args.iter().chain(&["--admin-listen=127.0.0.1:0"]).map(Into::into).collect();
+    let cluster = Cluster::start_with(3, Options { args, proxied: true, ..options });
+    cluster.transfer_leadership(1);
+    cluster
+}
+
+fn last_index(cluster: &Cluster) -> u64 {
+    wait::until("node 1 has a status", wait::LONG, || cluster.status(1)?.last_log_index)
+}
+
+#[track_caller]
+fn assert_unknown(finished: &Finished, check: &str) {
+    let said = &finished.stderr;
+    assert!(finished.status.code() == Some(1) && said.contains(UNKNOWN) && said.contains(check), "{finished:?}");
+    assert!(!said.to_lowercase().contains("nothing has changed"), "{said}");
+}
+
+/// The leader can't replicate a forwarded write, and meanwhile rejects more retries of other writes than it remembers. Then the
+/// follower's connection breaks. Each side prevents the second proposal on its own, so the other runs the last release.
+#[test]
+fn a_forwarded_write_survives_many_rejections_and_a_broken_connection() {
+    /// Over 2,000 attempts with this padding, twice as many as the leader remembers.
+    const RETRIED_BYTES: u64 = 3 << 20;
+    let (old, padding) = (released::can_run().then(released::program), "x".repeat(1_000));
+    for upgraded in [1, 2] {
+        let options = Options { module: Some(paths::guest("counter")), program: old.clone(), ..Options::default() };
+        let mut cluster = start(&["--batching=off", "--request-timeout=5m"], options);
+        cluster.kill(upgraded);
+        cluster.set_program(upgraded, &paths::raftlet());
+        cluster.restart_all();
+        cluster.transfer_leadership(1);
+        cluster.kill(3);
+        let (network, said) = (cluster.network(), cluster.log(1).len());
+        let add = |name: &str| {
+            let mut client = cluster.client(2).answer_within(wait::LONG);
+            client.request("POST", &format!("/counter/{name}?{padding}"), &[], b"1").expect("a response")
+        };
+        let wait_carried = |bytes: u64| {
+            let before = network.carried();
+            wait::until("the other writes are retried", wait::LONG, || {
+                (network.carried() > before + bytes).then_some(())
+            });
+        };
+        assert!(add("warm").is_success());
+        network.hold_dialled(1, 2);
+        let response = thread::scope(|scope| {
+            let payment = scope.spawn(|| add("payment"));
+            cluster.wait_said(1, said, "lost contact with a quorum");
+            (0..50).for_each(|_| drop(scope.spawn(|| add("other"))));
+            wait_carried(RETRIED_BYTES);
+            network.reset(2, 1);
+            // The retries resume after the leader has said which batches it lacks.
+            wait_carried(RETRIED_BYTES / 20);
+            network.heal();
+            payment.join().expect("it doesn't panic")
+        });
+        assert!(response.is_success(), "{response}");
+        let count = |name: &str| cluster.client(2).get(&format!("/counter/{name}")).expect("a response").body;
+        assert_eq!([count("payment"), count("other")], [&b"1\n"[..], b"50\n"], "node {upgraded} runs this build");
+    }
+}
+
+#[test]
+fn a_change_that_its_node_receives_in_a_snapshot_is_not_proposed_again() {
+    let cluster = start(&[&CALM[..], &["--snapshot-log-bytes=256KiB"]].concat(), Options::default());
+    let deploy = || cluster.cli(&["module", "deploy", "kv", "--at=/shop"]);
+    deploy();
+    cluster.wait_converged();
+    let network = cluster.network();
+    [1, 2].into_iter().for_each(|from| network.hold_dialled(from, 3));
+    let [removed, created] = thread::scope(|scope| {
+        let commands = [&["module", "remove", "--at=/shop"][..], &["token", "create", "--name=ci", "--role=read"]];
+        let running = commands.map(|command| scope.spawn(|| cluster.try_cli_on(3, command)));
+        let has = |command: &str, name: &str| cluster.cli(&[command, "list", "--json"]).contains(name);
+        wait::until("the others have applied both", wait::LONG, || {
+            (!has("module", "/shop") && has("token", "ci")).then_some(())
+        });
+        deploy();
+        assert!(cluster.client(1).put("/shop/kv/order", b"paid").expect("a response").is_success());
+        cluster.cli(&["token", "revoke", "ci"]);
+        leave_behind(&cluster, 3, 1, 0);
+        cluster.transfer_leadership(2);
+        // The held connections still contain the entries.
+        [1, 2].into_iter().for_each(|from| network.reset(from, 3));
+        network.heal();
+        running.map(|command| command.join().expect("it doesn't panic"))
+    });
+    cluster.wait_converged();
+    assert_eq!(cluster.client(3).get("/shop/kv/order").expect("a response").body, b"paid");
+    assert_eq!(cluster.cli(&["token", "list", "--json"]), "[]");
+    assert_unknown(&removed, "raftlet module list");
+    assert_unknown(&created, "raftlet token list");
+}
+
+/// Cuts the leader off while it still accepts proposals, and sends each request once the one before is in its log.
+fn log_without_quorum<T: Send>(cluster: &Cluster, requests: &[&(dyn Fn() -> T + Sync)], then: impl FnOnce()) -> Vec<T> {
+    cluster.wait_converged();
+    cluster.network().partition(&[1], &[2, 3]);
+    thread::scope(|scope| {
+        let mut running = Vec::new();
+        for request in requests {
+            let before = last_index(cluster);
+            running.push(scope.spawn(request));
+            wait::until("the change is logged", wait::LONG, || (last_index(cluster) > before).then_some(()));
+        }
+        then();
+        running.into_iter().map(|request| request.join().expect("it doesn't panic")).collect()
+    })
+}
+
+/// Node 1 remains the leader without a quorum, and logs nothing of its own accord.
+fn start_patient() -> Cluster {
+    let cluster = start(&["--election-min=10m", "--election-max=11m", "--checkpoint-interval=1h"], Options::default());
+    cluster.cli(&["module", "deploy", "kv", "--at=/shop"]);
+    cluster.cli(&["token", "create", "--name=old", "--role=read"]);
+    cluster
+}
+
+#[test]
+#[ignore = "slow: waits for the timeout of a change"]
+fn a_logged_change_that_times_out_is_not_reported_as_rejected() {
+    let cluster = start_patient();
+    let admin = cluster.client(1).get("/_/status").expect("a status").json()["admin_address"].take();
+    let admin = admin.as_str().and_then(|address| address.parse().ok()).expect("an admin port");
+    let request = |method: &'static str, target: &'static str| {
+        move || Client::new(admin).answer_within(Duration::from_secs(300)).request(method, target, &[], b"")
+    };
+    let requests: [&(dyn Fn() -> _ + Sync); 5] = [
+        &request("DELETE", "/_/modules?at=/shop"),
+        &request("POST", "/_/tokens?name=new&role=read"),
+        &request("DELETE", "/_/tokens/old"),
+        &request("POST", "/_/schedule/resume"),
+        &request("POST", "/_/nodes/3/demote"),
+    ];
+    // A membership change is rejected before it is logged if it would lose the quorum.
+    let (logged, rejected) = requests.split_at(4);
+    let outcome = |response: Result<raftlet_tests::Response, _>| response.expect("a response").json()["outcome"].take();
+    let responses = log_without_quorum(&cluster, logged, || assert_eq!(outcome(rejected[0]()), "rejected"));
+    assert_eq!(responses.into_iter().map(outcome).collect::<Vec<_>>(), ["unknown"; 4]);
+    cluster.network().heal();
+    cluster.wait_converged();
+    let tokens = cluster.cli(&["token", "list", "--json"]);
+    assert!(tokens.contains("new") && !tokens.contains("old"), "they were applied after all: {tokens}");
+    assert!(!cluster.cli(&["node", "list"]).contains("learner"));
+}
+
+#[test]
+fn the_cli_says_how_to_find_the_outcome_when_its_node_dies() {
+    let cluster = start_patient();
+    let commands = [
+        (&["module", "remove", "--at=/shop"][..], "raftlet module list"),
+        (&["token", "revoke", "old"], "raftlet token list"),
+        (&["schedule", "resume"], "raftlet schedule list"),
+    ];
+    let runs = commands.map(|(command, _)| || cluster.try_cli(command));
+    let requests = runs.each_ref().map(|run| run as &(dyn Fn() -> _ + Sync));
+    let finished = log_without_quorum(&cluster, &requests, || send(cluster.pid(1), Signal::KILL).expect("it runs"));
+    finished.iter().zip(commands).for_each(|(finished, (_, check))| assert_unknown(finished, check));
+    // A request that was never sent has had no effect.
+    assert!(!cluster.try_cli(&["token", "revoke", "old"]).stderr.contains(UNKNOWN));
+}
