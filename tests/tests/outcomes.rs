@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::{CALM, Options};
 use raftlet_tests::process::{Finished, Signal, send};
+use raftlet_tests::proxy::Flow;
 use raftlet_tests::snapshots::leave_behind;
 use raftlet_tests::{Client, Cluster, paths, released, wait};
 
@@ -42,12 +43,13 @@ fn a_forwarded_write_survives_many_rejections_and_a_broken_connection() {
         cluster.set_program(upgraded, &paths::raftlet());
         cluster.restart_all();
         cluster.transfer_leadership(1);
-        cluster.kill(3);
         let (network, said) = (cluster.network(), cluster.log(1).len());
+        network.partition(&[1, 2], &[3]);
         let add = |name: &str| {
             let mut client = cluster.client(2).answer_within(wait::LONG);
             client.request("POST", &format!("/counter/{name}?{padding}"), &[], b"1").expect("a response")
         };
+        let count = |id, name: &str| cluster.client(id).get(&format!("/counter/{name}")).expect("a response").body;
         let wait_carried = |bytes: u64| {
             let before = network.carried();
             wait::until("the other writes are retried", wait::LONG, || {
@@ -64,12 +66,20 @@ fn a_forwarded_write_survives_many_rejections_and_a_broken_connection() {
             network.reset(2, 1);
             // The retries resume after the leader has said which batches it lacks.
             wait_carried(RETRIED_BYTES / 20);
+            // With a quorum, the leader accepts every retry, while node 2 still learns of no commit.
+            [(1, 3), (3, 1)].into_iter().for_each(|(from, to)| network.set_one_way(from, to, Flow::Open));
+            for later in 1..=20 {
+                scope.spawn(|| add("later"));
+                let expected = format!("{later}\n").into_bytes();
+                wait::until("a later write is applied", wait::LONG, || (count(1, "later") == expected).then_some(()));
+            }
             network.heal();
+            // If the reset has lost a rejection, its write waits for the end of the term.
+            cluster.transfer_leadership(2);
             payment.join().expect("it doesn't panic")
         });
         assert!(response.is_success(), "{response}");
-        let count = |name: &str| cluster.client(2).get(&format!("/counter/{name}")).expect("a response").body;
-        assert_eq!([count("payment"), count("other")], [&b"1\n"[..], b"50\n"], "node {upgraded} runs this build");
+        assert_eq!([count(2, "payment"), count(2, "other")], [&b"1\n"[..], b"50\n"], "node {upgraded} runs this build");
     }
 }
 

@@ -41,8 +41,8 @@ type Rounds = Arc<StdMutex<HashMap<u64, oneshot::Sender<Option<u64>>>>>;
 
 /// The latest batches that were written to a connection. Each may have been logged or lost.
 ///
-/// A rejected one is `None` and keeps its place, as it does in the leader's record. So this node never asks about a batch
-/// that the leader has evicted, which leaders before 0.5.0 would report as missing.
+/// A rejected one is `None` and keeps its place, as it does in the record of a leader before 0.5.0. So this node never asks
+/// about a batch that such a leader has evicted, and would report as missing.
 #[derive(Clone, Default)]
 struct Unconfirmed(Arc<StdMutex<VecDeque<Option<Sent>>>>);
 
@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejected_batches_count_towards_the_limit_as_they_do_at_the_leader() {
+    fn rejected_batches_count_towards_the_limit_as_they_do_at_an_old_leader() {
         let unconfirmed = Unconfirmed::default();
         unconfirmed.add((5, 7, 0));
         for attempt in 1..=SENT_MAX {

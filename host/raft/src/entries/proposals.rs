@@ -260,7 +260,12 @@ impl Proposals {
         }
         // The batch is recorded as received, so it must be logged even if the connection's task is aborted.
         let this = self.clone();
-        let log = async move { this.log(id, kind, bytes, term, basis, nack).await };
+        let inner = self.inner.clone();
+        let reject = move || {
+            inner.received.rejected(term, id);
+            nack();
+        };
+        let log = async move { this.log(id, kind, bytes, term, basis, reject).await };
         let _ = tokio::spawn(log.instrument(id.span())).await;
     }
 

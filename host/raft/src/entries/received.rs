@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use raftlet_entry::{BatchId, NodeId};
 
-/// How many batches of each node the leader remembers. Retries count again.
+/// How many batches of each node the leader remembers.
 pub(crate) const SENT_MAX: usize = 1024;
 
 /// Identifies a forwarded batch: term, boot id and sequence number.
@@ -58,6 +58,16 @@ impl Received {
         true
     }
 
+    /// Forgets a batch that was certainly not logged. Its retries then evict nothing, and if the rejection is lost with its
+    /// connection, the batch is reported as missing.
+    pub fn rejected(&self, term: u64, id: BatchId) {
+        let mut inboxes = self.lock();
+        let Some(Inbox { taken, .. }) = inboxes.get_mut(&id.node) else { return };
+        if let Some(position) = taken.iter().rposition(|sent| *sent == (term, id.boot, id.sequence)) {
+            taken.remove(position);
+        }
+    }
+
     /// Returns the batches in `sent` that certainly weren't received. From now on, earlier connections of this node are
     /// ignored, so those batches never will be.
     pub fn missing(&self, node: NodeId, connection: u64, sent: Vec<Sent>) -> Vec<Sent> {
@@ -98,6 +108,17 @@ mod tests {
         assert!(received.take(3, 5, id(3, 2)), "another node's connections are its own");
     }
 
+    #[test]
+    fn rejected_batches_are_missing_and_evict_nothing() {
+        let (received, id) = (Received::default(), |sequence| BatchId { node: 2, boot: 7, sequence });
+        assert!(received.take(1, 5, id(1)));
+        for _ in 0..2 * SENT_MAX {
+            assert!(received.take(1, 5, id(2)));
+            received.rejected(5, id(2));
+        }
+        assert_eq!(received.missing(2, 2, vec![(5, 7, 0), (5, 7, 1), (5, 7, 2)]), [(5, 7, 0), (5, 7, 2)]);
+    }
+
     /// The model is a record without a bound.
     #[test]
     fn a_received_batch_is_never_reported_as_missing() {
@@ -115,7 +136,7 @@ mod tests {
                         continue;
                     }
                     2..50 => (term, random.u64(..), BatchId::OTHERS + next),
-                    // A retry after a rejection.
+                    // Batches needn't arrive in the order of their numbers.
                     50..700 if !all.is_empty() => all[random.usize(all.len().saturating_sub(50)..all.len())],
                     _ => (term, boot, next),
                 };
