@@ -118,6 +118,35 @@ fn a_full_store_does_not_turn_off_the_lockout() {
 }
 
 #[test]
+fn failed_logins_count_whatever_the_application_responds_or_writes() {
+    for module in MODULES {
+        let cluster = start(module, None);
+        let post = |path: &str, name: &str, password: &str| {
+            let body = json!({ "name": name, "password": password }).to_string();
+            send(&cluster, &format!("POST {path}"), &[("content-type", "application/json")], &body).status
+        };
+        // The module stores the URL of each failed login, and sets the header that it names.
+        let long = "x".repeat(6_000);
+        // Rust's types can't hold an invalid header.
+        let invalid = module.ends_with("js").then_some(("dan", "value=a%01b", 500));
+        let cases = [("ann", "", 303), ("bob", "header=keep-alive", 500), ("cid", &long, 507)];
+        for (name, query, failure) in invalid.into_iter().chain(cases) {
+            let path = format!("/audited?{query}");
+            assert_eq!(post("/signup", name, "correct horse"), 201);
+            if failure == 507 {
+                let used = cluster.client(1).get("/_/status").expect("a status").json()["modules"][0]["bytes"].as_u64();
+                let limit = format!("store_bytes_max={}", used.expect("a size") + 3_000);
+                cluster.cli(&["module", "deploy", "--limit", &limit]);
+            }
+            // The window may end once in between.
+            let failures = (0..21).map(|_| post(&path, name, "wrong horse")).take_while(|status| *status == failure);
+            assert!((10..21).contains(&failures.count()), "{module}, {name}");
+            assert_eq!(post(&path, name, "correct horse"), 429, "{module}, {name}");
+        }
+    }
+}
+
+#[test]
 fn sessions_and_hooks_work_and_keep_credentials_out_of_the_log() {
     for module in MODULES {
         let cluster = start(module, None);

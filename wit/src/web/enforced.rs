@@ -4,8 +4,9 @@
 use std::cell::{Cell, RefCell};
 
 use super::Problem;
-use crate::Header;
-use crate::guest::Store;
+use crate::guest::validity::invalid_response;
+use crate::guest::{Context, Store};
+use crate::{Header, Reply};
 
 type Write = Box<dyn Fn(&mut Store) -> Result<(), Problem>>;
 
@@ -31,10 +32,30 @@ pub(super) fn keep(
 }
 
 /// Repeats the writes of [`keep`], after the request has been committed or rolled back.
-pub(super) fn finish(store: &mut Store) {
-    for write in WRITES.take() {
-        write(store).expect("it has succeeded before");
+pub(super) fn finish(ctx: &Context, reply: &mut Reply, store: &mut Store) {
+    let writes = WRITES.take();
+    let repeat = |store: &mut Store| writes.iter().for_each(|write| write(store).expect("it has succeeded before"));
+    repeat(store);
+    if !writes.is_empty()
+        && let Some((status, problem)) = rejection_by_host(ctx, reply)
+    {
+        store.rollback();
+        repeat(store);
+        let (content_type, body) = (Problem::CONTENT_TYPE.into(), problem.document().into());
+        *reply = Reply { status, content_type, headers: Vec::new(), body };
     }
+}
+
+/// The error to send instead of the response, if the host would fail the request and so discard all of its writes.
+fn rejection_by_host(ctx: &Context, reply: &Reply) -> Option<(u16, Problem)> {
+    if ctx.store_usage().is_some_and(|usage| usage.bytes > usage.bytes_max) {
+        return Some((507, logins_disabled()));
+    }
+    invalid_response(reply).map(|why| (500, Problem::new(500, why)))
+}
+
+pub(super) fn logins_disabled() -> Problem {
+    Problem::new(507, "logins are disabled because the store is full")
 }
 
 /// Notes that the response may contain a credential in any form.

@@ -315,9 +315,7 @@ impl<S: Send + Sync, T: HasPassword> FromRequest<S> for LoggedIn<T> {
         if ctx.store_usage().is_some_and(|usage| usage.bytes + needed as u64 > usage.bytes_max) {
             let forget = move |store: &mut Store| super::rate_limit::forget_expired(store, &ctx);
             super::enforced::keep(&mut store, forget).map_err(Problem::into_response)?;
-            return Err(
-                ([(KEEP, "1")], Problem::new(507, "logins are disabled because the store is full")).into_response()
-            );
+            return Err(([(KEEP, "1")], super::enforced::logins_disabled()).into_response());
         }
         let is_proven =
             |account: &T| shown.is_some_and(|shown| crypto::constant_time_eq(&shown, &proof(&ctx, &name, account)));

@@ -136,8 +136,8 @@ macro_rules! __serve {
                 request: &$crate::ArchivedRequest,
                 store: &mut $crate::guest::Store,
             ) -> $crate::Reply {
-                let reply = <Self as $crate::guest::Machine>::query(context, request, store);
-                $crate::web::finish(context, &reply, store);
+                let mut reply = <Self as $crate::guest::Machine>::query(context, request, store);
+                $crate::web::finish(context, &mut reply, store);
                 reply
             }
 

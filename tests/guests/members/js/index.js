@@ -35,6 +35,7 @@ export const before = {
   '/signup': hashPassword,
   '/login': checkPassword(find),
   '/token': checkPassword(find),
+  '/audited': checkPassword(find),
   '/login/op': checkIdToken('OP'),
   '/api/{*rest}': allMethods(authenticate),
 };
@@ -50,6 +51,15 @@ app.post('/signup', async (c) => {
 });
 app.post('/login', async (c) => c.text('welcome', 200, { 'set-cookie': sessions(c).begin(await loggedIn(c.req.raw, c.env, find), DAY) }));
 app.post('/token', async (c) => c.json({ access_token: sessions(c).beginBearer(await loggedIn(c.req.raw, c.env, find), DAY), token_type: 'Bearer' }));
+app.post('/audited', (c) =>
+  loggedIn(c.req.raw, c.env, find).then(
+    () => c.body(null, 200),
+    (error) => {
+      c.env.store.put(`audit/${c.env.context.id}`, c.req.url);
+      return error.status === 429 ? c.body(null, 429) : c.body(null, 303, { [c.req.query('header') ?? 'x-failed']: c.req.query('value') ?? '1' });
+    },
+  ),
+);
 app.get('/login/op', (c) => logInPage(c.env, 'OP'));
 app.post('/login/op', async (c) => {
   const { sub } = await idToken(c.req.raw, c.env);

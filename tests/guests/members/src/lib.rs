@@ -3,7 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac as _};
-use raftlet_machine::axum::http::HeaderMap;
+use raftlet_machine::axum::http::{HeaderMap, Uri};
+use raftlet_machine::axum::response::Response;
 use raftlet_machine::web::prelude::*;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -52,6 +53,14 @@ async fn token(mut sessions: Sessions, LoggedIn(member): LoggedIn<Member>) -> im
     sessions.begin_bearer(&member, DAY)
 }
 
+/// Records a failed login, and replaces its response.
+async fn audited(mut store: Store, ctx: Context, uri: Uri, member: Result<LoggedIn<Member>, Response>) -> Response {
+    let Err(rejection) = member else { return StatusCode::OK.into_response() };
+    store.set(format!("audit/{}", ctx.command_number).as_bytes(), uri.to_string().as_bytes());
+    let header = uri.query().and_then(|query| query.strip_prefix("header=")).unwrap_or("x-failed");
+    if rejection.status() == 429 { rejection } else { (StatusCode::SEE_OTHER, [(header, "1")]).into_response() }
+}
+
 async fn by_issuer(
     mut store: Store,
     mut sessions: Sessions,
@@ -98,6 +107,8 @@ fn router() -> Router {
         .before("/login", check_password::<Member>)
         .route("/token", post(token))
         .before("/token", check_password::<Member>)
+        .route("/audited", post(audited))
+        .before("/audited", check_password::<Member>)
         .route("/login/op", log_in_page("OP", "").post(by_issuer))
         .before("/login/op", check_id_token::<Member>("OP"))
         .route("/logout", post(async |mut sessions: Sessions| (sessions.end(), "bye")))

@@ -1,0 +1,25 @@
+//! Predicts whether the host accepts a response. It fails the request and discards its writes if it doesn't.
+
+use crate::Reply;
+
+/// Response headers that only the host may set.
+const HOST_HEADERS: [&str; 9] = [
+    "connection",
+    "content-length",
+    "content-type",
+    "keep-alive",
+    "raftlet-index",
+    "raftlet-term",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// Returns why the host would reject this response, if it would.
+pub(crate) fn invalid_response(Reply { status, headers, .. }: &Reply) -> Option<String> {
+    if !(200..=599).contains(status) {
+        return Some(format!("the module returned status {status}; it must be 200 to 599"));
+    }
+    let host = headers.iter().find(|header| HOST_HEADERS.contains(&header.name.to_ascii_lowercase().as_str()));
+    host.map(|header| format!("only the host may set the header {}", header.name))
+}
