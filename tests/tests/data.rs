@@ -194,7 +194,7 @@ fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
     wait::until("the scheduled request is postponed", wait::LONG, || (due() != first).then_some(()));
     assert_eq!(get(&cluster, "/tally").body, b"");
 
-    cluster.cli(&["data", "delete", "--table", "users", "9"]);
+    fails(&cluster, &["data", "delete", "--table", "users", "9", "9"], &["partly applied: the keys before 9"]);
     wait::until("the scheduled request has run", wait::LONG, || (get(&cluster, "/tally").body == b"x").then_some(()));
     assert_eq!(tally().body, b"2 3");
 

@@ -135,7 +135,15 @@ impl Deployer {
         before_creation.await?;
         progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
         let creation = Creation { activation, reach, backup, order: RestoreOrder { rehearsal, ..order.clone() } };
-        self.change_at(id, Kind::CreateFromBackup, creation.to_bytes(), new.basis).await
+        let since = || self.view.borrow().mount(&new.path).map(|mount| mount.since);
+        let before = since();
+        self.change_at(id, Kind::CreateFromBackup, creation.to_bytes(), new.basis).await.map_err(|error| match error {
+            // The module can reject the data although the rehearsal has passed, for example because of the time.
+            ChangeError::Rejected(_) if since().is_some() && since() != before => {
+                error.after(&format!("a module was deployed at {}, and may be empty", new.path))
+            }
+            error => error,
+        })
     }
 
     /// Large uploads take turns.

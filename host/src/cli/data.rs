@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -18,6 +18,7 @@ use super::hints::Name;
 use super::local::AdminArgs;
 use super::on_this_thread;
 use super::out::{complain, counted, say, say_lines, table};
+use super::outcome::partial;
 
 /// The size of one request. A single line may be twice as large.
 const PART_BYTES: usize = 32 << 20;
@@ -329,13 +330,9 @@ impl ImportArgs {
         }
         changes = 0;
         for part @ (first_line, _) in &parts {
-            changes += self.send(part, false).await.map_err(|error| {
-                let earlier = if *first_line > 1 {
-                    format!("\nall lines before line {first_line} were imported")
-                } else {
-                    String::new()
-                };
-                anyhow!("{error:#}{earlier}")
+            changes += self.send(part, false).await.map_err(|error| match first_line {
+                1 => error,
+                _ => partial(&error, format_args!("all lines before line {first_line} were imported")),
             })?;
         }
         say(format_args!("imported {} at {}", counted(changes, "item"), self.target.at));
@@ -385,10 +382,12 @@ fn parts(text: &Bytes) -> Vec<(u64, Bytes)> {
 impl DeleteArgs {
     async fn run(self) -> anyhow::Result<()> {
         let of_table = self.table.as_ref().map(|table| format!(" from {table}")).unwrap_or_default();
-        for key in &self.keys {
-            self.target
-                .ask(Method::DELETE, &[("table", self.table.as_deref()), ("key", Some(key))], Bytes::new())
-                .await?;
+        for (position, key) in self.keys.iter().enumerate() {
+            let parameters = [("table", self.table.as_deref()), ("key", Some(key))];
+            self.target.ask(Method::DELETE, &parameters, Bytes::new()).await.map_err(|error| match position {
+                0 => error,
+                _ => partial(&error, format_args!("the keys before {key} were deleted")),
+            })?;
             say(format_args!("deleted {key}{of_table}"));
         }
         Ok(())

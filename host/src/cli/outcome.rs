@@ -1,5 +1,5 @@
-//! Tells the operator when a change may or may not have taken effect, and how to find out. Every admin request passes
-//! through here (`local.rs`), so no command has to do that itself.
+//! Tells the operator when a change may or may not have taken effect, and how to find out. `local.rs` does that for each
+//! admin request. The etcd migration instead retries its requests, which are idempotent.
 
 use std::fmt::Display;
 
@@ -28,6 +28,11 @@ const CHECKS: [(&str, &str); 12] = [
     ("/_/nodes", "check with `raftlet node list`"),
     ("/", "check with `raftlet cluster status`"),
 ];
+
+/// The error of a command that makes several changes, after some of them were applied. `done` says which.
+pub fn partial(error: &anyhow::Error, done: impl Display) -> anyhow::Error {
+    anyhow::anyhow!("{error:#}\nthe command was partly applied: {done}")
+}
 
 /// An admin request, as far as its outcome is concerned.
 #[derive(Clone, Copy)]

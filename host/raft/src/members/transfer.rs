@@ -33,7 +33,10 @@ impl Members {
             }
             let successor = successor(&members, leader.node, to.or_else(|| self.leadership.successor()));
             // An earlier attempt may still lead to an election.
-            let successor = successor.map_err(|why| error.reword(|_| why))?;
+            let successor = match (successor, &error) {
+                (Err(_), ChangeError::Unknown(_)) => break,
+                (successor, _) => successor?,
+            };
             to = Some(successor);
             tracing::info!("an operator transfers leadership from node {} to node {successor}", leader.node);
             if leader.here {

@@ -10,6 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum as _};
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use raftlet_http::text::counted;
 
 use self::output::{Format, Rows};
 use self::statements::Splitter;
@@ -17,6 +18,7 @@ use super::hints::Name;
 use super::local::AdminArgs;
 use super::on_this_thread;
 use super::out::{complain, complain_lines};
+use super::outcome::partial;
 
 const HELP: &str = "\
 .tables          list the tables and views
@@ -48,6 +50,9 @@ pub struct SqlArgs {
     format: Format,
     #[command(flatten)]
     target: Target,
+    /// How many transactions of a script have succeeded.
+    #[arg(skip)]
+    completed: u64,
 }
 
 #[derive(Subcommand, Debug)]
@@ -134,7 +139,11 @@ impl SqlArgs {
                 Ok(true) if !is_end => {}
                 Ok(_) => break,
                 Err(error) if is_interactive && !is_end => complain(format_args!("error: {error:#}")),
-                Err(error) => return Err(error.context(format!("line {}", number - u64::from(is_end)))),
+                Err(error) => {
+                    let error = error.context(format!("line {}", number - u64::from(is_end)));
+                    let done = format_args!("{} before this one succeeded", counted(self.completed, "transaction"));
+                    return Err(if self.write && self.completed > 0 { partial(&error, done) } else { error });
+                }
             }
         }
         Ok(())
@@ -147,6 +156,7 @@ impl SqlArgs {
         }
         for sql in splitter.push(line).into_iter().chain(is_end.then(|| splitter.finish()).flatten()) {
             self.execute(sql).await?;
+            self.completed += 1;
         }
         Ok(true)
     }
