@@ -261,7 +261,8 @@ impl Serving {
             Ok(Ok(_)) => {
                 tracing::warn!("a transfer of {} has failed, but the local file is intact", file.path.display())
             }
-            Ok(Err(e)) => self.replace(&file, &e.to_string()).await,
+            Ok(Err(e)) if e.is_permanent() => self.replace(&file, &e.to_string()).await,
+            Ok(Err(e)) => tracing::warn!("can't verify a snapshot: {e}"),
             Err(e) => tracing::warn!("can't verify {}: {e}", file.path.display()),
         }
     }

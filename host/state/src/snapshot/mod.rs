@@ -179,6 +179,21 @@ pub enum SnapshotError {
     Obsolete { path: PathBuf },
 }
 
+impl SnapshotError {
+    /// Whether the file is lost, as opposed to a shortage of file descriptors or memory, for example.
+    pub fn is_permanent(&self) -> bool {
+        const EIO: i32 = 5;
+        match self {
+            SnapshotError::Damaged { .. } => true,
+            SnapshotError::Io { error, .. } => {
+                use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+                matches!(error.kind(), NotFound | InvalidData | UnexpectedEof) || error.raw_os_error() == Some(EIO)
+            }
+            SnapshotError::Version { .. } | SnapshotError::Obsolete { .. } => false,
+        }
+    }
+}
+
 /// Follows the data, so that a truncated file is never mistaken for a complete one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Footer {

@@ -101,6 +101,8 @@ impl Stored {
         let parts = self.header.parts.iter().enumerate().filter_map(|(at, part)| Some((self.path_of(at)?, part.bytes)));
         std::iter::once(main).chain(parts).try_for_each(|(path, bytes)| match fs::metadata(&path) {
             Ok(found) if found.len() == bytes => Ok(()),
+            // It says nothing about the file.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
             _ => Err(format!("the snapshot file {} is missing or truncated", path.display())),
         })
     }
