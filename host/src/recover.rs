@@ -20,7 +20,7 @@ use raftlet_machine::Batch;
 use raftlet_program::Feature;
 use raftlet_raft::clock::now_ms;
 use raftlet_raft::identity::{Identity, random};
-use raftlet_raft::seed;
+use raftlet_raft::{Bootstrap, seed};
 use raftlet_state::snapshot::{self, Snapshots};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -148,6 +148,8 @@ impl Survivor {
         let (flushed, done) = TypeConfig::oneshot();
         log.append(entries, IOFlushed::<TypeConfig>::signal(flushed)).await?;
         done.await.context("the log was closed")??;
-        Ok(log.close().await?)
+        log.close().await?;
+        // An unfinished bootstrap would wait for the nodes that are lost.
+        Ok(Bootstrap::remove_plan(&self.dir)?)
     }
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::{CALM, Options};
 use raftlet_tests::newcomer::Newcomer;
+use raftlet_tests::process::run;
 use raftlet_tests::snapshots::{assert_values, flip_a_byte, leave_behind, purged, whole};
-use raftlet_tests::{Cluster, Fate, paths, slots, wait};
+use raftlet_tests::{Cluster, Fate, paths, released, slots, wait};
 
 /// How long to watch for what must not happen.
 const OBSERVED: Duration = Duration::from_secs(2);
@@ -67,6 +68,61 @@ fn no_node_is_ready_or_acknowledges_a_write_until_the_bootstrap_ends() {
         assert!(cluster.client(1).put("/kv/first", b"1").expect("a response").is_success());
         cluster.wait_ready(3);
     }
+}
+
+#[test]
+fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
+    // A bootstrap node of the last release serves clients itself.
+    for first in [paths::raftlet()].into_iter().chain(released::can_run().then(released::program)) {
+        let mut cluster = Cluster::prepare(4, Options::with_admin(), Some(slots::take()));
+        let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
+        let start = |cluster: &mut Cluster, id| {
+            let mut args = anonymous(cluster, id, &format!("--seeds {seeds}"));
+            args.retain(|arg| !CALM.iter().any(|calm| arg == calm));
+            cluster.restart_as(id, &args);
+        };
+        let write = |cluster: &Cluster, id| {
+            wait::until(&format!("node {id} accepts a write"), wait::LONG, || {
+                (Fate::of(&cluster.client(id).put("/kv/key", b"1")) == Fate::Acknowledged).then_some(())
+            });
+        };
+        cluster.set_program(1, &first);
+        cluster.set_variable(4, "FAILPOINTS", "log.create-begun=return");
+        cluster.ids().for_each(|id| start(&mut cluster, id));
+        cluster.wait_exit(4);
+        cluster.kill(1);
+        write(&cluster, 2);
+        cluster.set_program(1, &paths::raftlet());
+        // The second time, it is the leader before it restarts.
+        for _ in 0..2 {
+            start(&mut cluster, 1);
+            [1, 2].into_iter().for_each(|id| write(&cluster, id));
+            cluster.transfer_leadership(1);
+            [1, 2].into_iter().for_each(|id| write(&cluster, id));
+            cluster.kill(1);
+        }
+        [1, 4].into_iter().for_each(|id| start(&mut cluster, id));
+        cluster.wait_ready(4);
+        cluster.wait_said(1, 0, "bootstrap finished");
+    }
+}
+
+#[test]
+fn the_bootstrap_node_accepts_writes_after_a_recovery() {
+    let mut cluster = Cluster::prepare(3, options(), Some(slots::take()));
+    let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
+    let start =
+        |cluster: &mut Cluster, id| cluster.restart_as(id, &anonymous(cluster, id, &format!("--seeds {seeds}")));
+    cluster.set_variable(3, "FAILPOINTS", "log.create-begun=return");
+    cluster.ids().for_each(|id| start(&mut cluster, id));
+    cluster.wait_exit(3);
+    cluster.kill_all();
+    let directory = format!("--dir={}", cluster.data(1).display());
+    let recovered = run(&["node", "recover", "--accept-loss", &directory], wait::LONG);
+    assert!(recovered.status.success(), "{recovered:?}");
+    start(&mut cluster, 1);
+    cluster.wait_ready(1);
+    assert!(cluster.client(1).put("/kv/first", b"1").expect("a response").is_success());
 }
 
 #[test]

@@ -45,13 +45,15 @@ pub fn plan(
         secret::keep(&config.dir, &Keys::draw())?;
         identity.join(&config.dir, random())?;
     }
-    // Release 0.4.0 removed the module from the plan before it invited the seeds.
-    let is_inviting = identity.cluster.is_some() && Bootstrap::invites_seeds(&config.dir);
-    let Some(module) = Bootstrap::pending(&config.dir)?.or(is_inviting.then(Default::default)) else { return Ok(None) };
+    let module = Bootstrap::pending(&config.dir)?;
+    if module.is_none() && !(identity.cluster.is_some() && Bootstrap::invites_seeds(&config.dir)) {
+        return Ok(None);
+    }
     let cluster = identity.cluster.context("the data directory has a bootstrap plan but no cluster id")?;
     let level = initial_level();
     let (engine, view) = (compiler.identity(level).to_owned(), view.clone());
-    let program = compiler.compile(&module, Limits::default().of_engine(&engine));
+    let program =
+        module.as_ref().and_then(|module| compiler.compile(module, Limits::default().of_engine(&engine)).ok());
     // A restored cluster already has its modules, and its plan holds a placeholder that doesn't compile.
     let needs = program.map(|program| program.description().limits.clone()).unwrap_or_default();
     let limits = Limits::default().at_least(&needs, &[]);

@@ -243,7 +243,8 @@ impl Consensus {
         let (leader_changed, leader) = watch::channel(None);
         tasks.spawn(watch_leader(raft.clone(), leader_changed));
         tasks.spawn(contact.clone().watch(raft.clone(), peers.clone(), leader.clone()));
-        let (set_bootstrapping, bootstrapping) = watch::channel(bootstrap.is_some());
+        let (set_bootstrapping, bootstrapping) =
+            watch::channel(bootstrap.as_ref().is_some_and(Bootstrap::holds_writes));
         let members_dir = dir.clone();
         let proposals = Proposals::new(
             raft.clone(),

@@ -2,9 +2,13 @@
 //!
 //! One node starts alone, so that a node with an empty data directory never votes. It elects itself, logs the first
 //! module, and then asks each node in `--peers` to join, or invites each of `--seeds`. `change.rs` promotes them to voters
-//! like any other new member. Until all are, the cluster accepts no write (`entries/proposals.rs`).
+//! like any other new member. Until all are, this node accepts no write (`entries/proposals.rs`).
 //!
-//! The file `bootstrap.wasm` in the data directory marks an unfinished bootstrap, which resumes after a restart.
+//! Only this node knows that. If another one becomes the leader, it serves clients, which is safe because no single disk is a
+//! quorum any more. A cluster that has served clients must continue to, so the rest of the bootstrap then runs in the background.
+//!
+//! An unfinished bootstrap resumes after a restart. The file `bootstrap.wasm` marks one that holds back writes, and
+//! `inviting-seeds` alone one in the background. Release 0.4.0 always invited the seeds in the background.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,7 +27,7 @@ use raftlet_disk::{create_durably, remove_durably, write_durably};
 use crate::network::Peers;
 use crate::network::ask::ask;
 use crate::network::message::{Call, PeerReply};
-use crate::{Leader, Members, Proposals, Raft, secret, seed};
+use crate::{Leader, MemberChange, Members, Proposals, Raft, secret, seed};
 use raftlet_entry::{Kind, Member, NodeId, Upgrade};
 use raftlet_state::CHUNK_BYTES;
 
@@ -41,8 +45,8 @@ type Encode = Box<dyn Fn(&[u8]) -> Bytes + Send + Sync>;
 /// An unfinished cluster bootstrap.
 pub struct Bootstrap {
     dir: PathBuf,
-    /// Empty if the cluster certainly has its first module.
-    module: Bytes,
+    /// The first module. None once the bootstrap runs in the background.
+    module: Option<Bytes>,
     /// The peer addresses of the nodes to invite, including this one.
     seeds: Vec<String>,
     /// The entry that sets the cluster's feature level.
@@ -54,7 +58,7 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Exists in the first seed's data directory until all seeds are voters.
+    /// Exists in the data directory of the first seed, or of a node that bootstraps in the background, until all nodes are voters.
     pub const INVITING: &str = "inviting-seeds";
 
     /// Durably records that the bootstrap includes the other seeds.
@@ -73,6 +77,11 @@ impl Bootstrap {
         write_durably(dir, FILE, module)
     }
 
+    /// Durably ends the bootstrap, if there is one.
+    pub fn remove_plan(dir: &Path) -> std::io::Result<()> {
+        [Self::INVITING, FILE].into_iter().try_for_each(|file| remove_durably(dir, file))
+    }
+
     /// Returns the module of an unfinished bootstrap, if there is one.
     pub fn pending(dir: &Path) -> std::io::Result<Option<Bytes>> {
         match std::fs::read(dir.join(FILE)) {
@@ -84,7 +93,7 @@ impl Bootstrap {
 
     pub fn new(
         dir: PathBuf,
-        module: Bytes,
+        module: Option<Bytes>,
         seeds: &[String],
         level: &Upgrade,
         activation: impl Fn(&[u8]) -> Bytes + Send + Sync + 'static,
@@ -101,9 +110,23 @@ impl Bootstrap {
         }
     }
 
+    pub(crate) fn holds_writes(&self) -> bool {
+        self.module.is_some()
+    }
+
+    /// Durably stops holding back writes.
+    fn move_to_background(&mut self, bootstrapping: &watch::Sender<bool>) {
+        tracing::info!("another node leads the cluster, so the bootstrap continues in the background");
+        if let Err(e) = Self::plan_invitations(&self.dir).and_then(|()| remove_durably(&self.dir, FILE)) {
+            tracing::warn!("can't remove {FILE}: {e}; the next start will hold back writes again");
+        }
+        self.module = None;
+        bootstrapping.send_replace(false);
+    }
+
     /// Completes the bootstrap, skipping the steps that are already done.
     pub(crate) async fn run(
-        self,
+        mut self,
         raft: Raft,
         peers: Arc<Peers>,
         proposals: Proposals,
@@ -119,6 +142,9 @@ impl Bootstrap {
         }
         let mut told = String::new();
         loop {
+            if self.holds_writes() && leader.borrow().is_some_and(|leader| !leader.here) {
+                self.move_to_background(&bootstrapping);
+            }
             match self.step(&raft, &peers, &proposals, &members, &mut leader).await {
                 Ok(true) => break,
                 Ok(false) => {}
@@ -140,7 +166,7 @@ impl Bootstrap {
             }
             tokio::time::sleep(RETRY).await;
         }
-        if let Err(e) = [Self::INVITING, FILE].into_iter().try_for_each(|file| remove_durably(&self.dir, file)) {
+        if let Err(e) = Self::remove_plan(&self.dir) {
             tracing::warn!("can't remove {FILE}: {e}; the next start will check the bootstrap again");
         }
         bootstrapping.send_replace(false);
@@ -173,34 +199,43 @@ impl Bootstrap {
         let (known, voters) = membership(raft);
         let is_voter = |seed: &String| known.iter().any(|(id, member)| member.address == *seed && voters.contains(id));
         let next_seed = self.seeds.iter().find(|seed| !is_voter(seed));
-        // A seed that has lost its data during the bootstrap leaves a member behind that never votes.
         let has_peers = || !self.seeds.is_empty() || peers.addresses.keys().all(|id| voters.contains(id));
         if (self.active)() && next_seed.is_none() && has_peers() {
+            // A seed that has lost its data while it joined has left a member behind, at the address of a later one.
+            let is_superseded =
+                |id: &NodeId| known.range(id + 1..).any(|(_, later)| later.address == known[id].address);
+            for id in known.keys().filter(|id| !self.seeds.is_empty() && !voters.contains(id) && is_superseded(id)) {
+                members.change(MemberChange::Remove(*id)).await?;
+            }
             return Ok(true);
         }
-        let lead = timeout(LEADERLESS, leader.wait_for(|l| l.is_some_and(|l| l.here))).await.is_ok();
-        if !lead {
-            // Only this node can continue the bootstrap, and it must be the leader to do so.
-            let other = *leader.borrow();
-            if let Some(Leader { node, .. }) = other {
-                call(peers, node, &peers.address_of(node, None).unwrap_or_default(), Call::Lead { node: me.node })
-                    .await?;
-            }
-            return Ok(false);
-        }
+        let leads = leader.borrow().is_some_and(|leader| leader.here);
         if !(self.active)() {
             // After a restart, the log may already contain the module.
-            if has_applied_log(raft) && !(self.active)() && !self.module.is_empty() {
-                self.log_module(proposals).await?;
+            if let Some(module) = self.module.as_ref().filter(|_| leads && has_applied_log(raft) && !(self.active)()) {
+                self.log_module(module, proposals).await?;
             }
             return Ok(false);
         }
         if let Some(seed) = next_seed {
             // One at a time, so that their IDs follow their order.
-            let is_empty = seed::is_empty(seed).await.with_context(|| format!("the seed {seed} is unreachable"))?;
+            let unreachable =
+                || format!("the seed {seed} is unreachable (to do without it, restart this node with shorter --seeds)");
+            let is_empty = seed::is_empty(seed).await.with_context(unreachable)?;
             anyhow::ensure!(is_empty, "the seed {seed} is not a voter yet");
             let invitation = members.invite(seed::JOIN_TIMEOUT, false, None).map_err(anyhow::Error::msg)?;
             return seed::send(seed, &invitation).await.map(|()| false);
+        }
+        if !leads {
+            // Only this node can add the others, and it must be the leader to do so.
+            let other = *leader.borrow();
+            if let Some(Leader { node, .. }) = other.filter(|_| !self.holds_writes()) {
+                let address = peers.address_of(node, None).unwrap_or_default();
+                if timeout(LEADERLESS, leader.wait_for(|l| l.is_some_and(|l| l.here))).await.is_err() {
+                    call(peers, node, &address, Call::Lead { node: me.node }).await?;
+                }
+            }
+            return Ok(false);
         }
         for (&id, address) in &peers.addresses {
             if !membership(raft).0.contains_key(&id) {
@@ -217,7 +252,7 @@ impl Bootstrap {
 
     /// Logs the feature level, the module in chunks, and the entry that activates it. An interrupted attempt leaves
     /// chunks behind. The state machine discards them when it sees the next attempt's batch id.
-    async fn log_module(&self, proposals: &Proposals) -> anyhow::Result<()> {
+    async fn log_module(&self, module: &Bytes, proposals: &Proposals) -> anyhow::Result<()> {
         let mut next = proposals.new_id();
         let mut propose = async |kind, bytes| {
             let id = next;
@@ -225,11 +260,11 @@ impl Bootstrap {
             proposals.submit(id, kind, bytes, None).await
         };
         propose(Kind::Upgrade, self.level.clone()).await?;
-        for start in (0..self.module.len()).step_by(CHUNK_BYTES) {
-            let end = (start + CHUNK_BYTES).min(self.module.len());
-            propose(Kind::ModuleChunk, self.module.slice(start..end)).await?;
+        for start in (0..module.len()).step_by(CHUNK_BYTES) {
+            let end = (start + CHUNK_BYTES).min(module.len());
+            propose(Kind::ModuleChunk, module.slice(start..end)).await?;
         }
-        propose(Kind::ActivateModule, (self.activation)(&self.module)).await?;
+        propose(Kind::ActivateModule, (self.activation)(module)).await?;
         for _ in 0..100 {
             if (self.active)() {
                 break;

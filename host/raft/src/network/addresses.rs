@@ -91,7 +91,10 @@ impl Peers {
 
     /// The handshake headers with this node's own address.
     pub(super) fn announcement(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
-        let member = self.member(self.identity().node);
+        let me = self.identity().node;
+        // A node that has just joined may have no membership yet.
+        let stored = || Some(Member { address: self.addresses.get(&me)?.clone(), ..Member::default() });
+        let member = self.member(me).or_else(stored);
         let address = self.advertised.clone().or_else(|| Some(member.as_ref()?.address.clone()));
         let has_moved = member.is_some_and(|member| member.has_moved || Some(member.address) != address);
         address.map(|address| (ADDRESS, address)).into_iter().chain(has_moved.then(|| (MOVED, "true".into())))
@@ -124,7 +127,9 @@ mod tests {
     fn a_caller_is_found_however_little_this_node_knows() {
         let mut moving = node(2, None, Some(("old:1", false)));
         moving.advertised = Some("new:1".into());
-        for caller in [moving, node(2, None, Some(("new:1", true)))] {
+        let mut joining = node(2, Some("old:1"), None);
+        joining.advertised = Some("new:1".into());
+        for caller in [moving, joining, node(2, None, Some(("new:1", true)))] {
             for given in [None, Some("old:1")] {
                 for member in [None, Some(("old:1", false)), Some(("old:1", true))] {
                     let peers = node(1, given, member);
