@@ -321,7 +321,9 @@ echo "=== what this program answers when it opens them again, to the last releas
 questions() { awk '/^== / { at = 0; print; next } { print at++ % 2 ? "?" : $0 }' "$before/nodes.txt"; }
 questions >"$here/nodes.txt"
 written='{"method":"GET","path":"/kv/upgraded"}\n?\n{"method":"GET","path":"/kv/module"}\n?'
-questions | sed -e '1,/^== queries$/{/^== queries$/!d}' -e '/^== backup$/,$d' -e "s#^== queries\$#&\n$written#" >"$here/upgraded.txt"
+# The upgraded cluster has sampled its etcd revisions, so an hour later it compacts its history as soon as it starts.
+questions | sed -e '1,/^== queries$/{/^== queries$/!d}' -e '/^== backup$/,$d' -e '/"revision":"[36]"}$\|^GET \/_\/schedule /,+1d' \
+    -e "s#^== queries\$#&\n$written#" >"$here/upgraded.txt"
 mv "$here" "$all"; rm -f "$all/../../target/released/raftlet-$1"
 cd "$all" && BLESS=1 RAFTLET_BIN=$RAFTLET cargo test --workspace --test released -- --test-threads 1 recorded_responses
 ls -l "$1"

@@ -103,11 +103,11 @@ fn a_change_that_its_node_receives_in_a_snapshot_is_not_proposed_again() {
         cluster.cli(&["token", "revoke", "ci"]);
         leave_behind(&cluster, 3, 1, 0);
         cluster.transfer_leadership(2);
-        // The held connections still contain the entries.
-        [1, 2].into_iter().for_each(|from| network.reset(from, 3));
-        network.heal();
+        // The held connections of node 1 still contain the entries.
+        network.set_one_way(2, 3, Flow::Open);
         running.map(|command| command.join().expect("it doesn't panic"))
     });
+    network.heal();
     cluster.wait_converged();
     assert_eq!(cluster.client(3).get("/shop/kv/order").expect("a response").body, b"paid");
     assert_eq!(cluster.cli(&["token", "list", "--json"]), "[]");

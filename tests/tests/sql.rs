@@ -156,7 +156,7 @@ fn the_shell_reads_by_default_and_stops_a_script_at_its_first_error() {
         begin;\ninsert into t values (2);\ninsert into t values (1);\ncommit;\ndrop table t;";
     let Output { status, stdout, stderr } = shell(&cluster, script);
     assert_eq!((status.success(), &*String::from_utf8_lossy(&stdout)), (false, "[{\"a\":1},\n{\"a\":\";\\n\"}]\n"));
-    let expected = "line 8: UNIQUE constraint failed: t.a\nthe command was partly applied: 2 transactions before";
+    let expected = "line 8: UNIQUE constraint failed: t.a\n  the command was partly applied: 2 transactions before";
     assert!(String::from_utf8_lossy(&stderr).contains(expected), "{stderr:?}");
     assert_eq!((&*csv(&cluster, "select count(*) n from t"), &*cluster.cli(&["sql", ".tables"])), ("n\n2", "t"));
 

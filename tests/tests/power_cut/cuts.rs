@@ -149,13 +149,24 @@ fn boot(recorded: &Recorded, cut: &Cut, directory: &Path, founding: bool) -> Boo
         let mut client = Client::new(recorded.cluster.address(*id)).answer_within(STATUS_WITHIN);
         client.get("/_/ready").is_ok_and(|r| r.status == 200)
     };
+    // A single node would never become ready then. Right after its start, any node's status can look like this.
+    let started = std::time::Instant::now();
+    let has_lost_module = || {
+        if started.elapsed() < STATUS_WITHIN {
+            return false;
+        }
+        let is_bootstrapped = !founding && !directory.join("disk-1/node-1/bootstrap.wasm").exists();
+        let is_empty = |status: Status| status.modules.is_empty() && status.applied_index == status.last_log_index;
+        cut.positions.len() == 1 && is_bootstrapped && status(recorded.cluster.address(1)).is_some_and(is_empty)
+    };
     let ended = wait::poll(READY_WITHIN, || {
         if let Some(at) = nodes.iter_mut().position(|node| node.exited().is_some()) {
             return Some(Some(at));
         }
-        cut.survivors.iter().all(ready).then_some(None)
+        (cut.survivors.iter().all(ready) || has_lost_module()).then_some(None)
     });
     match ended {
+        Some(None) if has_lost_module() => Boot::Failed("the log has lost the first module".into()),
         Some(None) => Boot::Ready(nodes),
         Some(Some(at)) => {
             let said = nodes[at].stderr();

@@ -105,7 +105,7 @@ fn shows_what_authors_need(project: &Project) {
     fs::write(&source, format!("{good}\nfn x( {{\n")).expect("it can be written");
     project.wait_said("--> src/lib.rs");
     project.wait_said("the previous version keeps running");
-    let panics = "// The number of a command";
+    let panics = "// The command number is unique";
     assert!(good.contains(panics));
     let words = source.with_file_name("words.txt");
     fs::write(&words, "nothing to do").expect("it can be written");

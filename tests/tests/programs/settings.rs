@@ -9,13 +9,14 @@ use raftlet_tests::{paths, released};
 use crate::help::{self, Command, Flag};
 
 /// A value for each name that the help has for one.
-const VALUES: [(&str, &str); 28] = [
+const VALUES: [(&str, &str); 30] = [
     ("1=HOST:PORT,2=...", "7=localhost:7"),
     ("CLIENTS", "7"),
     ("CONNECTIONS", "7"),
     ("DIR", "directory"),
     ("FILE", "/dev/null"),
     ("HOST:PORT", "localhost:7"),
+    ("HOST:PORT,...", "localhost:7,localhost:8"),
     ("ID", "0123456789abcdef"),
     ("INDEX", "7"),
     ("INDEX:CHECKSUM", "7:0123456789abcdef"),
@@ -34,6 +35,7 @@ const VALUES: [(&str, &str); 28] = [
     ("READ_PERCENT", "7"),
     ("SEED", "7"),
     ("SIZE", "7MiB"),
+    ("TEXT", "text"),
     ("TIME", "7s"),
     ("TOKEN", "token"),
     ("URL", "http://localhost:7"),
