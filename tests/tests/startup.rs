@@ -235,7 +235,8 @@ fn a_leader_replaces_a_snapshot_that_is_truncated_or_missing() {
 
 #[test]
 fn the_exit_of_a_removed_node_is_not_a_crash() {
-    let mut cluster = Cluster::start_with(3, options());
+    // It notices its removal after the election timeout.
+    let mut cluster = Cluster::start_with(3, Options::with_admin());
     cluster.kill(3);
     cluster.set_variable(3, "FAILPOINTS", "apply.stuck=return");
     cluster.restart_all();
