@@ -17,6 +17,15 @@ struct Snapshots {
     bytes: u64,
 }
 
+/// With a snapshot of this size, the outcome of every change is unknown.
+const UNCONFIRMED: usize = 1;
+
+impl Snapshots {
+    fn confirm(&self) -> Result<(), ChangeError> {
+        if self.bytes == UNCONFIRMED as u64 { Err(ChangeError::Unknown("no quorum".into())) } else { Ok(()) }
+    }
+}
+
 #[async_trait]
 impl Admin for Snapshots {
     async fn snapshot(&self, _: Option<&str>) -> Result<Backup, String> {
@@ -33,9 +42,9 @@ impl Admin for Snapshots {
         _: Option<&Scope>,
         revoked: &mut Vec<String>,
     ) -> Result<Vec<u8>, ChangeError> {
+        self.confirm()?;
         match path {
             "/refused" => Err(ChangeError::Rejected("it isn't wanted".into())),
-            "/unknown" => Err(ChangeError::Unknown("it may still take effect".into())),
             // The first attempt revokes a token, and the second one is rejected.
             "/partly" if revoked.is_empty() => {
                 revoked.push("ci".into());
@@ -72,6 +81,7 @@ impl Admin for Snapshots {
     }
 
     async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError> {
+        self.confirm()?;
         if change == NodeChange::Remove(9) {
             Err(ChangeError::Rejected("it votes".into()))
         } else {
@@ -80,6 +90,7 @@ impl Admin for Snapshots {
     }
 
     async fn upgrade(&self) -> Result<Vec<u8>, ChangeError> {
+        self.confirm()?;
         Ok(b"{\"level\":2}".to_vec())
     }
 
@@ -88,6 +99,7 @@ impl Admin for Snapshots {
     }
 
     async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError> {
+        self.confirm()?;
         Ok(format!("{order:?}").into_bytes())
     }
 
@@ -104,6 +116,7 @@ impl Admin for Snapshots {
     }
 
     async fn data(&self, _: &str, _: DataRequest, _: &(dyn Fn() -> bool + Sync)) -> Result<DataResponse, DataError> {
+        self.confirm().map_err(DataError::Change)?;
         Ok(DataResponse::Json(b"{}".to_vec()))
     }
 
@@ -112,6 +125,7 @@ impl Admin for Snapshots {
     }
 
     async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
+        self.confirm()?;
         Ok(format!("{order:?}").into_bytes())
     }
 
@@ -149,10 +163,36 @@ pub(super) async fn ask_at(authenticator: Authenticator, bytes: usize, request: 
 }
 
 #[tokio::test]
+async fn every_route_that_changes_something_reports_an_unknown_outcome() {
+    let (_server, mut client) = ask(0, "GET /_/openapi.json").await;
+    let document: serde_json::Value = serde_json::from_slice(&client.reply().await.body).unwrap();
+    let mut checked = 0;
+    for (route, methods) in document["paths"].as_object().unwrap() {
+        // A snapshot is local to its node, and a request to a module has a client's outcomes.
+        let is_change = route != "/_/snapshot" && !route.starts_with("/_/modules/ask/");
+        for method in ["post", "put", "delete"].into_iter().filter(|method| is_change && methods.get(method).is_some())
+        {
+            let id = if route.starts_with("/_/schedule") { "5-0" } else { "2" };
+            let path = route.replace("{id}", id).replace("{name}", "ci").replace("{invitation}", "text");
+            let query = match (method, &**route) {
+                ("post", "/_/tokens") => "?name=ci&role=read",
+                ("delete", "/_/data") => "?key=a",
+                _ => "",
+            };
+            let (_server, mut client) = ask(UNCONFIRMED, &format!("{} {path}{query}", method.to_uppercase())).await;
+            let seen = client.reply().await;
+            let problem: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
+            let outcome = (seen.status, problem["outcome"].as_str());
+            assert_eq!(outcome, (504, Some("unknown")), "{method} {route}: {problem}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 20, "{checked}");
+}
+
+#[tokio::test]
 async fn a_change_is_reported_as_rejected_only_if_no_step_of_it_had_an_effect() {
-    for (at, status, outcome) in
-        [("/refused", 409, "rejected"), ("/unknown", 504, "unknown"), ("/partly", 504, "unknown")]
-    {
+    for (at, status, outcome) in [("/refused", 409, "rejected"), ("/partly", 504, "unknown")] {
         let (_server, mut client) = ask(0, &format!("DELETE /_/modules?at={at}")).await;
         let seen = client.reply().await;
         let problem: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
