@@ -1,6 +1,6 @@
 // Makes the calls of the module `calls`: RAFTLET_TOKEN=... node worker.mjs http://localhost:8080 http://localhost:8081
 // Start as many as you like, anywhere.
-import { Client } from '../../../wit/js/worker.js';
+import { Client } from '../../../wit/js/tasks/worker.js';
 
 const [first = 'http://localhost:8080', ...others] = process.argv.slice(2);
 const client = new Client([first, ...others], { token: process.env.RAFTLET_TOKEN });
