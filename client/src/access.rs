@@ -113,17 +113,17 @@ struct Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.certificates.contains(shown) {
+        if self.certificates.contains(end_entity) {
             return Ok(ServerCertVerified::assertion());
         }
         match &self.authorities {
-            Some(authorities) => authorities.verify_server_cert(shown, chain, name, ocsp, now),
+            Some(authorities) => authorities.verify_server_cert(end_entity, chain, name, ocsp, now),
             None => Err(rustls::CertificateError::UnknownIssuer.into()),
         }
     }

@@ -85,7 +85,7 @@ impl Client {
         Builder::new(urls)
     }
 
-    pub(crate) fn assemble(shared: Arc<Shared>, workers: Vec<AbortHandle>, deadline: Duration) -> Client {
+    pub(crate) fn from_parts(shared: Arc<Shared>, workers: Vec<AbortHandle>, deadline: Duration) -> Client {
         Client { inner: Arc::new(Inner { shared, workers, deadline }) }
     }
 
@@ -225,11 +225,11 @@ impl Client {
         Ok(self.submit(Payload::Many(requests), kind, repeatable).await?.into_replies())
     }
 
-    async fn submit(&self, load: Payload, kind: Kind, repeatable: bool) -> Result<Received, Error> {
+    async fn submit(&self, payload: Payload, kind: Kind, repeatable: bool) -> Result<Received, Error> {
         let deadline = self.inner.deadline;
-        let mut waiting = pin!(Some(self.inner.shared.queue.push(load, kind, repeatable)?));
-        let answered = waiting.as_mut().as_pin_mut().expect("the call is pending");
-        match tokio::time::timeout(deadline, answered).await {
+        let mut waiting = pin!(Some(self.inner.shared.queue.push(payload, kind, repeatable)?));
+        let response = waiting.as_mut().as_pin_mut().expect("the call is pending");
+        match tokio::time::timeout(deadline, response).await {
             Ok(result) => result,
             Err(_) => waiting.take().expect("the call is pending").give_up(deadline),
         }
@@ -241,12 +241,12 @@ impl Client {
 
     /// Returns the client's request and retry counters.
     pub fn stats(&self) -> Stats {
-        let counters = &self.inner.shared.figures;
+        let counters = &self.inner.shared.counters;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Stats {
-            http_requests: read(&counters.exchanges),
+            http_requests: read(&counters.http_requests),
             requests: read(&counters.requests),
-            retries: read(&counters.again),
+            retries: read(&counters.retries),
         }
     }
 

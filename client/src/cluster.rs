@@ -13,22 +13,22 @@ use crate::http;
 use crate::url::Url;
 
 /// The bounds of the exponential backoff after failures.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// The nodes, and what is known about them.
 pub(crate) struct Cluster {
     nodes: Vec<Url>,
     /// The timeout for fetching a status.
-    within: Duration,
+    timeout: Duration,
     /// The current target, encoded by [`Target::pack`]; 0 if it is unknown.
-    aim: AtomicU64,
+    target: AtomicU64,
     /// The highest Raft term seen in a response.
     term: AtomicU64,
     /// The node that failed last. It is chosen only if no other node claims to be the leader.
     suspect: Mutex<Option<usize>>,
     /// Only one discovery runs at a time; other workers wait for its result.
-    asking: tokio::sync::Mutex<()>,
+    discovery_lock: tokio::sync::Mutex<()>,
 }
 
 /// The node that requests are sent to.
@@ -36,7 +36,7 @@ pub(crate) struct Cluster {
 pub(crate) struct Target {
     pub(crate) node: usize,
     /// Increases with each change, so that an old failure doesn't invalidate a new target. Never 0.
-    round: u64,
+    generation: u64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -52,34 +52,34 @@ struct Status {
 }
 
 /// Returns the backoff after this many earlier failures.
-pub(crate) fn pause(failures: u32) -> Duration {
-    (PAUSE_MIN * 2u32.pow(failures.min(10))).min(PAUSE_MAX)
+pub(crate) fn backoff(failures: u32) -> Duration {
+    (BACKOFF_MIN * 2u32.pow(failures.min(10))).min(BACKOFF_MAX)
 }
 
 impl Target {
     const NODE_BITS: u32 = 16;
 
     fn pack(self) -> u64 {
-        (self.round << Self::NODE_BITS) | self.node as u64
+        (self.generation << Self::NODE_BITS) | self.node as u64
     }
 
     fn unpack(packed: u64) -> Option<Target> {
         let node = (packed & ((1 << Self::NODE_BITS) - 1)) as usize;
-        (packed != 0).then_some(Target { node, round: packed >> Self::NODE_BITS })
+        (packed != 0).then_some(Target { node, generation: packed >> Self::NODE_BITS })
     }
 }
 
 impl Cluster {
     /// A cluster of 1 to 1,024 nodes.
-    pub(crate) fn new(nodes: Vec<Url>, within: Duration) -> Cluster {
+    pub(crate) fn new(nodes: Vec<Url>, timeout: Duration) -> Cluster {
         assert!((1..=1024).contains(&nodes.len()), "the builder has checked it");
         Cluster {
             nodes,
-            within,
-            aim: AtomicU64::new(0),
+            timeout,
+            target: AtomicU64::new(0),
             term: AtomicU64::new(0),
             suspect: Mutex::new(None),
-            asking: tokio::sync::Mutex::new(()),
+            discovery_lock: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -93,19 +93,19 @@ impl Cluster {
 
     /// Returns the current target, without discovery.
     pub(crate) fn known(&self) -> Option<Target> {
-        Target::unpack(self.aim.load(Ordering::Relaxed))
+        Target::unpack(self.target.load(Ordering::Relaxed))
     }
 
     /// Returns the target, and discovers it if necessary. `None` if no node responds or knows a leader.
-    pub(crate) async fn aim(&self) -> Option<Target> {
-        if let Some(aim) = self.known() {
-            return Some(aim);
+    pub(crate) async fn target(&self) -> Option<Target> {
+        if let Some(target) = self.known() {
+            return Some(target);
         }
-        let _turn = self.asking.lock().await;
-        if let Some(aim) = self.known() {
-            return Some(aim);
+        let _guard = self.discovery_lock.lock().await;
+        if let Some(target) = self.known() {
+            return Some(target);
         }
-        let node = self.ask().await?;
+        let node = self.discover().await?;
         Some(self.set(node))
     }
 
@@ -116,10 +116,10 @@ impl Cluster {
             return false;
         }
         self.suspect(node);
-        let _turn = self.asking.lock().await;
-        match self.ask().await {
+        let _guard = self.discovery_lock.lock().await;
+        match self.discover().await {
             Some(found) if found != node => {
-                if self.known().is_none_or(|aim| aim.node != found) {
+                if self.known().is_none_or(|target| target.node != found) {
                     self.set(found);
                 }
                 true
@@ -128,29 +128,29 @@ impl Cluster {
         }
     }
 
-    /// Completes when the target is no longer this node. With `is_asked`, it polls for a new leader, with a backoff so
+    /// Completes when the target is no longer this node. With `should_poll`, it polls for a new leader, with a backoff so
     /// that requests don't bounce between nodes.
-    pub(crate) async fn leaves(&self, node: usize, is_asked: bool, failures: u32) {
+    pub(crate) async fn wait_for_failover(&self, node: usize, should_poll: bool, failures: u32) {
         for failures in failures.. {
-            tokio::time::sleep(pause(failures)).await;
-            match self.aim().await {
-                Some(aim) if aim.node != node => return,
-                Some(aim) if is_asked => self.lost(aim),
+            tokio::time::sleep(backoff(failures)).await;
+            match self.target().await {
+                Some(target) if target.node != node => return,
+                Some(target) if should_poll => self.invalidate(target),
                 _ => {}
             }
         }
     }
 
     /// Forgets the target after a rejection or a disconnect.
-    pub(crate) fn lost(&self, aim: Target) {
-        self.suspect(aim.node);
-        let _ = self.aim.compare_exchange(aim.pack(), 0, Ordering::Relaxed, Ordering::Relaxed);
+    pub(crate) fn invalidate(&self, target: Target) {
+        self.suspect(target.node);
+        let _ = self.target.compare_exchange(target.pack(), 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Records a response's term. A higher term means that the leader may have changed.
-    pub(crate) fn seen(&self, term: u64, aim: Target) {
+    pub(crate) fn observe_term(&self, term: u64, target: Target) {
         if term > self.term.load(Ordering::Relaxed) && self.term.fetch_max(term, Ordering::Relaxed) < term {
-            let _ = self.aim.compare_exchange(aim.pack(), 0, Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self.target.compare_exchange(target.pack(), 0, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
@@ -159,40 +159,40 @@ impl Cluster {
     }
 
     fn set(&self, node: usize) -> Target {
-        static ROUNDS: AtomicU64 = AtomicU64::new(0);
-        let aim = Target { node, round: ROUNDS.fetch_add(1, Ordering::Relaxed) + 1 };
-        self.aim.store(aim.pack(), Ordering::Relaxed);
-        aim
+        static GENERATIONS: AtomicU64 = AtomicU64::new(0);
+        let target = Target { node, generation: GENERATIONS.fetch_add(1, Ordering::Relaxed) + 1 };
+        self.target.store(target.pack(), Ordering::Relaxed);
+        target
     }
 
     /// Queries all nodes, and stops at the first leader of a current term that is not the suspect.
-    async fn ask(&self) -> Option<usize> {
+    async fn discover(&self) -> Option<usize> {
         let suspect = *self.suspect.lock().unwrap_or_else(PoisonError::into_inner);
-        let term_known = self.term.load(Ordering::Relaxed);
-        let ask = |node| async move { (node, self.status(node).await) };
-        let mut asked: FuturesUnordered<_> = (0..self.nodes.len()).map(ask).collect();
-        let mut heard = Vec::with_capacity(self.nodes.len());
-        while let Some((node, status)) = asked.next().await {
+        let known_term = self.term.load(Ordering::Relaxed);
+        let discover = |node| async move { (node, self.status(node).await) };
+        let mut requests: FuturesUnordered<_> = (0..self.nodes.len()).map(discover).collect();
+        let mut statuses = Vec::with_capacity(self.nodes.len());
+        while let Some((node, status)) = requests.next().await {
             let Some(status) = status else { continue };
-            let leads = status.role == "leader" && status.term >= term_known && suspect != Some(node);
-            heard.push((node, status));
-            if leads {
+            let is_leader = status.role == "leader" && status.term >= known_term && suspect != Some(node);
+            statuses.push((node, status));
+            if is_leader {
                 break;
             }
         }
-        let (node, term) = choose(&heard, suspect)?;
+        let (node, term) = choose_target(&statuses, suspect)?;
         self.term.fetch_max(term, Ordering::Relaxed);
         Some(node)
     }
 
     /// The body of the target's response to `/_/status`, whatever its status code is. `None` if there is no response.
     pub(crate) async fn status_of_target(&self) -> Option<Bytes> {
-        let aim = self.aim().await?;
-        http::get(self.node(aim.node), "/_/status", self.within).await.ok().map(|response| response.body)
+        let target = self.target().await?;
+        http::get(self.node(target.node), "/_/status", self.timeout).await.ok().map(|response| response.body)
     }
 
     async fn status(&self, node: usize) -> Option<Status> {
-        let response = http::get(self.node(node), "/_/status?modules=false", self.within).await.ok()?;
+        let response = http::get(self.node(node), "/_/status?modules=false", self.timeout).await.ok()?;
         if response.status == 401 {
             // This node won't report its status. Send requests to it anyway, so that callers get its reason.
             let role = "closed".to_owned();
@@ -204,15 +204,16 @@ impl Cluster {
 
 /// Returns the target and the highest term: that term's leader or, if the leader didn't respond, a healthy node that
 /// knows it. `None` if no node knows a leader.
-fn choose(heard: &[(usize, Status)], suspect: Option<usize>) -> Option<(usize, u64)> {
-    let sound = |status: &Status| status.quarantine.is_none() && status.hold.is_none() && status.role != "starting";
-    let newest = heard.iter().filter(|(_, status)| status.leader_id.is_some()).max_by_key(|(node, status)| {
+fn choose_target(statuses: &[(usize, Status)], suspect: Option<usize>) -> Option<(usize, u64)> {
+    let is_healthy =
+        |status: &Status| status.quarantine.is_none() && status.hold.is_none() && status.role != "starting";
+    let newest = statuses.iter().filter(|(_, status)| status.leader_id.is_some()).max_by_key(|(node, status)| {
         // Within a term, prefer the leader's own status, and trust the suspect least.
         (status.term, status.role == "leader", suspect != Some(*node))
     });
     let (_, newest) = newest?;
-    let leader = heard.iter().find(|(_, status)| Some(status.node_id) == newest.leader_id && sound(status));
-    let other = heard.iter().filter(|(_, status)| status.leader_id.is_some() && sound(status));
+    let leader = statuses.iter().find(|(_, status)| Some(status.node_id) == newest.leader_id && is_healthy(status));
+    let other = statuses.iter().filter(|(_, status)| status.leader_id.is_some() && is_healthy(status));
     let chosen = leader.or_else(|| other.max_by_key(|(node, status)| (suspect != Some(*node), status.term)));
     chosen.map(|(node, _)| (*node, newest.term))
 }
@@ -226,36 +227,39 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_of_the_newest_term_is_chosen() {
+    fn leader_of_newest_term_is_chosen() {
         let deposed = (0, status(1, "leader", Some(1), 4));
         let follower = (1, status(2, "follower", Some(3), 5));
         let leader = (2, status(3, "leader", Some(3), 5));
-        assert_eq!(choose(&[deposed, follower, leader], None), Some((2, 5)));
+        assert_eq!(choose_target(&[deposed, follower, leader], None), Some((2, 5)));
     }
 
     #[test]
-    fn a_follower_stands_in_for_a_leader_that_was_not_heard() {
-        let heard = [(0, status(1, "follower", Some(3), 5)), (1, status(2, "follower", Some(3), 5))];
-        assert_eq!(choose(&heard, Some(1)), Some((0, 5)));
-        assert_eq!(choose(&heard, Some(0)), Some((1, 5)));
+    fn follower_is_chosen_if_leader_did_not_respond() {
+        let statuses = [(0, status(1, "follower", Some(3), 5)), (1, status(2, "follower", Some(3), 5))];
+        assert_eq!(choose_target(&statuses, Some(1)), Some((0, 5)));
+        assert_eq!(choose_target(&statuses, Some(0)), Some((1, 5)));
     }
 
     #[test]
-    fn nobody_is_chosen_while_there_is_no_leader() {
-        assert_eq!(choose(&[(0, status(1, "candidate", None, 6)), (1, status(2, "follower", None, 6))], None), None);
-        assert_eq!(choose(&[], None), None);
+    fn no_node_is_chosen_without_leader() {
+        assert_eq!(
+            choose_target(&[(0, status(1, "candidate", None, 6)), (1, status(2, "follower", None, 6))], None),
+            None
+        );
+        assert_eq!(choose_target(&[], None), None);
     }
 
     #[test]
-    fn a_node_that_answers_nobody_is_not_chosen() {
+    fn quarantined_node_is_not_chosen() {
         let mut leader = status(1, "leader", Some(1), 5);
         leader.quarantine = Some(serde::de::IgnoredAny);
-        let heard = [(0, leader), (1, status(2, "follower", Some(1), 5))];
-        assert_eq!(choose(&heard, None), Some((1, 5)));
+        let statuses = [(0, leader), (1, status(2, "follower", Some(1), 5))];
+        assert_eq!(choose_target(&statuses, None), Some((1, 5)));
     }
 
     #[test]
-    fn a_statuss_null_is_none() {
+    fn null_status_fields_parse_as_none() {
         let text =
             r#"{"node_id":1,"role":"leader","leader_id":null,"term":3,"quarantine":null,"hold":{"reason":"x"},"x":1}"#;
         let status: Status = serde_json::from_str(text).unwrap();
@@ -263,18 +267,18 @@ mod tests {
     }
 
     #[test]
-    fn an_old_failure_isnt_held_against_a_new_aim() {
+    fn old_failure_does_not_invalidate_new_target() {
         let cluster = Cluster::new(vec!["http://127.0.0.1:1".parse().unwrap()], Duration::from_secs(1));
         let old = cluster.set(0);
-        cluster.lost(old);
+        cluster.invalidate(old);
         assert_eq!(cluster.known(), None);
         let new = cluster.set(0);
-        cluster.lost(old);
+        cluster.invalidate(old);
         assert_eq!(cluster.known(), Some(new));
-        cluster.seen(3, new);
+        cluster.observe_term(3, new);
         assert_eq!(cluster.known(), None, "a later term");
         let newer = cluster.set(0);
-        cluster.seen(3, newer);
+        cluster.observe_term(3, newer);
         assert_eq!(cluster.known(), Some(newer), "the same term");
     }
 }

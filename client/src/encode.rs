@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_those_of_a_batch() {
+    fn encoding_equals_that_of_owned_batch() {
         let mut encoder = Encoder::default();
         for count in [1, 2, 300, 0, 7] {
             let commands = requests(count);
@@ -99,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_used_again() {
+    fn buffer_is_reused() {
         let mut encoder = Encoder::default();
         let commands = requests(100);
-        let place = encoder.batch(commands.iter(), 20_000).as_ptr();
-        let same = (0..50).filter(|_| encoder.batch(commands.iter(), 20_000).as_ptr() == place).count();
+        let address = encoder.batch(commands.iter(), 20_000).as_ptr();
+        let same = (0..50).filter(|_| encoder.batch(commands.iter(), 20_000).as_ptr() == address).count();
         assert!(same > 20, "{same}");
     }
 }

@@ -70,7 +70,7 @@ impl Refusal {
     }
 
     /// Creates an error that originates in the client.
-    pub(crate) fn own(kind: &str, detail: impl Into<String>) -> Refusal {
+    pub(crate) fn local(kind: &str, detail: impl Into<String>) -> Refusal {
         Refusal { status: None, kind: kind.to_owned(), detail: detail.into() }
     }
 }
@@ -78,7 +78,7 @@ impl Refusal {
 /// A node's error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
-    pub(crate) refusal: Refusal,
+    pub(crate) failure: Refusal,
     /// The request may have been applied.
     pub(crate) unknown: bool,
     /// The delay that the node asks for (`Retry-After`, RFC 9110 §10.2.3).
@@ -100,26 +100,26 @@ impl Problem {
         }
         let document: Document = serde_json::from_slice(body).ok()?;
         let kind = document.r#type.strip_prefix(PROBLEMS)?.to_owned();
-        let refusal = Refusal { status: Some(status), kind, detail: document.detail };
+        let failure = Refusal { status: Some(status), kind, detail: document.detail };
         // Only `rejected` guarantees that nothing happened.
-        Some(Problem { refusal, unknown: document.outcome != "rejected", wait: None })
+        Some(Problem { failure, unknown: document.outcome != "rejected", wait: None })
     }
 
     /// Reads the delay from `Retry-After`. HTTP dates are ignored.
     pub(crate) fn with_wait(self, retry_after: Option<&[u8]>) -> Problem {
         // Other requests used up the batch's budget, so an immediate retry can succeed.
-        let value = retry_after.filter(|_| ProblemType::named(&self.refusal.kind) != Some(ProblemType::BatchBudget));
+        let value = retry_after.filter(|_| ProblemType::named(&self.failure.kind) != Some(ProblemType::BatchBudget));
         let seconds = value.and_then(|value| str::from_utf8(value).ok()?.trim().parse().ok());
         Problem { wait: seconds.map(|seconds: u64| Duration::from_secs(seconds.min(3600))), ..self }
     }
 
     /// Whether a retry is both useful and safe. `repeatable` means that it is safe even if the request was applied.
     pub(crate) fn is_retryable(&self, repeatable: bool) -> bool {
-        (repeatable || !self.unknown) && self.refusal.is_retryable()
+        (repeatable || !self.unknown) && self.failure.is_retryable()
     }
 
     pub(crate) fn into_error(self) -> Error {
-        if self.unknown { Error::Unknown(self.refusal) } else { Error::Rejected(self.refusal) }
+        if self.unknown { Error::Unknown(self.failure) } else { Error::Rejected(self.failure) }
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
         r#"{"type":"/_/problems/overloaded","title":"t","status":503,"detail":"full","outcome":"rejected"}"#;
 
     #[test]
-    fn a_nodes_problem_says_what_may_be_concluded() {
+    fn problem_document_determines_outcome_and_retry() {
         let problem = Problem::read(503, PROBLEM_JSON, OVERLOADED.as_bytes()).unwrap();
         assert!(problem.is_retryable(false));
         let error = problem.into_error();
@@ -145,16 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_not_known_promises_nothing() {
+    fn unrecognized_outcome_is_treated_as_unknown() {
         let odd = OVERLOADED.replace("rejected", "maybe");
         assert!(Problem::read(503, PROBLEM_JSON, odd.as_bytes()).unwrap().unknown);
     }
 
     #[test]
-    fn a_modules_own_reply_is_no_problem() {
-        let own = OVERLOADED.replace("/_/problems/", "https://example.org/");
+    fn module_response_is_not_parsed_as_node_problem() {
+        let module_problem = OVERLOADED.replace("/_/problems/", "https://example.org/");
         for (status, content_type, body) in [
-            (503, PROBLEM_JSON, own.as_str()),
+            (503, PROBLEM_JSON, module_problem.as_str()),
             (503, PROBLEM_JSON, "{}"),
             (503, PROBLEM_JSON, "oh"),
             (503, "application/json", OVERLOADED),

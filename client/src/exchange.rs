@@ -19,13 +19,13 @@ const REPLIES: &str = "application/vnd.raftlet.replies";
 /// The outcome of one HTTP request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    Answered(Received),
+    Responded(Received),
     /// An error response from the node or from a proxy.
-    Refused(Problem),
+    ErrorResponse(Problem),
     /// There was no response, and the connection is unusable.
     Broken {
         sent: bool,
-        refusal: Refusal,
+        failure: Refusal,
     },
 }
 
@@ -41,19 +41,19 @@ impl Exchange {
     }
 
     /// Sends `items`, which must be of one kind. The caller applies the timeout.
-    pub(crate) async fn run(&mut self, wire: &mut Connection, kind: Kind, items: &[Item]) -> Outcome {
+    pub(crate) async fn run(&mut self, connection: &mut Connection, kind: Kind, items: &[Item]) -> Outcome {
         match items {
-            [Item { load: Payload::One(request), .. }] if self.plain => {
+            [Item { payload: Payload::One(request), .. }] if self.plain => {
                 let is_stale = kind == Kind::Stale;
-                match wire.exchange(plain(request, is_stale)).await {
+                match connection.exchange(plain(request, is_stale)).await {
                     Ok(response) => read_plain(response),
                     Err(broken) => broken.into(),
                 }
             }
             items => {
                 let (body, count) = self.archive(items);
-                match wire.exchange(bulk(body, kind)).await {
-                    Ok(response) => read_bulk(response, count),
+                match connection.exchange(batch_request(body, kind)).await {
+                    Ok(response) => read_batch(response, count),
                     Err(broken) => broken.into(),
                 }
             }
@@ -61,32 +61,32 @@ impl Exchange {
     }
 
     fn archive(&mut self, items: &[Item]) -> (Bytes, usize) {
-        let bytes = items.iter().flat_map(|item| item.load.requests()).map(archived_bytes).sum();
+        let bytes = items.iter().flat_map(|item| item.payload.requests()).map(archived_bytes).sum();
         match items {
             // An explicit batch is sent alone.
-            [Item { load: Payload::Many(requests), .. }] => {
+            [Item { payload: Payload::Many(requests), .. }] => {
                 (self.encoder.batch(requests.iter(), bytes), requests.len())
             }
-            items => (self.encoder.batch(items.iter().map(|item| &item.load.requests()[0]), bytes), items.len()),
+            items => (self.encoder.batch(items.iter().map(|item| &item.payload.requests()[0]), bytes), items.len()),
         }
     }
 }
 
 impl From<Broken> for Outcome {
     fn from(Broken { sent, detail }: Broken) -> Outcome {
-        Outcome::Broken { sent, refusal: Refusal::own("broken", detail) }
+        Outcome::Broken { sent, failure: Refusal::local("broken", detail) }
     }
 }
 
 /// Sends one plain request. The caller applies the timeout.
-pub(crate) async fn ask(wire: &mut Connection, request: &Request) -> Outcome {
-    match wire.exchange(plain(request, false)).await {
+pub(crate) async fn send_request(connection: &mut Connection, request: &Request) -> Outcome {
+    match connection.exchange(plain(request, false)).await {
         Ok(response) => read_plain(response),
         Err(broken) => broken.into(),
     }
 }
 
-fn bulk(body: Bytes, kind: Kind) -> hyper::Request<Full<Bytes>> {
+fn batch_request(body: Bytes, kind: Kind) -> hyper::Request<Full<Bytes>> {
     let target = if kind == Kind::Stale { "/_/batch?consistency=stale" } else { "/_/batch" };
     let mut request = hyper::Request::new(Full::new(body));
     *request.method_mut() = Method::POST;
@@ -133,17 +133,17 @@ fn quoted(key: &[u8]) -> Result<HeaderValue, hyper::header::InvalidHeaderValue> 
     HeaderValue::from_bytes(&quoted)
 }
 
-fn read_bulk(response: Response, count: usize) -> Outcome {
+fn read_batch(response: Response, count: usize) -> Outcome {
     if response.status != 200 {
-        return refusal(&response);
+        return failure(&response);
     }
     if text(&response.headers, CONTENT_TYPE.as_str()) != REPLIES {
         return unreadable("the response to a batch request is not a batch of responses".to_owned());
     }
     let (index, term) = index_and_term(&response.headers);
     match Received::read(response.body, count, index, term) {
-        Ok(answer) => Outcome::Answered(answer),
-        Err(why) => unreadable(why),
+        Ok(received) => Outcome::Responded(received),
+        Err(reason) => unreadable(reason),
     }
 }
 
@@ -151,17 +151,19 @@ fn read_bulk(response: Response, count: usize) -> Outcome {
 fn read_plain(response: Response) -> Outcome {
     // Every response from a module has this header. A proxy's own responses don't.
     if !response.headers.contains_key("raftlet-index") {
-        return refusal(&response);
+        return failure(&response);
     }
     let content_type = text(&response.headers, CONTENT_TYPE.as_str());
     if Problem::read(response.status, content_type, &response.body).is_some() {
-        return refusal(&response);
+        return failure(&response);
     }
     // Drop the headers that belong to the connection.
-    let of_the_connection = ["connection", "content-length", "content-type", "date", "transfer-encoding"];
-    let is_own = |name: &str| !of_the_connection.contains(&name) && (name == FOLLOW || !name.starts_with("raftlet-"));
-    let own = response.headers.iter().filter(|(name, _)| is_own(name.as_str()));
-    let headers = own.map(|(name, value)| Header { name: name.as_str().to_owned(), value: value.as_bytes().to_vec() });
+    let connection_headers = ["connection", "content-length", "content-type", "date", "transfer-encoding"];
+    let is_forwarded =
+        |name: &str| !connection_headers.contains(&name) && (name == FOLLOW || !name.starts_with("raftlet-"));
+    let forwarded = response.headers.iter().filter(|(name, _)| is_forwarded(name.as_str()));
+    let headers =
+        forwarded.map(|(name, value)| Header { name: name.as_str().to_owned(), value: value.as_bytes().to_vec() });
     let reply = Reply {
         status: response.status,
         content_type: content_type.to_owned(),
@@ -170,13 +172,13 @@ fn read_plain(response: Response) -> Outcome {
     };
     let (index, term) = index_and_term(&response.headers);
     match Received::read(Replies { replies: vec![reply] }.to_bytes().into(), 1, index, term) {
-        Ok(answer) => Outcome::Answered(answer),
-        Err(why) => unreadable(why),
+        Ok(received) => Outcome::Responded(received),
+        Err(reason) => unreadable(reason),
     }
 }
 
 /// Interprets a response that doesn't come from the module.
-fn refusal(response: &Response) -> Outcome {
+fn failure(response: &Response) -> Outcome {
     let status = response.status;
     let problem = Problem::read(status, text(&response.headers, CONTENT_TYPE.as_str()), &response.body);
     let problem = problem.unwrap_or_else(|| {
@@ -185,16 +187,16 @@ fn refusal(response: &Response) -> Outcome {
             "" => start,
             location => format!("redirected to {location}"),
         };
-        let refusal = Refusal { status: Some(status), kind: "http".to_owned(), detail };
+        let failure = Refusal { status: Some(status), kind: "http".to_owned(), detail };
         // A redirect or a 4xx status means that the request was not forwarded. Any other status leaves the outcome
         // unknown.
-        Problem { refusal, unknown: !(300..500).contains(&status), wait: None }
+        Problem { failure, unknown: !(300..500).contains(&status), wait: None }
     });
-    Outcome::Refused(problem.with_wait(response.headers.get(RETRY_AFTER).map(HeaderValue::as_bytes)))
+    Outcome::ErrorResponse(problem.with_wait(response.headers.get(RETRY_AFTER).map(HeaderValue::as_bytes)))
 }
 
-fn unreadable(why: String) -> Outcome {
-    Outcome::Broken { sent: true, refusal: Refusal::own("broken", why) }
+fn unreadable(reason: String) -> Outcome {
+    Outcome::Broken { sent: true, failure: Refusal::local("broken", reason) }
 }
 
 /// Returns `Raftlet-Index` and `Raftlet-Term`, or 0 for a missing header.
@@ -213,7 +215,7 @@ mod tests {
     use crate::request::{request, with_idempotency_key};
 
     #[test]
-    fn a_plain_request_says_the_same() {
+    fn plain_request_keeps_target_method_and_key() {
         let target =
             |target: &str, is_stale| plain(&request(RequestMethod::Get, target, ""), is_stale).uri().to_string();
         assert_eq!(target("/kv/a", false), "/kv/a");
@@ -236,30 +238,30 @@ mod tests {
 
     #[test]
     fn a_plain_response_becomes_a_reply() {
-        let Outcome::Answered(answer) = read_plain(response(201, "text/plain", "hi")) else { panic!("no answer") };
-        let reply = answer.into_reply().unwrap();
+        let Outcome::Responded(received) = read_plain(response(201, "text/plain", "hi")) else { panic!("no answer") };
+        let reply = received.into_reply().unwrap();
         assert_eq!((reply.status(), reply.content_type(), reply.body().as_ref()), (201, "text/plain", &b"hi"[..]));
         assert_eq!((reply.index(), reply.term()), (9, 2));
         assert_eq!(reply.headers().collect::<Vec<_>>(), [("etag", &b"\"7\""[..])]);
     }
 
     #[test]
-    fn what_cant_be_read_promises_nothing() {
-        let sound = Replies { replies: Vec::new() }.to_bytes();
+    fn unreadable_and_proxy_responses_are_classified() {
+        let valid = Replies { replies: Vec::new() }.to_bytes();
         let mut wrong_type = response(200, "text/html", "");
-        wrong_type.body = sound.into();
-        assert!(matches!(read_bulk(wrong_type, 0), Outcome::Broken { sent: true, .. }));
-        assert!(matches!(read_bulk(response(200, REPLIES, "oh"), 1), Outcome::Broken { sent: true, .. }));
+        wrong_type.body = valid.into();
+        assert!(matches!(read_batch(wrong_type, 0), Outcome::Broken { sent: true, .. }));
+        assert!(matches!(read_batch(response(200, REPLIES, "oh"), 1), Outcome::Broken { sent: true, .. }));
         let is_unknown = |outcome| match outcome {
-            Outcome::Refused(problem) => problem.unknown,
+            Outcome::ErrorResponse(problem) => problem.unknown,
             other => panic!("{other:?}"),
         };
         for (status, unknown) in [(200, true), (301, false), (431, false), (502, true), (503, true)] {
-            let mut proxys = response(status, "text/html", "proxy");
-            proxys.headers.remove("raftlet-index");
-            assert_eq!(is_unknown(read_plain(proxys)), unknown, "{status}");
+            let mut from_proxy = response(status, "text/html", "proxy");
+            from_proxy.headers.remove("raftlet-index");
+            assert_eq!(is_unknown(read_plain(from_proxy)), unknown, "{status}");
             if status != 200 {
-                assert_eq!(is_unknown(read_bulk(response(status, "text/html", "proxy"), 1)), unknown, "{status}");
+                assert_eq!(is_unknown(read_batch(response(status, "text/html", "proxy"), 1)), unknown, "{status}");
             }
         }
     }

@@ -54,11 +54,11 @@ pub struct Broken {
 }
 
 impl Connection {
-    /// Connects to `url`, with the timeout `within`.
+    /// Connects to `url`, and gives up after `timeout`.
     ///
     /// # Errors
     /// A message with the URL and the cause.
-    pub async fn connect(url: &Url, within: Duration) -> Result<Connection, String> {
+    pub async fn connect(url: &Url, timeout: Duration) -> Result<Connection, String> {
         let connecting = async {
             let stream = TcpStream::connect(url.authority()).await.map_err(|error| error.to_string())?;
             stream.set_nodelay(true).map_err(|error| error.to_string())?;
@@ -68,9 +68,9 @@ impl Connection {
             };
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
-        let connected = tokio::time::timeout(within, connecting).await;
+        let connected = tokio::time::timeout(timeout, connecting).await;
         let (sender, driver) = connected
-            .unwrap_or_else(|_| Err(format!("no connection within {within:?}")))
+            .unwrap_or_else(|_| Err(format!("no connection within {timeout:?}")))
             .map_err(|error| format!("can't connect to {url}: {error}"))?;
         let host = HeaderValue::from_str(url.host_header()).map_err(|error| format!("{url}: {error}"))?;
         let authorization = url.access().authorization.clone();
@@ -80,7 +80,7 @@ impl Connection {
     /// Sends a request and reads the whole response, without a timeout. If the future is dropped early, the connection
     /// is unusable.
     pub async fn exchange(&mut self, request: Request) -> Result<Response, Broken> {
-        self.exchange_with(request, whole).await
+        self.exchange_with(request, read_response).await
     }
 
     /// Sends a request, and lets `read` consume the response as a stream.
@@ -126,21 +126,21 @@ impl Connection {
     }
 }
 
-/// Sends one GET on a new connection. `within` limits the total time.
+/// Sends one GET on a new connection. `timeout` limits the total time.
 ///
 /// # Errors
 /// A message with the URL and the cause.
-pub async fn get(url: &Url, path: &str, within: Duration) -> Result<Response, String> {
+pub async fn get(url: &Url, path: &str, timeout: Duration) -> Result<Response, String> {
     let exchange = async {
-        let mut connection = Connection::connect(url, within).await?;
+        let mut connection = Connection::connect(url, timeout).await?;
         let request = hyper::Request::get(path).body(Full::default()).map_err(|error| error.to_string())?;
         connection.exchange(request).await.map_err(|broken| format!("{url}{path}: {}", broken.detail))
     };
-    let answer = tokio::time::timeout(within, exchange).await;
-    answer.unwrap_or_else(|_| Err(format!("{url}{path}: no response within {within:?}")))
+    let result = tokio::time::timeout(timeout, exchange).await;
+    result.unwrap_or_else(|_| Err(format!("{url}{path}: no response within {timeout:?}")))
 }
 
-async fn whole(response: hyper::Response<Incoming>) -> Result<Response, String> {
+async fn read_response(response: hyper::Response<Incoming>) -> Result<Response, String> {
     let (head, mut incoming) = response.into_parts();
     let length = head.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
     let mut body = Bytes::new();

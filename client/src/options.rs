@@ -10,10 +10,10 @@ use crate::access::Access;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::queue::{BulkLimits, Queue};
+use crate::queue::{BatchLimits, Queue};
 use crate::session::Keys;
 use crate::url::Url;
-use crate::worker::{Counters, Duty, Shared, Worker};
+use crate::worker::{Counters, Shared, Worker, WorkerRole};
 
 /// Configures a [`Client`]. Create one with [`Client::builder`].
 ///
@@ -31,12 +31,12 @@ use crate::worker::{Counters, Duty, Shared, Worker};
 #[must_use]
 pub struct Builder {
     urls: Vec<String>,
-    token: Option<Hidden>,
+    token: Option<Redacted>,
     authorities: Option<Vec<u8>>,
     access: Option<Access>,
     connections: usize,
-    bulk_requests: usize,
-    bulk_bytes: usize,
+    batch_requests_max: usize,
+    batch_bytes_max: usize,
     batching: bool,
     retries: bool,
     idempotency_keys: bool,
@@ -48,9 +48,9 @@ pub struct Builder {
 
 /// A secret that `Debug` doesn't print.
 #[derive(Clone)]
-struct Hidden(String);
+struct Redacted(String);
 
-impl fmt::Debug for Hidden {
+impl fmt::Debug for Redacted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("...")
     }
@@ -64,8 +64,8 @@ impl Builder {
             authorities: None,
             access: None,
             connections: 4,
-            bulk_requests: 4096,
-            bulk_bytes: 1 << 20,
+            batch_requests_max: 4096,
+            batch_bytes_max: 1 << 20,
             batching: true,
             retries: true,
             idempotency_keys: false,
@@ -78,7 +78,7 @@ impl Builder {
 
     /// Sets the access token, as printed by `raftlet token create`.
     pub fn token(self, token: impl Into<String>) -> Builder {
-        Builder { token: Some(Hidden(token.into())), ..self }
+        Builder { token: Some(Redacted(token.into())), ..self }
     }
 
     /// Sets the CA certificates (PEM) that verify nodes with `https://` URLs, such as `ca.pem` from a node's data
@@ -115,7 +115,7 @@ impl Builder {
     /// Limits an automatic batch to `requests` requests (1 to 65,536, default 4,096) and `bytes` bytes (default 1 MiB).
     /// A larger request is sent alone. Nodes have their own limit, 8 MiB by default.
     pub fn batch_limits(self, requests: usize, bytes: usize) -> Builder {
-        Builder { bulk_requests: requests, bulk_bytes: bytes, ..self }
+        Builder { batch_requests_max: requests, batch_bytes_max: bytes, ..self }
     }
 
     /// The former name of [`Builder::batch_limits`].
@@ -171,7 +171,7 @@ impl Builder {
     /// # Errors
     /// [`Error::Invalid`] if an option or a URL is invalid, or if there is no Tokio runtime.
     pub fn build(self) -> Result<Client, Error> {
-        let invalid = |why: &str| Err(Error::Invalid(why.to_owned()));
+        let invalid = |reason: &str| Err(Error::Invalid(reason.to_owned()));
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return invalid("a client must be created inside a Tokio runtime");
         };
@@ -181,7 +181,7 @@ impl Builder {
         if !(1..=1024).contains(&self.connections) {
             return invalid("connections must be 1 to 1,024");
         }
-        if !(1..=BATCH_COMMANDS_MAX).contains(&self.bulk_requests) || self.bulk_bytes == 0 {
+        if !(1..=BATCH_COMMANDS_MAX).contains(&self.batch_requests_max) || self.batch_bytes_max == 0 {
             return invalid("the batch limits must be 1 to 65,536 requests and at least 1 byte");
         }
         if self.deadline.is_zero() || self.connect_timeout.is_zero() || self.response_timeout.is_zero() {
@@ -194,15 +194,15 @@ impl Builder {
                 let token = self
                     .token
                     .as_ref()
-                    .map_or(Ok(Access::default()), |Hidden(token)| Access::default().token(token))?;
+                    .map_or(Ok(Access::default()), |Redacted(token)| Access::default().token(token))?;
                 let is_tls = nodes.iter().any(Url::is_tls);
                 if is_tls { token.ca_certificates(self.authorities.as_deref())? } else { token }
             }
         };
         nodes = nodes.into_iter().map(|node| node.with_access(&access)).collect();
-        let requests = if self.batching { self.bulk_requests } else { 1 };
+        let requests = if self.batching { self.batch_requests_max } else { 1 };
         let shared = Arc::new(Shared {
-            queue: Arc::new(Queue::new(self.waiting_bytes_max, BulkLimits { requests, bytes: self.bulk_bytes })),
+            queue: Arc::new(Queue::new(self.waiting_bytes_max, BatchLimits { requests, bytes: self.batch_bytes_max })),
             cluster: Cluster::new(nodes, self.connect_timeout),
             keys: Keys::new()?,
             generates_keys: self.idempotency_keys,
@@ -210,14 +210,14 @@ impl Builder {
             retries: self.retries,
             connect_timeout: self.connect_timeout,
             response_timeout: self.response_timeout,
-            figures: Counters::default(),
+            counters: Counters::default(),
         });
-        let led = (0..self.connections).map(|worker| Duty::Led { queries_first: worker % 2 == 1 });
-        let stale = (0..shared.cluster.len()).map(|node| Duty::Stale { node });
-        let stale = stale.flat_map(|duty| std::iter::repeat_n(duty, self.connections));
+        let leader = (0..self.connections).map(|worker| WorkerRole::Leader { queries_first: worker % 2 == 1 });
+        let stale = (0..shared.cluster.len()).map(|node| WorkerRole::Stale { node });
+        let stale = stale.flat_map(|role| std::iter::repeat_n(role, self.connections));
         let workers =
-            led.chain(stale).map(|duty| runtime.spawn(Worker::new(shared.clone(), duty).run()).abort_handle());
+            leader.chain(stale).map(|role| runtime.spawn(Worker::new(shared.clone(), role).run()).abort_handle());
         let workers = workers.collect();
-        Ok(Client::assemble(shared, workers, self.deadline))
+        Ok(Client::from_parts(shared, workers, self.deadline))
     }
 }

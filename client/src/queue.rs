@@ -1,5 +1,5 @@
 //! The queue of pending requests, in arrival order. Workers take requests in batches and deliver the responses, each
-//! under one lock. Dropping a call removes its request. `Inner::departure` alone decides whether a request is sent now
+//! under one lock. Dropping a call removes its request. `Inner::ready_at` alone decides whether a request is sent now
 //! or waits to be batched. This file does no I/O.
 
 use std::collections::VecDeque;
@@ -45,11 +45,11 @@ pub(crate) enum Payload {
 #[derive(Debug)]
 pub(crate) struct Item {
     ticket: Ticket,
-    pub(crate) load: Payload,
+    pub(crate) payload: Payload,
     /// The maximum size of a batch that contains this item. It is halved after a batch is rejected.
     pub(crate) batch_max: usize,
     /// The number of failed attempts.
-    pub(crate) tries: u32,
+    pub(crate) attempts: u32,
     /// Whether a retry is safe even if the outcome is unknown.
     pub(crate) repeatable: bool,
     /// An earlier attempt may have been applied.
@@ -64,7 +64,7 @@ pub(crate) struct Item {
 /// A caller's slot. The sequence number distinguishes it from later users of the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticket {
-    place: usize,
+    slot: usize,
     sequence: u64,
 }
 
@@ -76,23 +76,23 @@ struct Caller {
     waker: Option<Waker>,
     state: State,
     /// An earlier attempt may have been applied.
-    doubt: bool,
+    maybe_applied: bool,
     /// The failure of the last attempt.
-    refusal: Option<Refusal>,
+    failure: Option<Refusal>,
 }
 
 #[derive(Debug)]
 enum State {
     Waiting(Item),
     /// Waiting for its backoff to pass.
-    Resting(Item),
+    Parked(Item),
     Taken,
     Done(Result<Received, Error>),
 }
 
 /// A batch in flight. It delays other requests of its kind until it is dropped, or for [`LINGER`].
 #[derive(Debug)]
-pub(crate) struct Flight {
+pub(crate) struct InFlightBatch {
     queue: Arc<Queue>,
     kind: Kind,
     number: u64,
@@ -100,7 +100,7 @@ pub(crate) struct Flight {
 
 /// The limits of an automatic batch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BulkLimits {
+pub(crate) struct BatchLimits {
     pub(crate) requests: usize,
     /// The serialized size. A single request may exceed it.
     pub(crate) bytes: usize,
@@ -110,9 +110,9 @@ pub(crate) struct BulkLimits {
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
     bytes_max: usize,
-    limits: BulkLimits,
+    limits: BatchLimits,
     /// Wakes workers that take commands and queries; `stale` wakes those that take stale queries.
-    led: Notify,
+    leader: Notify,
     stale: Notify,
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct Queue {
 struct Inner {
     callers: Slab<Caller>,
     next_sequence: u64,
-    lines: [Line; 3],
+    fifos: [Fifo; 3],
     next_flight: u64,
     /// For each kind, the number and start time of the latest batch, while it is in flight.
     last: [Option<(u64, Instant)>; 3],
@@ -129,9 +129,9 @@ struct Inner {
 
 /// A FIFO of tickets. Those of dropped calls are removed lazily.
 #[derive(Debug, Default)]
-struct Line {
+struct Fifo {
     tickets: VecDeque<Ticket>,
-    gone: usize,
+    cancelled: usize,
 }
 
 impl Payload {
@@ -157,21 +157,21 @@ impl Payload {
 impl Item {
     /// Whether the item must be sent alone.
     fn is_sent_alone(&self) -> bool {
-        self.batch_max == 1 || matches!(self.load, Payload::Many(_))
+        self.batch_max == 1 || matches!(self.payload, Payload::Many(_))
     }
 }
 
-impl Line {
+impl Fifo {
     /// The number of tickets whose callers are still waiting.
     fn waiting(&self) -> usize {
-        self.tickets.len() - self.gone
+        self.tickets.len() - self.cancelled
     }
 }
 
 impl Queue {
     /// `bytes_max` limits the total size of pending payloads, whether queued or in flight.
-    pub(crate) fn new(bytes_max: usize, limits: BulkLimits) -> Queue {
-        Queue { inner: Mutex::default(), bytes_max, limits, led: Notify::new(), stale: Notify::new() }
+    pub(crate) fn new(bytes_max: usize, limits: BatchLimits) -> Queue {
+        Queue { inner: Mutex::default(), bytes_max, limits, leader: Notify::new(), stale: Notify::new() }
     }
 
     /// Ignores poisoning: only a broken invariant panics under the lock, and the next caller will hit it too.
@@ -180,12 +180,12 @@ impl Queue {
     }
 
     fn notify(&self, kind: Kind) -> &Notify {
-        if kind == Kind::Stale { &self.stale } else { &self.led }
+        if kind == Kind::Stale { &self.stale } else { &self.leader }
     }
 
     /// Queues a payload. The returned future yields its result.
-    pub(crate) fn push(self: &Arc<Self>, load: Payload, kind: Kind, repeatable: bool) -> Result<Waiting, Error> {
-        let bytes = load.bytes();
+    pub(crate) fn push(self: &Arc<Self>, payload: Payload, kind: Kind, repeatable: bool) -> Result<Waiting, Error> {
+        let bytes = payload.bytes();
         let mut inner = self.lock();
         // An oversized payload is accepted if nothing else is pending.
         if inner.bytes > 0 && inner.bytes + bytes > self.bytes_max {
@@ -193,52 +193,53 @@ impl Queue {
                 "pending requests already use {} of {} bytes; see Builder::waiting_bytes_max",
                 inner.bytes, self.bytes_max
             );
-            return Err(Error::Rejected(Refusal::own("client-full", detail)));
+            return Err(Error::Rejected(Refusal::local("client-full", detail)));
         }
         inner.bytes += bytes;
         inner.next_sequence += 1;
         let sequence = inner.next_sequence;
-        let place = inner.callers.vacant_key();
-        let ticket = Ticket { place, sequence };
+        let slot = inner.callers.vacant_key();
+        let ticket = Ticket { slot, sequence };
         let (in_doubt, keeps_key) = (false, false);
-        let item = Item { ticket, load, batch_max: usize::MAX, tries: 0, repeatable, in_doubt, keeps_key, lease: None };
+        let item =
+            Item { ticket, payload, batch_max: usize::MAX, attempts: 0, repeatable, in_doubt, keeps_key, lease: None };
         let is_sent_alone = item.is_sent_alone();
         let state = State::Waiting(item);
-        inner.callers.insert(Caller { sequence, bytes, kind, waker: None, state, doubt: false, refusal: None });
-        let line = &mut inner.lines[kind as usize].tickets;
-        line.push_back(ticket);
+        inner.callers.insert(Caller { sequence, bytes, kind, waker: None, state, maybe_applied: false, failure: None });
+        let fifo = &mut inner.fifos[kind as usize].tickets;
+        fifo.push_back(ticket);
         // A worker was already woken for a non-empty line, and a worker that leaves requests behind wakes the next.
-        let waiting = inner.lines[kind as usize].waiting();
-        let tell = is_sent_alone || waiting == 1 || waiting == self.limits.requests;
+        let waiting = inner.fifos[kind as usize].waiting();
+        let should_notify = is_sent_alone || waiting == 1 || waiting == self.limits.requests;
         drop(inner);
-        if tell {
+        if should_notify {
             self.notify(kind).notify_one();
         }
         Ok(Waiting { queue: self.clone(), ticket: Some(ticket) })
     }
 
-    /// Waits until a batch is ready to be sent. `landed` is this worker's previous batch.
-    pub(crate) async fn due(&self, kinds: &[Kind], landed: Option<Flight>) {
+    /// Waits until a batch is ready to be sent. `previous` is this worker's previous batch.
+    pub(crate) async fn due(&self, kinds: &[Kind], previous: Option<InFlightBatch>) {
         // Let callers that just got a response queue their next request first.
         tokio::task::yield_now().await;
-        drop(landed);
+        drop(previous);
         loop {
             let now = Instant::now();
-            let departure = self.lock().first_departure(kinds, self.limits, now);
-            let told = self.notify(kinds[0]).notified();
-            match departure {
+            let ready_at = self.lock().first_ready(kinds, self.limits, now);
+            let notified = self.notify(kinds[0]).notified();
+            match ready_at {
                 Some((due, _)) if due <= now => return,
-                Some((due, _)) => drop(tokio::time::timeout_at(due, told).await),
-                None => told.await,
+                Some((due, _)) => drop(tokio::time::timeout_at(due, notified).await),
+                None => notified.await,
             }
         }
     }
 
     /// Takes a batch of the first of `kinds` that is ready.
-    pub(crate) fn take(self: &Arc<Self>, kinds: &[Kind], into: &mut Vec<Item>) -> Option<(Kind, Flight)> {
+    pub(crate) fn take(self: &Arc<Self>, kinds: &[Kind], into: &mut Vec<Item>) -> Option<(Kind, InFlightBatch)> {
         let now = Instant::now();
         let mut inner = self.lock();
-        let (_, kind) = inner.first_departure(kinds, self.limits, now).filter(|(due, _)| *due <= now)?;
+        let (_, kind) = inner.first_ready(kinds, self.limits, now).filter(|(due, _)| *due <= now)?;
         inner.take(kind, self.limits, into);
         inner.next_flight += 1;
         let number = inner.next_flight;
@@ -246,20 +247,20 @@ impl Queue {
         if !into.iter().any(Item::is_sent_alone) {
             inner.last[kind as usize] = Some((number, now));
         }
-        let more = inner.first_departure(kinds, self.limits, now).is_some();
+        let more = inner.first_ready(kinds, self.limits, now).is_some();
         drop(inner);
         if more {
             self.notify(kind).notify_one();
         }
-        Some((kind, Flight { queue: self.clone(), kind, number }))
+        Some((kind, InFlightBatch { queue: self.clone(), kind, number }))
     }
 
     /// Whether anything waits in these lines.
     fn has(&self, kinds: &[Kind]) -> bool {
         let mut inner = self.lock();
         kinds.iter().any(|kind| {
-            inner.skip_gone(*kind);
-            !inner.lines[*kind as usize].tickets.is_empty()
+            inner.skip_cancelled(*kind);
+            !inner.fifos[*kind as usize].tickets.is_empty()
         })
     }
 
@@ -276,45 +277,51 @@ impl Queue {
         let mut inner = self.lock();
         for (item, result) in items {
             let Some(caller) = inner.caller(item.ticket) else { continue };
-            let doubt = caller.doubt;
-            caller.state =
-                State::Done(result.map(|answer| answer.in_doubt(doubt)).map_err(|error| in_doubt(error, doubt)));
+            let maybe_applied = caller.maybe_applied;
+            caller.state = State::Done(
+                result.map(|received| received.in_doubt(maybe_applied)).map_err(|error| in_doubt(error, maybe_applied)),
+            );
             wakers.extend(caller.waker.take());
         }
         drop(inner);
         wakers.drain(..).for_each(Waker::wake);
     }
 
-    /// Parks items during their backoff. `doubt` means that they may have been applied.
-    pub(crate) fn rest(&self, items: impl Iterator<Item = Item>, refusal: &Refusal, doubt: bool) -> Vec<Ticket> {
+    /// Parks items during their backoff. `maybe_applied` means that they may have been applied.
+    pub(crate) fn park(
+        &self,
+        items: impl Iterator<Item = Item>,
+        failure: &Refusal,
+        maybe_applied: bool,
+    ) -> Vec<Ticket> {
         let mut inner = self.lock();
-        let mut resting = Vec::new();
+        let mut parked = Vec::new();
         for mut item in items {
             let ticket = item.ticket;
             let Some(caller) = inner.caller(ticket) else { continue };
-            caller.doubt |= doubt && caller.kind == Kind::Command;
-            item.in_doubt = caller.doubt;
-            item.keeps_key |= doubt;
-            caller.refusal = Some(refusal.clone());
-            caller.state = State::Resting(item);
-            resting.push(ticket);
+            caller.maybe_applied |= maybe_applied && caller.kind == Kind::Command;
+            item.in_doubt = caller.maybe_applied;
+            item.keeps_key |= maybe_applied;
+            caller.failure = Some(failure.clone());
+            caller.state = State::Parked(item);
+            parked.push(ticket);
         }
-        resting
+        parked
     }
 
     /// Requeues parked items at the front of their line.
-    pub(crate) fn again(&self, rested: Vec<Ticket>) {
+    pub(crate) fn requeue(&self, parked: Vec<Ticket>) {
         let mut inner = self.lock();
         let mut kind = None;
-        for ticket in rested.into_iter().rev() {
+        for ticket in parked.into_iter().rev() {
             let Some(caller) = inner.caller(ticket) else { continue };
-            let State::Resting(item) = std::mem::replace(&mut caller.state, State::Taken) else {
+            let State::Parked(item) = std::mem::replace(&mut caller.state, State::Taken) else {
                 unreachable!("only this function requeues a parked item")
             };
             caller.state = State::Waiting(item);
-            let line = caller.kind;
-            inner.lines[line as usize].tickets.push_front(ticket);
-            kind = Some(line);
+            let fifo = caller.kind;
+            inner.fifos[fifo as usize].tickets.push_front(ticket);
+            kind = Some(fifo);
         }
         drop(inner);
         if let Some(kind) = kind {
@@ -332,92 +339,92 @@ impl Queue {
 
 impl Inner {
     fn caller(&mut self, ticket: Ticket) -> Option<&mut Caller> {
-        self.callers.get_mut(ticket.place).filter(|caller| caller.sequence == ticket.sequence)
+        self.callers.get_mut(ticket.slot).filter(|caller| caller.sequence == ticket.sequence)
     }
 
     fn remove(&mut self, ticket: Ticket) -> Caller {
-        let caller = self.callers.remove(ticket.place);
+        let caller = self.callers.remove(ticket.slot);
         assert_eq!(caller.sequence, ticket.sequence, "a slot is freed only once");
         self.bytes -= caller.bytes;
         caller
     }
 
-    fn skip_gone(&mut self, kind: Kind) {
-        while let Some(ticket) = self.lines[kind as usize].tickets.front().copied() {
+    fn skip_cancelled(&mut self, kind: Kind) {
+        while let Some(ticket) = self.fifos[kind as usize].tickets.front().copied() {
             if self.caller(ticket).is_some() {
                 break;
             }
-            let line = &mut self.lines[kind as usize];
-            line.tickets.pop_front();
-            line.gone -= 1;
+            let fifo = &mut self.fifos[kind as usize];
+            fifo.tickets.pop_front();
+            fifo.cancelled -= 1;
         }
     }
 
     /// Returns the kind that is ready first. Ties go to the earlier entry of `kinds`.
-    fn first_departure(&mut self, kinds: &[Kind], limits: BulkLimits, now: Instant) -> Option<(Instant, Kind)> {
-        let departures = kinds.iter().filter_map(|kind| Some((self.departure(*kind, limits, now)?, *kind)));
-        departures.min_by_key(|(due, _)| *due)
+    fn first_ready(&mut self, kinds: &[Kind], limits: BatchLimits, now: Instant) -> Option<(Instant, Kind)> {
+        let ready_times = kinds.iter().filter_map(|kind| Some((self.ready_at(*kind, limits, now)?, *kind)));
+        ready_times.min_by_key(|(due, _)| *due)
     }
 
     /// Returns when the next batch of this kind may be sent, or `None` if nothing is queued.
-    fn departure(&mut self, kind: Kind, limits: BulkLimits, now: Instant) -> Option<Instant> {
-        self.skip_gone(kind);
-        let line = &self.lines[kind as usize];
-        let first = line.tickets.front().copied()?;
-        let is_full = line.waiting() >= limits.requests;
+    fn ready_at(&mut self, kind: Kind, limits: BatchLimits, now: Instant) -> Option<Instant> {
+        self.skip_cancelled(kind);
+        let fifo = &self.fifos[kind as usize];
+        let first = fifo.tickets.front().copied()?;
+        let is_full = fifo.waiting() >= limits.requests;
         let caller = self.caller(first).expect("the first ticket has a caller");
         // An item from a split batch has already waited long enough.
-        let is_apart =
+        let skips_linger =
             matches!(&caller.state, State::Waiting(item) if item.is_sent_alone() || item.batch_max < usize::MAX);
         let held = self.last[kind as usize].map(|(_, since)| since + LINGER);
-        Some(held.filter(|until| !is_full && !is_apart && *until > now).unwrap_or(now))
+        Some(held.filter(|until| !is_full && !skips_linger && *until > now).unwrap_or(now))
     }
 
-    fn take(&mut self, kind: Kind, limits: BulkLimits, into: &mut Vec<Item>) {
+    fn take(&mut self, kind: Kind, limits: BatchLimits, into: &mut Vec<Item>) {
         let (mut requests, mut bytes, mut requests_max) = (0, 0, limits.requests);
         while requests < requests_max {
-            self.skip_gone(kind);
-            let Some(ticket) = self.lines[kind as usize].tickets.front().copied() else { break };
+            self.skip_cancelled(kind);
+            let Some(ticket) = self.fifos[kind as usize].tickets.front().copied() else { break };
             let caller = self.caller(ticket).expect("the first ticket has a caller");
             let State::Waiting(item) = &caller.state else { unreachable!("a queued caller is waiting") };
-            let lonely = item.is_sent_alone();
-            if requests > 0 && (lonely || requests >= item.batch_max || bytes + caller.bytes > limits.bytes) {
+            let is_sent_alone = item.is_sent_alone();
+            if requests > 0 && (is_sent_alone || requests >= item.batch_max || bytes + caller.bytes > limits.bytes) {
                 break;
             }
             requests_max = requests_max.min(item.batch_max);
             (requests, bytes) = (requests + 1, bytes + caller.bytes);
             let State::Waiting(item) = std::mem::replace(&mut caller.state, State::Taken) else { unreachable!() };
             into.push(item);
-            self.lines[kind as usize].tickets.pop_front();
-            if lonely {
+            self.fifos[kind as usize].tickets.pop_front();
+            if is_sent_alone {
                 break;
             }
         }
     }
 
     /// Records that a queued call was dropped, and compacts the line if there are many such tickets.
-    fn note_gone(&mut self, kind: Kind) {
-        const SPARED: usize = 64;
-        let line = &mut self.lines[kind as usize];
-        line.gone += 1;
-        if line.gone > SPARED && line.gone > line.tickets.len() / 2 {
+    fn record_cancelled(&mut self, kind: Kind) {
+        const COMPACTION_THRESHOLD: usize = 64;
+        let fifo = &mut self.fifos[kind as usize];
+        fifo.cancelled += 1;
+        if fifo.cancelled > COMPACTION_THRESHOLD && fifo.cancelled > fifo.tickets.len() / 2 {
             let callers = &self.callers;
-            let is_here = |t: &Ticket| callers.get(t.place).is_some_and(|caller| caller.sequence == t.sequence);
-            line.tickets.retain(is_here);
-            line.gone = 0;
+            let is_pending = |t: &Ticket| callers.get(t.slot).is_some_and(|caller| caller.sequence == t.sequence);
+            fifo.tickets.retain(is_pending);
+            fifo.cancelled = 0;
         }
     }
 }
 
 /// A rejected retry doesn't settle the unknown outcome of an earlier attempt.
-fn in_doubt(error: Error, doubt: bool) -> Error {
+fn in_doubt(error: Error, maybe_applied: bool) -> Error {
     match error {
-        Error::Rejected(refusal) if doubt => Error::Unknown(refusal),
+        Error::Rejected(failure) if maybe_applied => Error::Unknown(failure),
         error => error,
     }
 }
 
-impl Drop for Flight {
+impl Drop for InFlightBatch {
     fn drop(&mut self) {
         let last = &mut self.queue.lock().last[self.kind as usize];
         last.take_if(|(number, _)| *number == self.number);
@@ -435,24 +442,24 @@ pub(crate) struct Waiting {
 impl Waiting {
     /// Ends the call at its deadline, with whatever is known about the outcome.
     pub(crate) fn give_up(mut self, waited: Duration) -> Result<Received, Error> {
-        let Some(caller) = self.leave() else { unreachable!("the result is taken only once") };
+        let Some(caller) = self.withdraw() else { unreachable!("the result is taken only once") };
         let in_flight = match caller.state {
             State::Done(result) => return result,
-            State::Waiting(_) | State::Resting(_) => false,
+            State::Waiting(_) | State::Parked(_) => false,
             State::Taken => true,
         };
-        let last = caller.refusal.map_or_else(String::new, |refusal| format!("; last error: {refusal}"));
-        let refusal = Refusal::own("deadline", format!("no response within {waited:?}{last}"));
-        let doubt = caller.doubt || (in_flight && caller.kind == Kind::Command);
-        Err(if doubt { Error::Unknown(refusal) } else { Error::Rejected(refusal) })
+        let last = caller.failure.map_or_else(String::new, |failure| format!("; last error: {failure}"));
+        let failure = Refusal::local("deadline", format!("no response within {waited:?}{last}"));
+        let maybe_applied = caller.maybe_applied || (in_flight && caller.kind == Kind::Command);
+        Err(if maybe_applied { Error::Unknown(failure) } else { Error::Rejected(failure) })
     }
 
-    fn leave(&mut self) -> Option<Caller> {
+    fn withdraw(&mut self) -> Option<Caller> {
         let ticket = self.ticket.take()?;
         let mut inner = self.queue.lock();
         let caller = inner.remove(ticket);
         if matches!(caller.state, State::Waiting(_)) {
-            inner.note_gone(caller.kind);
+            inner.record_cancelled(caller.kind);
             // An explicit batch behind it may be ready now.
             self.queue.notify(caller.kind).notify_one();
         }
@@ -483,7 +490,7 @@ impl Future for Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        drop(self.leave());
+        drop(self.withdraw());
     }
 }
 

@@ -6,7 +6,7 @@ use raftlet_machine::Method;
 use super::*;
 use crate::request::request;
 
-const LIMITS: BulkLimits = BulkLimits { requests: 100, bytes: 1 << 20 };
+const LIMITS: BatchLimits = BatchLimits { requests: 100, bytes: 1 << 20 };
 
 fn queue() -> Arc<Queue> {
     Arc::new(Queue::new(1 << 20, LIMITS))
@@ -23,40 +23,40 @@ fn take(queue: &Arc<Queue>) -> Vec<Item> {
     items
 }
 
-async fn next(queue: &Arc<Queue>, landed: Option<Flight>) -> (usize, Flight) {
+async fn next(queue: &Arc<Queue>, previous: Option<InFlightBatch>) -> (usize, InFlightBatch) {
     let mut items = Vec::new();
-    queue.due(&[Kind::Command], landed).await;
+    queue.due(&[Kind::Command], previous).await;
     let (_, flight) = queue.take(&[Kind::Command], &mut items).unwrap();
     (items.len(), flight)
 }
 
 fn paths(items: &[Item]) -> Vec<&str> {
-    items.iter().map(|item| item.load.requests()[0].path.as_str()).collect()
+    items.iter().map(|item| item.payload.requests()[0].path.as_str()).collect()
 }
 
-fn refusal() -> Refusal {
-    Refusal::own("test", "")
+fn failure() -> Refusal {
+    Refusal::local("test", "")
 }
 
 #[test]
-fn what_waits_again_is_in_front_and_in_order() {
+fn requeued_items_go_to_front_in_order() {
     let queue = queue();
     let _callers: Vec<_> = ["/a", "/b", "/c"].map(|path| push(&queue, path)).into();
     let items = take(&queue);
     let _later = push(&queue, "/d");
-    queue.again(queue.rest(items.into_iter(), &refusal(), false));
+    queue.requeue(queue.park(items.into_iter(), &failure(), false));
     assert_eq!(paths(&take(&queue)), ["/a", "/b", "/c", "/d"]);
     assert!(take(&queue).is_empty() && !queue.has(&[Kind::Command]));
 }
 
 #[test]
-fn who_goes_away_takes_its_request_and_its_bytes_with_it() {
+fn dropped_call_frees_its_request_and_bytes() {
     let queue = queue();
     for _ in 0..10_000 {
         drop(push(&queue, "/gone"));
     }
     assert_eq!(queue.depth(), (0, 0));
-    let left = queue.lock().lines[Kind::Command as usize].tickets.len();
+    let left = queue.lock().fifos[Kind::Command as usize].tickets.len();
     assert!(left < 200, "{left} tickets of nobody");
     let kept = push(&queue, "/kept");
     drop(push(&queue, "/gone"));
@@ -67,24 +67,24 @@ fn who_goes_away_takes_its_request_and_its_bytes_with_it() {
 }
 
 #[test]
-fn an_answer_doesnt_reach_the_next_one_at_the_same_place() {
+fn response_does_not_reach_next_user_of_slot() {
     let queue = queue();
     let first = push(&queue, "/first");
     let items = take(&queue);
     drop(first);
     let mut second = push(&queue, "/second");
-    let refused = items.into_iter().map(|item| (item, Err(Error::Rejected(refusal()))));
-    queue.finish(refused, &mut Vec::new());
+    let rejected = items.into_iter().map(|item| (item, Err(Error::Rejected(failure()))));
+    queue.finish(rejected, &mut Vec::new());
     assert!((&mut second).now_or_never().is_none());
     let items = take(&queue);
     assert_eq!(paths(&items), ["/second"]);
-    queue.finish(items.into_iter().map(|item| (item, Err(Error::Rejected(refusal())))), &mut Vec::new());
+    queue.finish(items.into_iter().map(|item| (item, Err(Error::Rejected(failure())))), &mut Vec::new());
     assert!(matches!(second.now_or_never(), Some(Err(Error::Rejected(_)))));
     assert_eq!(queue.depth(), (0, 0));
 }
 
 #[test]
-fn explicit_batches_and_suspects_travel_alone() {
+fn explicit_batches_and_bisected_requests_are_sent_alone() {
     let queue = queue();
     let many = || Payload::Many(vec![request(Method::Put, "/m", ""), request(Method::Put, "/m", "")]);
     let _callers = (push(&queue, "/a"), queue.push(many(), Kind::Command, false).unwrap(), push(&queue, "/b"));
@@ -92,14 +92,14 @@ fn explicit_batches_and_suspects_travel_alone() {
     assert_eq!(paths(&take(&queue)), ["/m"]);
     let mut items = take(&queue);
     items.iter_mut().for_each(|item| item.batch_max = 1);
-    queue.again(queue.rest(items.into_iter(), &refusal(), false));
+    queue.requeue(queue.park(items.into_iter(), &failure(), false));
     let _later = push(&queue, "/c");
     assert_eq!(paths(&take(&queue)), ["/b"]);
     assert_eq!(paths(&take(&queue)), ["/c"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_later_waits_for_the_landing_but_not_for_long() {
+async fn later_requests_wait_for_batch_in_flight_up_to_linger() {
     let queue = queue();
     let mut callers = vec![push(&queue, "/a")];
     let (count, first) = next(&queue, None).await;
@@ -122,7 +122,7 @@ async fn what_comes_later_waits_for_the_landing_but_not_for_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_bulk_request_leaves_at_once() {
+async fn full_batch_is_sent_immediately() {
     let queue = queue();
     let _first = push(&queue, "/a");
     let (_, _flight) = next(&queue, None).await;
@@ -133,7 +133,7 @@ async fn a_full_bulk_request_leaves_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn explicit_batches_neither_hold_back_nor_are_held_back() {
+async fn explicit_batches_neither_delay_nor_are_delayed() {
     let queue = queue();
     let many = || queue.push(Payload::Many(vec![request(Method::Put, "/m", ""); 5]), Kind::Command, false).unwrap();
     let now = Instant::now();
@@ -152,19 +152,19 @@ async fn explicit_batches_neither_hold_back_nor_are_held_back() {
 }
 
 #[test]
-fn giving_up_tells_what_may_have_happened() {
+fn deadline_reports_whether_outcome_is_unknown() {
     let queue = queue();
     let waited = Duration::from_secs(1);
     assert!(matches!(push(&queue, "/waits").give_up(waited), Err(Error::Rejected(_))));
     let taken = push(&queue, "/taken");
     let items = take(&queue);
     assert!(matches!(taken.give_up(waited), Err(Error::Unknown(_))));
-    queue.again(queue.rest(items.into_iter(), &refusal(), true));
+    queue.requeue(queue.park(items.into_iter(), &failure(), true));
     assert!(take(&queue).is_empty(), "nobody waits for it");
-    let doubtful = push(&queue, "/doubtful");
+    let in_doubt = push(&queue, "/doubtful");
     let items = take(&queue);
-    queue.again(queue.rest(items.into_iter(), &refusal(), true));
-    assert!(matches!(doubtful.give_up(waited), Err(Error::Unknown(_))));
+    queue.requeue(queue.park(items.into_iter(), &failure(), true));
+    assert!(matches!(in_doubt.give_up(waited), Err(Error::Unknown(_))));
     let query = queue.push(Payload::One(request(Method::Get, "/q", "")), Kind::Query, true).unwrap();
     let mut items = Vec::new();
     let taken = queue.take(&[Kind::Command, Kind::Query], &mut items);

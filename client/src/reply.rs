@@ -15,7 +15,7 @@ pub(crate) struct Received {
     index: u64,
     term: u64,
     /// An earlier attempt may have been applied.
-    doubt: bool,
+    maybe_applied: bool,
 }
 
 /// The module's response to one request.
@@ -33,7 +33,7 @@ pub struct Reply {
 /// The responses to an explicit batch, in the order of its requests.
 #[derive(Debug, Clone)]
 pub struct Replies {
-    answer: Received,
+    received: Received,
 }
 
 impl Received {
@@ -43,7 +43,7 @@ impl Received {
         if found != count {
             return Err(format!("{found} replies to {count} requests"));
         }
-        Ok(Received { archive, first: 0, count, index, term, doubt: false })
+        Ok(Received { archive, first: 0, count, index, term, maybe_applied: false })
     }
 
     /// Returns `count` responses, starting at `first`.
@@ -53,17 +53,17 @@ impl Received {
     }
 
     /// Records whether an earlier attempt may have been applied.
-    pub(crate) fn in_doubt(self, doubt: bool) -> Received {
-        Received { doubt, ..self }
+    pub(crate) fn in_doubt(self, maybe_applied: bool) -> Received {
+        Received { maybe_applied, ..self }
     }
 
     /// A cheap check for a status that may be retryable. `problem` has the details.
-    pub(crate) fn is_refused(&self) -> bool {
+    pub(crate) fn has_retryable_status(&self) -> bool {
         matches!(archived(&self.archive, self.first).status.to_native(), 503 | 504)
     }
 
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.doubt
+        self.maybe_applied
     }
 
     /// How many of the requests weren't executed because their client session has ended.
@@ -71,7 +71,7 @@ impl Received {
         let expired = ProblemType::ClientSessionExpired;
         let is_expired = |at: &usize| {
             archived(&self.archive, self.first + at).status == expired.status()
-                && self.problem(*at).is_some_and(|problem| problem.refusal.kind == expired.name())
+                && self.problem(*at).is_some_and(|problem| problem.failure.kind == expired.name())
         };
         (0..self.count).filter(is_expired).count()
     }
@@ -92,8 +92,8 @@ impl Received {
         assert!(position < self.count, "there are {} replies", self.count);
         match self.problem(position) {
             // After an indefinite failure, only a replayed response settles the outcome.
-            Some(problem) if self.doubt && !is_replayed(archived(&self.archive, self.first + position)) => {
-                Err(Error::Unknown(problem.refusal))
+            Some(problem) if self.maybe_applied && !is_replayed(archived(&self.archive, self.first + position)) => {
+                Err(Error::Unknown(problem.failure))
             }
             Some(problem) => Err(problem.into_error()),
             None => Ok(Reply {
@@ -111,7 +111,7 @@ impl Received {
     }
 
     pub(crate) fn into_replies(self) -> Replies {
-        Replies { answer: self }
+        Replies { received: self }
     }
 }
 
@@ -181,12 +181,12 @@ impl Reply {
 impl Replies {
     /// Returns the number of responses, which equals the number of requests.
     pub fn len(&self) -> usize {
-        self.answer.count
+        self.received.count
     }
 
     /// Returns false, because a batch is never empty.
     pub fn is_empty(&self) -> bool {
-        self.answer.count == 0
+        self.received.count == 0
     }
 
     /// Returns the result of the request at this position.
@@ -197,7 +197,7 @@ impl Replies {
     /// # Panics
     /// If `position` is out of range.
     pub fn get(&self, position: usize) -> Result<Reply, Error> {
-        self.answer.reply(position)
+        self.received.reply(position)
     }
 
     /// Iterates over the results, in the order of the requests.
@@ -232,26 +232,26 @@ mod tests {
         assert_eq!((first.status(), first.content_type(), first.index(), first.term()), (201, "text/plain", 9, 2));
         assert_eq!((first.header("etag"), first.header("none")), (Some(&b"\"7\""[..]), None));
         assert!(archive.as_ptr_range().contains(&first.body().as_ptr()), "the body was copied");
-        assert!(matches!(replies.get(1), Err(Error::Rejected(refusal)) if refusal.kind == "module-trap"));
+        assert!(matches!(replies.get(1), Err(Error::Rejected(failure)) if failure.kind == "module-trap"));
         assert_eq!(replies.iter().filter(Result::is_ok).count(), 2);
-        let doubtful = Received::read(archive.clone(), 3, 9, 2).unwrap().in_doubt(true).into_replies();
-        assert!(matches!(doubtful.get(1), Err(Error::Unknown(refusal)) if refusal.kind == "module-trap"));
-        assert!(doubtful.get(0).is_ok());
+        let in_doubt = Received::read(archive.clone(), 3, 9, 2).unwrap().in_doubt(true).into_replies();
+        assert!(matches!(in_doubt.get(1), Err(Error::Unknown(failure)) if failure.kind == "module-trap"));
+        assert!(in_doubt.get(0).is_ok());
         assert!(!first.is_replayed() && !replies.is_empty());
     }
 
     #[test]
-    fn a_part_begins_where_it_is_told() {
-        let answer = Received::read(archive(), 3, 1, 1).unwrap();
-        assert_eq!(answer.part(2, 1).into_reply().unwrap().status(), 404);
-        assert!(answer.part(1, 2).problem(0).is_some());
+    fn part_starts_at_given_offset() {
+        let received = Received::read(archive(), 3, 1, 1).unwrap();
+        assert_eq!(received.part(2, 1).into_reply().unwrap().status(), 404);
+        assert!(received.part(1, 2).problem(0).is_some());
     }
 
     #[test]
-    fn what_is_no_archive_of_as_many_replies_is_an_error() {
-        let whole = archive();
-        assert!(Received::read(whole.clone(), 2, 1, 1).unwrap_err().contains("3 replies to 2"));
-        let torn = whole.slice(..whole.len() - 1);
+    fn invalid_archive_or_wrong_count_is_an_error() {
+        let complete = archive();
+        assert!(Received::read(complete.clone(), 2, 1, 1).unwrap_err().contains("3 replies to 2"));
+        let torn = complete.slice(..complete.len() - 1);
         assert!(Received::read(torn, 3, 1, 1).unwrap_err().contains("archive"));
     }
 }

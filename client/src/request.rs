@@ -37,7 +37,7 @@ pub(crate) fn archived_bytes(request: &Request) -> usize {
 
 /// Checks that a node would accept the request.
 pub(crate) fn check(request: &Request) -> Result<(), Error> {
-    let invalid = |why: String| Err(Error::Invalid(why));
+    let invalid = |reason: String| Err(Error::Invalid(reason));
     let Request { path, query, headers, body, .. } = request;
     if !path.starts_with('/') || path.starts_with("/_/") {
         return invalid(format!(
@@ -63,8 +63,8 @@ pub(crate) fn check(request: &Request) -> Result<(), Error> {
     for Header { name, value } in headers {
         if name == IDEMPOTENCY_KEY {
             keys += 1;
-            let fits = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&value.len());
-            if keys > 1 || request.method.is_query() || !fits || !value.iter().all(u8::is_ascii_graphic) {
+            let has_valid_length = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&value.len());
+            if keys > 1 || request.method.is_query() || !has_valid_length || !value.iter().all(u8::is_ascii_graphic) {
                 return invalid(format!(
                     "an idempotency key is 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes of visible ASCII, one for a command, \
                      none for a query"
@@ -108,9 +108,9 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_takes_is_taken() {
+    fn valid_requests_are_accepted() {
         let longest = format!("/{}", "a".repeat(TARGET_BYTES_MAX - 1));
-        for right in [
+        for valid in [
             put("/kv/a%2Fb?x=1&y=a/b?c"),
             put("/"),
             put(&longest),
@@ -120,14 +120,14 @@ mod tests {
             with_idempotency_key(put("/kv/a"), &"k".repeat(255)),
             Request { body: vec![0; REQUEST_BODY_BYTES_MAX], ..put("/kv/a") },
         ] {
-            assert_eq!(check(&right), Ok(()));
+            assert_eq!(check(&valid), Ok(()));
         }
     }
 
     #[test]
-    fn what_a_node_refuses_is_not_sent() {
+    fn invalid_requests_are_rejected() {
         let too_long = format!("/{}", "a".repeat(TARGET_BYTES_MAX));
-        for (wrong, why) in [
+        for (invalid, reason) in [
             (put("kv"), "begin with /"),
             (put(""), "begin with /"),
             (put("/_/status"), "the node's own"),
@@ -147,8 +147,8 @@ mod tests {
             (with_idempotency_key(request(Method::Get, "/a", ""), "k"), "none for a query"),
             (Request { body: vec![0; REQUEST_BODY_BYTES_MAX + 1], ..put("/a") }, "8388609"),
         ] {
-            let Err(Error::Invalid(text)) = check(&wrong) else { panic!("{} was taken", wrong.path) };
-            assert!(text.contains(why), "{text}");
+            let Err(Error::Invalid(text)) = check(&invalid) else { panic!("{} was taken", invalid.path) };
+            assert!(text.contains(reason), "{text}");
         }
     }
 }

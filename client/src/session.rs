@@ -25,8 +25,8 @@ const PREFIX: &str = "rlseq.";
 const LEVEL: u32 = 4;
 /// How long ordinary keys are used before the status is read again: if the cluster has no sessions, and if no node
 /// has responded.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
-const ASK_AGAIN_SOON: Duration = Duration::from_secs(1);
+const STATUS_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Enough for most keys, so that writing one doesn't reallocate.
 const KEY_BYTES: usize = 72;
 
@@ -114,14 +114,14 @@ pub(crate) fn blank_key(command: &mut Request) -> &mut Vec<u8> {
 
 /// Notes that the item was rejected. Returns false if only the caller can retry it usefully, because the key is the
 /// caller's own and needs a newer acknowledgement.
-pub(crate) fn note_rejection(item: &mut Item, refusal: &Refusal) -> bool {
-    if !refusal.is_keys_full() {
+pub(crate) fn record_rejection(item: &mut Item, failure: &Refusal) -> bool {
+    if !failure.is_keys_full() {
         return true;
     }
     item.keeps_key = false;
     let is_session_key =
         |header: &Header| header.name == IDEMPOTENCY_KEY && header.value.starts_with(PREFIX.as_bytes());
-    item.lease.is_some() || !item.load.requests().iter().flat_map(|command| &command.headers).any(is_session_key)
+    item.lease.is_some() || !item.payload.requests().iter().flat_map(|command| &command.headers).any(is_session_key)
 }
 
 impl Keys {
@@ -149,7 +149,7 @@ impl Keys {
             let began = Instant::now();
             let response = cluster.status_of_target().await;
             let status = response.as_ref().and_then(|body| serde_json::from_slice::<Status>(body).ok());
-            let pause = if response.is_some() { ASK_AGAIN_AFTER } else { ASK_AGAIN_SOON };
+            let pause = if response.is_some() { STATUS_RECHECK_INTERVAL } else { STATUS_RETRY_INTERVAL };
             *sessions = Arc::new(match status.filter(|status| status.level >= LEVEL) {
                 Some(status) => self.renew(&sessions, &status, began),
                 None => Sessions { by_module: BTreeMap::new(), ordinary_until: Some(Instant::now() + pause) },
@@ -166,8 +166,8 @@ impl Keys {
         let shortest = windows.values().copied().min().unwrap_or(u64::MAX);
         windows.entry("").or_insert(shortest);
         let session = |(path, window_ms): (&str, u64)| {
-            let kept = old.by_module.get(path).filter(|session| session.is_current(began)).cloned();
-            let session = kept.unwrap_or_else(|| {
+            let existing = old.by_module.get(path).filter(|session| session.is_current(began)).cloned();
+            let session = existing.unwrap_or_else(|| {
                 let id = (self.random as u64).wrapping_add(self.counter.fetch_add(1, Relaxed));
                 Arc::new(Session {
                     prefix: format!("{PREFIX}{}.{}.{id:x}.", status.cluster_id, status.commit_index),
@@ -188,7 +188,8 @@ impl Keys {
         for (lease, first) in items.iter_mut().filter_map(|item| item.lease.as_mut()) {
             *lease = Arc::new(lease.starting_at(*first));
         }
-        let commands = || items.iter().flat_map(|item| item.load.requests()).filter(|command| has_blank_key(command));
+        let commands =
+            || items.iter().flat_map(|item| item.payload.requests()).filter(|command| has_blank_key(command));
         let current = |sessions: &Sessions| {
             let now = Instant::now();
             commands().all(|command| sessions.is_current(command, now))
@@ -199,7 +200,7 @@ impl Keys {
         }
         for item in items.iter_mut().filter(|item| !item.keeps_key) {
             let Some((lease, first)) = &item.lease else { continue };
-            for (command, number) in item.load.requests_mut().iter_mut().zip(*first..) {
+            for (command, number) in item.payload.requests_mut().iter_mut().zip(*first..) {
                 lease.write(command, number);
             }
         }
@@ -207,19 +208,19 @@ impl Keys {
 
     /// Gives the items with blank keys sequence numbers or ordinary keys. Neighbours in one session share a lease.
     fn number(&self, sessions: &Sessions, mut items: &mut [Item]) {
-        let of_items: Vec<_> = items.iter().map(|item| sessions.of_all(item.load.requests())).collect();
+        let of_items: Vec<_> = items.iter().map(|item| sessions.of_all(item.payload.requests())).collect();
         for same in of_items.chunk_by(|a, b| a.map(Arc::as_ptr) == b.map(Arc::as_ptr)) {
             let neighbours = items.split_off_mut(..same.len()).expect("there is one for each item");
             let Some(session) = same[0] else {
-                let commands = neighbours.iter_mut().flat_map(|item| item.load.requests_mut());
+                let commands = neighbours.iter_mut().flat_map(|item| item.payload.requests_mut());
                 commands.filter(|command| has_blank_key(command)).for_each(|command| self.write_ordinary(command));
                 continue;
             };
-            let lease = Arc::new(session.lease(neighbours.iter().map(|item| item.load.requests().len()).sum()));
+            let lease = Arc::new(session.lease(neighbours.iter().map(|item| item.payload.requests().len()).sum()));
             let mut next = lease.first;
             for item in neighbours {
                 item.lease = Some((lease.clone(), next));
-                next += item.load.requests().len() as u64;
+                next += item.payload.requests().len() as u64;
             }
         }
     }

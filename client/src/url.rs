@@ -71,8 +71,8 @@ impl Url {
 
     /// The value of the `Host` header. It omits the scheme's default port, which matters for signed requests.
     pub(crate) fn host_header(&self) -> &str {
-        let usual = if self.is_tls { ":443" } else { ":80" };
-        self.authority.strip_suffix(usual).unwrap_or(&self.authority)
+        let default_port = if self.is_tls { ":443" } else { ":80" };
+        self.authority.strip_suffix(default_port).unwrap_or(&self.authority)
     }
 
     /// Returns `HOST:PORT`.
@@ -85,19 +85,19 @@ impl FromStr for Url {
     type Err = Error;
 
     fn from_str(url: &str) -> Result<Url, Error> {
-        let wrong = |why: &str| Error::Invalid(format!("{url:?} {why}; expected http://HOST:PORT"));
-        let uri: hyper::Uri = url.parse().map_err(|error| wrong(&format!("is not a URL ({error})")))?;
+        let invalid = |reason: &str| Error::Invalid(format!("{url:?} {reason}; expected http://HOST:PORT"));
+        let uri: hyper::Uri = url.parse().map_err(|error| invalid(&format!("is not a URL ({error})")))?;
         let (is_tls, port) = match uri.scheme_str() {
             None | Some("http") => (false, 80),
             Some("https") => (true, 443),
-            Some(_) => return Err(wrong("has an unsupported scheme")),
+            Some(_) => return Err(invalid("has an unsupported scheme")),
         };
-        let authority = uri.authority().ok_or_else(|| wrong("has no host"))?;
+        let authority = uri.authority().ok_or_else(|| invalid("has no host"))?;
         if uri.path_and_query().is_some_and(|path| path.as_str() != "/") {
-            return Err(wrong("has a path"));
+            return Err(invalid("has a path"));
         }
         if authority.as_str().contains('@') {
-            return Err(wrong("has a user"));
+            return Err(invalid("has a user"));
         }
         let url = Url::new(authority.host(), authority.port_u16().unwrap_or(port));
         Ok(if is_tls { url.https() } else { url })
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_a_host_and_a_port() {
+    fn url_is_parsed_as_host_and_port() {
         let node = |url: &str| url.parse::<Url>().map(|node| node.to_string());
         assert_eq!(node("http://127.0.0.1:8080"), Ok("http://127.0.0.1:8080".into()));
         assert_eq!(node("http://[::1]:8080/"), Ok("http://[::1]:8080".into()));
@@ -126,7 +126,7 @@ mod tests {
         let host = |url: &str| url.parse::<Url>().map(|node| node.host_header().to_owned());
         assert_eq!(host("https://db.example"), Ok("db.example".into()));
         assert_eq!(host("http://db.example:443"), Ok("db.example:443".into()));
-        for (url, why) in [
+        for (url, reason) in [
             ("ftp://a:1", "unsupported scheme"),
             ("http://a:1/kv", "has a path"),
             ("http://u@a:1", "has a user"),
@@ -134,7 +134,7 @@ mod tests {
             ("", "not a URL"),
         ] {
             let Err(Error::Invalid(text)) = node(url) else { panic!("{url} was taken") };
-            assert!(text.contains(why), "{text}");
+            assert!(text.contains(reason), "{text}");
         }
     }
 }

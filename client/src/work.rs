@@ -24,15 +24,15 @@ use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::error::Error;
-use finder::{Finder, Permit, UNANSWERED_MAX};
+use finder::{Finder, NO_RESPONSE_TIMEOUT, Permit};
 use queue::{ClaimedTask, Queue};
 
 /// The delay before a retry, after no response or an error from the module.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The grace period for running tasks at shutdown. Service managers wait 30 s or more before they kill a process.
-const STOP_WITHIN: Duration = Duration::from_secs(25);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 /// The timeout for releasing the remaining leases.
-const RELEASE_WITHIN: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A task that a worker has claimed. See [`Client::work`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub struct Task<T> {
 }
 
 impl Client {
-    /// Runs a worker for the module's task queue at `path`, with up to `at_once` concurrent tasks, until Ctrl-C or
+    /// Runs a worker for the module's task queue at `path`, with up to `concurrency` concurrent tasks, until Ctrl-C or
     /// SIGTERM. Any number of workers can share a queue. The client needs a [`token`](crate::Builder::token).
     ///
     /// The result of `task` is reported to the module as JSON. After an error or a panic, the task is retried later,
@@ -69,14 +69,14 @@ impl Client {
     ///
     /// # Errors
     /// The module rejects this client, or has no task queue at `path`. While no node responds, the worker keeps trying.
-    pub async fn work<T, R, E, F>(&self, path: &str, at_once: usize, task: F) -> Result<(), Error>
+    pub async fn work<T, R, E, F>(&self, path: &str, concurrency: usize, task: F) -> Result<(), Error>
     where
         T: DeserializeOwned,
         R: Serialize,
         E: Display,
         F: AsyncFn(Task<T>) -> Result<R, E>,
     {
-        self.work_with(path, at_once, task, ended_by_signal(), ended_by_signal()).await
+        self.work_with(path, concurrency, task, shutdown_signal(), shutdown_signal()).await
     }
 
     /// Like [`Client::work`], but stops when `stop` completes, and ignores signals.
@@ -86,7 +86,7 @@ impl Client {
     pub async fn work_until<T, R, E, F>(
         &self,
         path: &str,
-        at_once: usize,
+        concurrency: usize,
         task: F,
         stop: impl Future<Output = ()>,
     ) -> Result<(), Error>
@@ -96,16 +96,16 @@ impl Client {
         E: Display,
         F: AsyncFn(Task<T>) -> Result<R, E>,
     {
-        self.work_with(path, at_once, task, stop, pending()).await
+        self.work_with(path, concurrency, task, stop, pending()).await
     }
 
     async fn work_with<T, R, E, F>(
         &self,
         path: &str,
-        at_once: usize,
+        concurrency: usize,
         task: F,
         stop: impl Future<Output = ()>,
-        stop_at_once: impl Future<Output = ()>,
+        force_stop: impl Future<Output = ()>,
     ) -> Result<(), Error>
     where
         T: DeserializeOwned,
@@ -113,13 +113,13 @@ impl Client {
         E: Display,
         F: AsyncFn(Task<T>) -> Result<R, E>,
     {
-        if !(1..=Semaphore::MAX_PERMITS).contains(&at_once) {
+        if !(1..=Semaphore::MAX_PERMITS).contains(&concurrency) {
             return Err(Error::Invalid("a worker's concurrency must be at least 1".to_owned()));
         }
         let queue = Arc::new(Queue::new(self.clone(), path));
         let renewing = tokio::spawn(queue.clone().renew()).abort_handle();
         let _renewing = Guard(|| renewing.abort());
-        let mut found = Box::pin(Finder::new(&queue, at_once)?.found());
+        let mut found = Box::pin(Finder::new(&queue, concurrency)?.found());
         let mut running = FuturesUnordered::new();
         let mut stop = pin!(stop);
         loop {
@@ -129,7 +129,7 @@ impl Client {
                 Some(()) = running.next() => {}
                 tasks = found.next() => {
                     let tasks = tasks.expect("the stream is endless")?;
-                    running.extend(tasks.into_iter().map(|(given, permit)| execute(&queue, given, permit, &task)));
+                    running.extend(tasks.into_iter().map(|(claimed, permit)| execute(&queue, claimed, permit, &task)));
                 }
             }
         }
@@ -147,17 +147,17 @@ impl Client {
         };
         let finish = async { tokio::join!(finish, running.by_ref().for_each(|()| async {})) };
         tokio::select! {
-            _ = timeout(STOP_WITHIN, finish) => {}
-            () = stop_at_once => {}
+            _ = timeout(SHUTDOWN_TIMEOUT, finish) => {}
+            () = force_stop => {}
         }
         drop(running);
-        drop(timeout(RELEASE_WITHIN, queue.release_all()).await);
+        drop(timeout(RELEASE_TIMEOUT, queue.release_all()).await);
         Ok(())
     }
 }
 
 /// Completes on Ctrl-C or SIGTERM.
-async fn ended_by_signal() {
+async fn shutdown_signal() {
     let interrupt = async { drop(tokio::signal::ctrl_c().await) };
     #[cfg(unix)]
     let terminate = async {
@@ -181,17 +181,17 @@ impl<F: Fn()> Drop for Guard<F> {
 }
 
 /// Executes a task and reports the result.
-async fn execute<T, R, E, F>(queue: &Queue, given: ClaimedTask, permit: Permit, work: &F)
+async fn execute<T, R, E, F>(queue: &Queue, claimed: ClaimedTask, permit: Permit, work: &F)
 where
     T: DeserializeOwned,
     R: Serialize,
     E: Display,
     F: AsyncFn(Task<T>) -> Result<R, E>,
 {
-    let result = match serde_json::from_str(given.data.as_ref().map_or("null", |data| data.get())) {
+    let result = match serde_json::from_str(claimed.data.as_ref().map_or("null", |data| data.get())) {
         Err(error) => Err(format!("can't deserialize the task: {error}")),
         Ok(data) => {
-            let (task, limit) = (Task { id: given.id.clone(), attempt: given.attempts, data }, queue.timeout());
+            let (task, limit) = (Task { id: claimed.id.clone(), attempt: claimed.attempts, data }, queue.timeout());
             match timeout(limit, AssertUnwindSafe(async { work(task).await }).catch_unwind()).await {
                 Ok(Ok(result)) => result.map_err(|error| format!("{error:#}")),
                 Ok(Err(panic)) => Err(format!("the worker panicked: {}", panic_message(&*panic))),
@@ -199,8 +199,8 @@ where
             }
         }
     };
-    let mut report = pin!(queue.report(&given, result));
-    if timeout(UNANSWERED_MAX, &mut report).await.is_err() {
+    let mut report = pin!(queue.report(&claimed, result));
+    if timeout(NO_RESPONSE_TIMEOUT, &mut report).await.is_err() {
         drop(permit.guard);
         report.await;
     }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Target, pause};
+use crate::cluster::{Cluster, Target, backoff};
 use crate::error::{Error, Problem, Refusal};
 use crate::exchange::{Exchange, Outcome};
 use crate::http::Connection;
-use crate::queue::{Flight, Item, Kind, Payload, Queue};
+use crate::queue::{InFlightBatch, Item, Kind, Payload, Queue};
 use crate::reply::Received;
-use crate::session::{Keys, blank_key, note_rejection};
+use crate::session::{Keys, blank_key, record_rejection};
 
 /// After this long without a response, the worker checks whether another node has become the leader.
 const LEADER_CHECK_AFTER: Duration = Duration::from_secs(1);
@@ -33,66 +33,66 @@ pub(crate) struct Shared {
     pub(crate) retries: bool,
     pub(crate) connect_timeout: Duration,
     pub(crate) response_timeout: Duration,
-    pub(crate) figures: Counters,
+    pub(crate) counters: Counters,
 }
 
 /// The counters behind `Stats`.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) exchanges: AtomicU64,
+    pub(crate) http_requests: AtomicU64,
     pub(crate) requests: AtomicU64,
-    pub(crate) again: AtomicU64,
+    pub(crate) retries: AtomicU64,
 }
 
 /// Which requests a worker takes, and where it sends them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Duty {
+pub(crate) enum WorkerRole {
     /// Commands and linearizable queries, to the leader.
-    Led { queries_first: bool },
+    Leader { queries_first: bool },
     /// Stale queries, to this node.
     Stale { node: usize },
 }
 
 pub(crate) struct Worker {
     shared: Arc<Shared>,
-    duty: Duty,
+    role: WorkerRole,
     open: Option<Open>,
     items: Vec<Item>,
     results: Vec<(Item, Result<Received, Error>)>,
     wakers: Vec<Waker>,
     exchange: Exchange,
     /// The last batch, until the next one is taken.
-    flight: Option<Flight>,
+    flight: Option<InFlightBatch>,
     /// Failures in a row.
     failures: u32,
     /// One timer task for each group of requests that is waiting for its retry.
-    resting: JoinSet<()>,
+    retry_timers: JoinSet<()>,
 }
 
 struct Open {
-    wire: Connection,
+    connection: Connection,
     node: usize,
     /// None for a worker whose node never changes.
-    aim: Option<Target>,
+    target: Option<Target>,
 }
 
-impl Duty {
+impl WorkerRole {
     fn kinds(self) -> &'static [Kind] {
         match self {
-            Duty::Led { queries_first: false } => &[Kind::Command, Kind::Query],
-            Duty::Led { queries_first: true } => &[Kind::Query, Kind::Command],
-            Duty::Stale { .. } => &[Kind::Stale],
+            WorkerRole::Leader { queries_first: false } => &[Kind::Command, Kind::Query],
+            WorkerRole::Leader { queries_first: true } => &[Kind::Query, Kind::Command],
+            WorkerRole::Stale { .. } => &[Kind::Stale],
         }
     }
 }
 
 impl Worker {
-    pub(crate) fn new(shared: Arc<Shared>, duty: Duty) -> Worker {
+    pub(crate) fn new(shared: Arc<Shared>, role: WorkerRole) -> Worker {
         let exchange = Exchange::new(shared.plain);
         let (items, results, wakers) = Default::default();
         Worker {
             shared,
-            duty,
+            role,
             open: None,
             items,
             results,
@@ -100,27 +100,27 @@ impl Worker {
             exchange,
             flight: None,
             failures: 0,
-            resting: JoinSet::new(),
+            retry_timers: JoinSet::new(),
         }
     }
 
     /// Ends only when its task is aborted.
     pub(crate) async fn run(mut self) {
         loop {
-            let landed = self.flight.take();
+            let previous = self.flight.take();
             if let Some(open) = &mut self.open {
                 tokio::select! {
-                    () = self.shared.queue.due(self.duty.kinds(), landed) => {}
-                    () = open.wire.closed() => {}
+                    () = self.shared.queue.due(self.role.kinds(), previous) => {}
+                    () = open.connection.closed() => {}
                 }
             }
             if !self.is_on_target() {
                 self.open = None;
-                self.shared.queue.wait(self.duty.kinds()).await;
+                self.shared.queue.wait(self.role.kinds()).await;
                 self.connect().await;
-            } else if let Some((kind, flight)) = self.shared.queue.take(self.duty.kinds(), &mut self.items) {
+            } else if let Some((kind, flight)) = self.shared.queue.take(self.role.kinds(), &mut self.items) {
                 self.flight = Some(flight);
-                if let Duty::Led { queries_first } = &mut self.duty {
+                if let WorkerRole::Leader { queries_first } = &mut self.role {
                     // Alternate between commands and queries, so that neither starves.
                     *queries_first = kind == Kind::Command;
                 }
@@ -132,23 +132,23 @@ impl Worker {
     /// Whether the connection is open and leads to the current target.
     fn is_on_target(&self) -> bool {
         let Some(open) = &self.open else { return false };
-        open.wire.is_open() && (open.aim.is_none() || open.aim == self.shared.cluster.known())
+        open.connection.is_open() && (open.target.is_none() || open.target == self.shared.cluster.known())
     }
 
     async fn connect(&mut self) {
         let shared = self.shared.clone();
-        let (node, aim) = match self.duty {
-            Duty::Stale { node } => (node, None),
-            Duty::Led { .. } => match shared.cluster.aim().await {
-                Some(aim) => (aim.node, Some(aim)),
-                None => return self.pause().await,
+        let (node, target) = match self.role {
+            WorkerRole::Stale { node } => (node, None),
+            WorkerRole::Leader { .. } => match shared.cluster.target().await {
+                Some(target) => (target.node, Some(target)),
+                None => return self.backoff().await,
             },
         };
         match Connection::connect(shared.cluster.node(node), shared.connect_timeout).await {
-            Ok(wire) => self.open = Some(Open { wire, node, aim }),
+            Ok(connection) => self.open = Some(Open { connection, node, target }),
             Err(_) => {
-                aim.into_iter().for_each(|aim| shared.cluster.lost(aim));
-                self.pause().await;
+                target.into_iter().for_each(|target| shared.cluster.invalidate(target));
+                self.backoff().await;
             }
         }
     }
@@ -156,54 +156,54 @@ impl Worker {
     /// Sends the taken items, and delivers or retries them.
     async fn serve(&mut self, kind: Kind) {
         let shared = self.shared.clone();
-        let figures = &shared.figures;
-        figures.exchanges.fetch_add(1, Ordering::Relaxed);
-        figures.requests.fetch_add(self.items.len() as u64, Ordering::Relaxed);
+        let counters = &shared.counters;
+        counters.http_requests.fetch_add(1, Ordering::Relaxed);
+        counters.requests.fetch_add(self.items.len() as u64, Ordering::Relaxed);
         if kind == Kind::Command && shared.generates_keys {
             shared.keys.assign(&shared.cluster, &mut self.items).await;
         }
         match self.send(kind).await {
-            Outcome::Answered(answer) => self.answered(&answer).await,
-            Outcome::Refused(problem) if !problem.unknown => self.refused(problem).await,
-            Outcome::Refused(Problem { refusal, wait, .. }) => {
-                self.unanswered(kind, true, &refusal, wait);
-                self.pause().await;
+            Outcome::Responded(received) => self.handle_response(&received).await,
+            Outcome::ErrorResponse(problem) if !problem.unknown => self.handle_rejection(problem).await,
+            Outcome::ErrorResponse(Problem { failure, wait, .. }) => {
+                self.handle_no_response(kind, true, &failure, wait);
+                self.backoff().await;
             }
-            Outcome::Broken { sent, refusal } => {
-                self.unanswered(kind, sent, &refusal, None);
+            Outcome::Broken { sent, failure } => {
+                self.handle_no_response(kind, sent, &failure, None);
                 // Close the connection: a late response could be mistaken for that of the next request.
-                if let Some(Open { aim: Some(aim), .. }) = self.open.take() {
-                    shared.cluster.lost(aim);
+                if let Some(Open { target: Some(target), .. }) = self.open.take() {
+                    shared.cluster.invalidate(target);
                 }
-                self.pause().await;
+                self.backoff().await;
             }
         }
     }
 
     async fn send(&mut self, kind: Kind) -> Outcome {
-        let Some(Open { wire, node, aim }) = &mut self.open else { unreachable!("the worker is connected") };
+        let Some(Open { connection, node, target }) = &mut self.open else { unreachable!("the worker is connected") };
         let cluster = &self.shared.cluster;
         let until = Instant::now() + self.shared.response_timeout;
-        let exchange = self.exchange.run(wire, kind, &self.items);
+        let exchange = self.exchange.run(connection, kind, &self.items);
         tokio::pin!(exchange);
         loop {
-            let look = (Instant::now() + LEADER_CHECK_AFTER).min(until);
-            if let Ok(outcome) = tokio::time::timeout_at(look, &mut exchange).await {
+            let check_at = (Instant::now() + LEADER_CHECK_AFTER).min(until);
+            if let Ok(outcome) = tokio::time::timeout_at(check_at, &mut exchange).await {
                 return outcome;
             }
             let broken = |detail: String| {
-                let refusal = Refusal::own("broken", format!("{}: {detail}", cluster.node(*node)));
-                Outcome::Broken { sent: true, refusal }
+                let failure = Refusal::local("broken", format!("{}: {detail}", cluster.node(*node)));
+                Outcome::Broken { sent: true, failure }
             };
-            if look == until {
+            if check_at == until {
                 return broken(format!("no response within {:?}", self.shared.response_timeout));
             }
             // An unresponsive node reports nothing, but the others know if it has lost leadership.
-            if aim.is_some() {
+            if target.is_some() {
                 tokio::select! {
                     biased;
                     outcome = &mut exchange => return outcome,
-                    left = cluster.has_failed_over(*node) => if left {
+                    has_failed_over = cluster.has_failed_over(*node) => if has_failed_over {
                         return broken("the node is unresponsive, and another node is the leader".to_owned());
                     },
                 }
@@ -212,129 +212,129 @@ impl Worker {
     }
 
     /// Delivers the responses, and retries requests that were rejected individually.
-    async fn answered(&mut self, answer: &Received) {
+    async fn handle_response(&mut self, received: &Received) {
         let mut first = 0;
         // Index 0 holds definite rejections, and index 1 unknown outcomes.
-        let mut refused: [Option<(Problem, Vec<Item>)>; 2] = [None, None];
+        let mut rejected: [Option<(Problem, Vec<Item>)>; 2] = [None, None];
         let (mut expired, mut expiry) = (Vec::new(), None);
         for mut item in self.items.drain(..) {
-            let count = item.load.requests().len();
-            let part = answer.part(first, count);
+            let count = item.payload.requests().len();
+            let part = received.part(first, count);
             first += count;
             if let Some((lease, _)) = item.lease.as_ref().filter(|_| part.expired() > 0) {
                 lease.end_session();
                 // No attempt was applied, so the commands can move to a new session.
                 if !item.in_doubt && part.expired() == count {
                     item.lease = None;
-                    item.load.requests_mut().iter_mut().for_each(|command| _ = blank_key(command));
+                    item.payload.requests_mut().iter_mut().for_each(|command| _ = blank_key(command));
                     expiry = part.problem(0);
                     expired.push(item);
                     continue;
                 }
             }
-            if self.shared.retries && matches!(item.load, Payload::One(_)) && part.is_refused() {
+            if self.shared.retries && matches!(item.payload, Payload::One(_)) && part.has_retryable_status() {
                 let problem = part.problem(0).filter(|problem| problem.is_retryable(item.repeatable));
-                if let Some(problem) = problem.filter(|problem| note_rejection(&mut item, &problem.refusal)) {
-                    let alike = &mut refused[usize::from(problem.unknown)];
-                    alike.get_or_insert_with(|| (problem, Vec::new())).1.push(item);
+                if let Some(problem) = problem.filter(|problem| record_rejection(&mut item, &problem.failure)) {
+                    let group = &mut rejected[usize::from(problem.unknown)];
+                    group.get_or_insert_with(|| (problem, Vec::new())).1.push(item);
                     continue;
                 }
             }
             self.results.push((item, Ok(part)));
         }
         self.shared.queue.finish(self.results.drain(..), &mut self.wakers);
-        if let Some(Open { aim: Some(aim), .. }) = &self.open {
-            self.shared.cluster.seen(answer.term(), *aim);
+        if let Some(Open { target: Some(target), .. }) = &self.open {
+            self.shared.cluster.observe_term(received.term(), *target);
         }
-        if let Some(Problem { refusal, .. }) = &expiry {
-            self.count_again(expired.len());
-            self.shared.queue.again(self.shared.queue.rest(expired.into_iter(), refusal, false));
-        } else if refused.iter().all(Option::is_none) {
+        if let Some(Problem { failure, .. }) = &expiry {
+            self.count_retries(expired.len());
+            self.shared.queue.requeue(self.shared.queue.park(expired.into_iter(), failure, false));
+        } else if rejected.iter().all(Option::is_none) {
             self.failures = 0;
             return;
         }
-        for (problem, items) in refused.into_iter().flatten() {
-            self.wait_again(items, &problem.refusal, problem.unknown, problem.wait);
+        for (problem, items) in rejected.into_iter().flatten() {
+            self.schedule_retry(items, &problem.failure, problem.unknown, problem.wait);
         }
-        self.pause().await;
+        self.backoff().await;
     }
 
     /// Handles a definite rejection of the whole batch.
-    async fn refused(&mut self, Problem { refusal, wait, .. }: Problem) {
-        let is_retryable = refusal.is_retryable() && self.items.iter_mut().all(|item| note_rejection(item, &refusal));
+    async fn handle_rejection(&mut self, Problem { failure, wait, .. }: Problem) {
+        let is_retryable = failure.is_retryable() && self.items.iter_mut().all(|item| record_rejection(item, &failure));
         let count = self.items.len();
-        if refusal.may_be_caused_by_one_request() && count > 1 {
+        if failure.may_be_caused_by_one_request() && count > 1 {
             // Bisect the batch to isolate the request that caused the rejection.
             self.items.iter_mut().for_each(|item| item.batch_max = count.div_ceil(2));
-            self.count_again(count);
+            self.count_retries(count);
             let queue = &self.shared.queue;
-            return queue.again(queue.rest(self.items.drain(..), &refusal, false));
+            return queue.requeue(queue.park(self.items.drain(..), &failure, false));
         }
         if !(is_retryable && self.shared.retries) {
-            let refused = |item| (item, Err(Error::Rejected(refusal.clone())));
-            return self.shared.queue.finish(self.items.drain(..).map(refused), &mut self.wakers);
+            let handle_rejection = |item| (item, Err(Error::Rejected(failure.clone())));
+            return self.shared.queue.finish(self.items.drain(..).map(handle_rejection), &mut self.wakers);
         }
-        if refusal.warrants_failover()
-            && let Some(Open { aim: Some(aim), .. }) = &self.open
+        if failure.warrants_failover()
+            && let Some(Open { target: Some(target), .. }) = &self.open
         {
-            self.shared.cluster.lost(*aim);
+            self.shared.cluster.invalidate(*target);
         }
         let items = std::mem::take(&mut self.items);
-        self.wait_again(items, &refusal, false, wait);
-        self.pause().await;
+        self.schedule_retry(items, &failure, false, wait);
+        self.backoff().await;
     }
 
     /// Handles a missing response. If the batch was `sent`, it may have been applied.
-    fn unanswered(&mut self, kind: Kind, sent: bool, refusal: &Refusal, wait: Option<Duration>) {
+    fn handle_no_response(&mut self, kind: Kind, sent: bool, failure: &Refusal, wait: Option<Duration>) {
         let retries = self.shared.retries;
-        let (again, over): (Vec<_>, Vec<_>) =
+        let (retryable, failed): (Vec<_>, Vec<_>) =
             self.items.drain(..).partition(|item| retries && (!sent || item.repeatable));
         let error = if sent && kind == Kind::Command { Error::Unknown } else { Error::Rejected };
-        let over = over.into_iter().map(|item| (item, Err(error(refusal.clone()))));
-        self.shared.queue.finish(over, &mut self.wakers);
-        if !again.is_empty() {
-            self.wait_again(again, refusal, sent, wait);
+        let failed = failed.into_iter().map(|item| (item, Err(error(failure.clone()))));
+        self.shared.queue.finish(failed, &mut self.wakers);
+        if !retryable.is_empty() {
+            self.schedule_retry(retryable, failure, sent, wait);
         }
     }
 
     /// Schedules a retry after `wait` (`Retry-After`), or sooner if another node becomes the leader.
-    fn wait_again(&mut self, mut items: Vec<Item>, refusal: &Refusal, doubt: bool, wait: Option<Duration>) {
-        self.count_again(items.len());
-        let tries = items.iter().map(|item| item.tries).max().unwrap_or(0);
-        items.iter_mut().for_each(|item| item.tries += 1);
+    fn schedule_retry(&mut self, mut items: Vec<Item>, failure: &Refusal, maybe_applied: bool, wait: Option<Duration>) {
+        self.count_retries(items.len());
+        let attempts = items.iter().map(|item| item.attempts).max().unwrap_or(0);
+        items.iter_mut().for_each(|item| item.attempts += 1);
         let shared = self.shared.clone();
-        let rested = shared.queue.rest(items.into_iter(), refusal, doubt);
-        let mut wait = wait.unwrap_or_else(|| pause(tries));
-        let node = match self.duty {
-            Duty::Led { .. } => self.open.as_ref().map(|open| open.node),
-            Duty::Stale { .. } => {
+        let parked = shared.queue.park(items.into_iter(), failure, maybe_applied);
+        let mut wait = wait.unwrap_or_else(|| backoff(attempts));
+        let node = match self.role {
+            WorkerRole::Leader { .. } => self.open.as_ref().map(|open| open.node),
+            WorkerRole::Stale { .. } => {
                 // Any node may be next.
                 wait /= shared.cluster.len() as u32;
                 None
             }
         };
-        let warrants_failover = refusal.warrants_failover();
-        while self.resting.try_join_next().is_some() {}
-        self.resting.spawn(async move {
-            let moved = async {
+        let warrants_failover = failure.warrants_failover();
+        while self.retry_timers.try_join_next().is_some() {}
+        self.retry_timers.spawn(async move {
+            let failover = async {
                 match node {
-                    Some(node) => shared.cluster.leaves(node, warrants_failover, tries).await,
+                    Some(node) => shared.cluster.wait_for_failover(node, warrants_failover, attempts).await,
                     None => std::future::pending().await,
                 }
             };
             // Whichever comes first.
-            let _ = tokio::time::timeout(wait, moved).await;
-            shared.queue.again(rested);
+            let _ = tokio::time::timeout(wait, failover).await;
+            shared.queue.requeue(parked);
         });
     }
 
-    fn count_again(&self, items: usize) {
-        self.shared.figures.again.fetch_add(items as u64, Ordering::Relaxed);
+    fn count_retries(&self, items: usize) {
+        self.shared.counters.retries.fetch_add(items as u64, Ordering::Relaxed);
     }
 
-    async fn pause(&mut self) {
+    async fn backoff(&mut self) {
         self.flight = None;
         self.failures += 1;
-        tokio::time::sleep(pause(self.failures - 1)).await;
+        tokio::time::sleep(backoff(self.failures - 1)).await;
     }
 }

@@ -82,7 +82,7 @@ impl Module {
 
     /// Runs a worker until `count` reports have arrived, and returns them.
     async fn work(self, count: usize, task: impl AsyncFn(Task<Value>) -> Result<Value, String>) -> Vec<String> {
-        let _turn = TESTS.lock().await;
+        let _guard = TESTS.lock().await;
         self.work_with_others(count, task).await
     }
 
@@ -124,7 +124,7 @@ async fn a_handler_that_hangs_fails() {
 }
 
 #[tokio::test]
-async fn a_result_that_finds_the_store_full_is_no_failure() {
+async fn full_store_releases_task_instead_of_failing_it() {
     let claims = [&[("a", "1")][..], &[]].map(|tasks| claimed(tasks, r#","timeout_ms":1000"#));
     let module = Module { is_full: true, ..Module::with(claims) };
     assert_eq!(module.work(1, async |task| Ok(task.data)).await, ["a/release null"]);
@@ -151,7 +151,7 @@ async fn an_isolated_task_runs_alone_among_all_queues_of_the_process() {
         });
         Module::with(tasks.collect::<Vec<_>>())
     };
-    let (_turn, work) = (TESTS.lock().await, |step| queue(step).work_with_others(30, task));
+    let (_guard, work) = (TESTS.lock().await, |step| queue(step).work_with_others(30, task));
     let reports = tokio::join!(work(3), work(5), work(30));
     for report in [reports.0, reports.1, reports.2].concat() {
         assert!(report.ends_with("/done null"), "{report}");
@@ -161,7 +161,7 @@ async fn an_isolated_task_runs_alone_among_all_queues_of_the_process() {
 
 #[tokio::test]
 async fn a_task_that_waits_for_another_queue_completes_while_a_third_one_drains() {
-    let (_turn, stage) = (TESTS.lock().await, watch::Sender::new(0));
+    let (_guard, stage) = (TESTS.lock().await, watch::Sender::new(0));
     let reached = async |wanted| drop(stage.subscribe().wait_for(|stage| *stage >= wanted).await);
     let task = async |task: Task<Value>| {
         match &*task.id {

@@ -1,5 +1,5 @@
 //! `GET /kv?changes`: a change feed of writes and deletions, in order. The change log stores each change's revision and
-//! key, but not its value. It retains the last [`KEPT`] revisions, and a subscriber misses none of them. See
+//! key, but not its value. It retains the last [`RETAINED_REVISIONS`] revisions, and a subscriber misses none of them. See
 //! `docs/reference/kv.md`.
 
 use std::fmt::Write;
@@ -13,9 +13,9 @@ use crate::listing::limit;
 /// changes share a record, because each write to the store has a high fixed cost.
 const PREFIX: &[u8] = b"c";
 /// The key that holds the revision up to which changes have been discarded (8 bytes, big-endian).
-const GONE: &[u8] = b"g";
+const COMPACTED_KEY: &[u8] = b"g";
 /// The number of revisions to retain. Commands for the cluster's other modules also use up revisions.
-const KEPT: u64 = 100_000;
+const RETAINED_REVISIONS: u64 = 100_000;
 /// Old changes are discarded once per this many revisions, so that most batches don't pay for it.
 const CLEAR_EVERY: u64 = 256;
 /// A new record is started beyond this size, because a subscriber always reads a complete record.
@@ -39,7 +39,7 @@ fn at(revision: u64) -> [u8; 9] {
 }
 
 /// Records the changes of a batch: its commands that returned 201 or 204.
-pub fn note(done: &Done, store: &mut Store) {
+pub fn record_batch(done: &Done, store: &mut Store) {
     let mut record = Vec::new();
     let (mut first, mut last) = (None, None);
     for (ctx, request, _) in done.iter().filter(|(_, _, reply)| matches!(reply.status, 201 | 204)) {
@@ -64,7 +64,7 @@ pub fn note(done: &Done, store: &mut Store) {
     }
     // Large batches pass many of these.
     if (first - 1) / CLEAR_EVERY != last / CLEAR_EVERY {
-        clear(last.saturating_sub(KEPT), store);
+        clear(last.saturating_sub(RETAINED_REVISIONS), store);
     }
 }
 
@@ -72,14 +72,16 @@ pub fn note(done: &Done, store: &mut Store) {
 #[cold]
 pub fn clear(up_to: u64, store: &mut Store) {
     // After a restore, more than that is gone.
-    if up_to > gone(store) {
+    if up_to > compacted(store) {
         store.delete_range(&KeyRange { start: Some(at(0).into()), end: Some(at(up_to + 1).into()), descending: false });
-        store.set(GONE, &up_to.to_be_bytes());
+        store.set(COMPACTED_KEY, &up_to.to_be_bytes());
     }
 }
 
-fn gone(store: &StoreView) -> u64 {
-    store.get(GONE).map_or(0, |gone| u64::from_be_bytes(gone.as_slice().try_into().expect("only `clear` writes it")))
+fn compacted(store: &StoreView) -> u64 {
+    store
+        .get(COMPACTED_KEY)
+        .map_or(0, |compacted| u64::from_be_bytes(compacted.as_slice().try_into().expect("only `clear` writes it")))
 }
 
 /// Decodes the changes in one record.
@@ -99,27 +101,27 @@ pub fn list(request: &ArchivedRequest, store: &StoreView) -> Result<Reply, Reply
     let parameter = |name| request.parameter(name).transpose().map_err(Reply::bad_request);
     let limit = limit(parameter("limit")?)?;
     let prefix = parameter("prefix")?.unwrap_or_default();
-    let gone = gone(store);
+    let compacted = compacted(store);
     let after = match parameter("after")? {
-        None => gone,
+        None => compacted,
         Some(after) => str::from_utf8(&after)
             .ok()
             .and_then(|after| after.trim_matches('"').parse().ok())
             .ok_or_else(|| Reply::bad_request("after is a revision, as an ETag has it"))?,
     };
-    if after < gone {
+    if after < compacted {
         return Err(Reply::text(
             410,
-            format_args!("changes up to revision {gone} are gone; read the keys, then go on"),
+            format_args!("changes up to revision {compacted} are gone; read the keys, then go on"),
         ));
     }
-    let range = KeyRange { start: Some(at(after + 1).into()), end: Some(GONE.into()), descending: false };
+    let range = KeyRange { start: Some(at(after + 1).into()), end: Some(COMPACTED_KEY.into()), descending: false };
     let page = store.scan(&range, limit, PAGE_BYTES_MAX);
     let mut last = after;
     let mut json = String::from("{\"changes\":[");
     // The first record may start before the requested revision.
-    let behind = page.iter().flat_map(|record| changes(&record.value)).filter(|change| change.revision > after);
-    for Change { revision, is_deleted, key } in behind.take(limit as usize) {
+    let newer = page.iter().flat_map(|record| changes(&record.value)).filter(|change| change.revision > after);
+    for Change { revision, is_deleted, key } in newer.take(limit as usize) {
         last = revision;
         if !key.starts_with(&prefix) {
             continue;
@@ -131,14 +133,15 @@ pub fn list(request: &ArchivedRequest, store: &StoreView) -> Result<Reply, Reply
     }
     let next = next(request, last);
     // A subscriber is notified only of changes that match its query.
-    if json.ends_with('[') && is_followed(request) {
+    if json.ends_with('[') && is_subscription(request) {
         return Ok(Reply::status(204).with_header(FOLLOW, next));
     }
-    writeln!(json, "],\"after\":{last},\"kept\":{{\"after\":{gone},\"revisions\":{KEPT}}}}}").expect("strings grow");
+    writeln!(json, "],\"after\":{last},\"kept\":{{\"after\":{compacted},\"revisions\":{RETAINED_REVISIONS}}}}}")
+        .expect("strings grow");
     Ok(Reply::json(json).with_header(FOLLOW, next))
 }
 
-fn is_followed(request: &ArchivedRequest) -> bool {
+fn is_subscription(request: &ArchivedRequest) -> bool {
     let has =
         |name, part: &str| request.header(name).is_some_and(|value| String::from_utf8_lossy(value).contains(part));
     has("accept", "text/event-stream") || has("prefer", "wait")

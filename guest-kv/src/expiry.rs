@@ -35,15 +35,15 @@ pub fn schedule(ctx: &Context, request: &ArchivedRequest, store: &Store, expires
 }
 
 /// Returns whether this request was scheduled by [`schedule`].
-pub fn is_ours(request: &ArchivedRequest) -> bool {
+pub fn is_scheduled(request: &ArchivedRequest) -> bool {
     request.header(SCHEDULED).is_some()
 }
 
 /// Deletes an expired key and returns 204. A key that has since been overwritten is kept.
 pub fn expire(ctx: &Context, key: &[u8], store: &mut Store) -> Reply {
-    let is_gone = store.get(key).is_some_and(|stored| Value::of(&stored).at(ctx.time_ms).is_none());
-    if is_gone {
+    let is_expired = store.get(key).is_some_and(|stored| Value::of(&stored).at(ctx.time_ms).is_none());
+    if is_expired {
         store.delete(key);
     }
-    Reply::status(if is_gone { 204 } else { 200 })
+    Reply::status(if is_expired { 204 } else { 200 })
 }

@@ -50,11 +50,11 @@ impl Machine for KeyValue {
         if request.path() == "/kv" {
             return Reply::method_not_allowed("GET, HEAD");
         }
-        write(ctx, request, store).unwrap_or_else(|refusal| refusal)
+        write(ctx, request, store).unwrap_or_else(|rejection| rejection)
     }
 
     fn finish(done: &Done<'_>, store: &mut Store) {
-        changes::note(done, store);
+        changes::record_batch(done, store);
     }
 
     /// A restore changes keys without changes that a subscriber could get, so all have to read the keys again.
@@ -68,9 +68,9 @@ impl Machine for KeyValue {
                 Some(_) => changes::list(request, store),
                 None => listing::list(ctx.time_ms, request, store),
             };
-            return page.unwrap_or_else(|refusal| refusal);
+            return page.unwrap_or_else(|rejection| rejection);
         }
-        read(ctx.time_ms, request, store).unwrap_or_else(|refusal| refusal)
+        read(ctx.time_ms, request, store).unwrap_or_else(|rejection| rejection)
     }
 }
 
@@ -108,12 +108,12 @@ fn write(ctx: &Context, request: &ArchivedRequest, store: &mut Store) -> Result<
             key.extend_from_slice(request.body());
             let (key, value) = key.split_at(key_bytes);
             // The old value isn't fetched: its first number is all that is needed.
-            let replaced = store.replace(key, value).is_some_and(|first| is_there(first, ctx.time_ms));
+            let replaced = store.replace(key, value).is_some_and(|first| is_live(first, ctx.time_ms));
             Ok(Reply::status(if replaced { 204 } else { 201 }).with_header("etag", etag(revision)))
         }
         Method::Delete => {
             // RFC 9110 §13.2.1: preconditions are ignored if the request would fail without them.
-            if expiry::is_ours(request) {
+            if expiry::is_scheduled(request) {
                 return Ok(expiry::expire(ctx, &key, store));
             }
             let revision = current(&key, store).ok_or_else(Reply::not_found)?;
@@ -145,10 +145,10 @@ fn judge(conditions: &Conditions, revision: Option<u64>) -> Verdict {
 }
 
 fn check_write(conditions: &Conditions, revision: Option<u64>) -> Result<(), Reply> {
-    if judge(conditions, revision) == Verdict::Pass { Ok(()) } else { Err(failed()) }
+    if judge(conditions, revision) == Verdict::Pass { Ok(()) } else { Err(precondition_failed()) }
 }
 
-fn failed() -> Reply {
+fn precondition_failed() -> Reply {
     Reply::text(412, "the condition in If-Match or If-None-Match does not hold")
 }
 
@@ -169,7 +169,7 @@ fn read(now_ms: u64, request: &ArchivedRequest, store: &StoreView) -> Result<Rep
     let reply = match verdict {
         Verdict::Pass => Reply::ok(value.bytes),
         Verdict::Unchanged => Reply::status(304),
-        Verdict::Failed => return Err(failed()),
+        Verdict::Failed => return Err(precondition_failed()),
     };
     Ok(reply.with_header("etag", etag(value.revision)))
 }
@@ -209,12 +209,12 @@ impl<'a> Value<'a> {
 
     /// Returns `None` if the value has expired.
     fn at(self, now_ms: u64) -> Option<Self> {
-        is_there(self.first, now_ms).then_some(self)
+        is_live(self.first, now_ms).then_some(self)
     }
 }
 
 /// Returns whether a value that starts with this number is still live at the given time.
-fn is_there(first: u64, now_ms: u64) -> bool {
+fn is_live(first: u64, now_ms: u64) -> bool {
     first & EXPIRES == 0 || now_ms < first & !EXPIRES
 }
 

@@ -32,14 +32,14 @@ pub fn list(now_ms: u64, request: &ArchivedRequest, store: &StoreView) -> Result
     for entry in &page {
         let Some(value) = Value::of(&entry.value).at(now_ms) else { continue };
         let comma = if json.ends_with('[') { "" } else { "," };
-        let (key, revision, size) = (shown(&entry.key), value.revision, value.bytes.len());
+        let (key, revision, size) = (encode_key(&entry.key), value.revision, value.bytes.len());
         // The quotes belong to the entity tag.
         write!(json, "{comma}{{\"key\":\"{key}\",\"etag\":\"\\\"{revision}\\\"\",\"size\":{size}}}")
             .expect("strings grow");
     }
     json.push(']');
     if let Some(next) = next {
-        write!(json, ",\"next\":\"{}\"", shown(next)).expect("strings grow");
+        write!(json, ",\"next\":\"{}\"", encode_key(next)).expect("strings grow");
     }
     json.push_str("}\n");
     Ok(Reply::json(json))
@@ -53,6 +53,6 @@ pub fn limit(parameter: Option<Vec<u8>>) -> Result<u32, Reply> {
         .ok_or_else(|| Reply::bad_request(format_args!("limit must be a number from 1 to {LIMIT_MAX}")))
 }
 
-fn shown(stored_key: &[u8]) -> String {
+fn encode_key(stored_key: &[u8]) -> String {
     percent_encode(&stored_key[KEY_PREFIX.len()..])
 }

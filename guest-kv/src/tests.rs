@@ -70,7 +70,7 @@ fn keys_and_values_are_any_bytes() {
 }
 
 #[test]
-fn bad_keys_and_unknown_paths_are_refused() {
+fn bad_keys_and_unknown_paths_are_rejected() {
     let mut client = Client::new();
     for method in [Method::Get, Method::Put, Method::Delete] {
         assert_eq!(client.send(method, "/kv/").status, 400);
@@ -83,7 +83,7 @@ fn bad_keys_and_unknown_paths_are_refused() {
 }
 
 #[test]
-fn other_methods_are_told_which_to_use() {
+fn unsupported_methods_get_allow_header() {
     let mut client = Client::new();
     for method in [Method::Post, Method::Patch] {
         let reply = client.send(method, "/kv/a");
@@ -104,7 +104,7 @@ fn two_writes_of_one_batch_have_different_revisions() {
 }
 
 #[test]
-fn conditional_writes_protect_what_the_client_has_seen() {
+fn conditional_writes_check_etag() {
     let mut client = Client::new();
     assert_eq!(client.conditional(Method::Put, "if-match", "*"), 412);
     assert_eq!(client.conditional(Method::Put, "if-none-match", "*"), 201); // command 2
@@ -122,7 +122,7 @@ fn conditional_writes_protect_what_the_client_has_seen() {
 }
 
 #[test]
-fn conditional_reads_save_the_body() {
+fn conditional_read_omits_unchanged_body() {
     let mut client = Client::new();
     client.put("a", b"value");
     assert_eq!(client.conditional(Method::Get, "if-none-match", "\"2\""), 200);
@@ -149,7 +149,7 @@ fn the_listing_pages_in_key_order() {
 }
 
 #[test]
-fn a_page_of_large_values_is_cut_by_its_bytes() {
+fn page_is_limited_by_bytes() {
     let mut client = Client::new();
     let value = vec![7; 600 << 10];
     client.put("a", &value);
@@ -169,7 +169,7 @@ fn limits_and_encodings_of_the_listing_are_checked() {
 }
 
 #[test]
-fn changes_are_told_in_order_from_any_revision() {
+fn changes_are_listed_in_order_from_any_revision() {
     let mut client = Client::new();
     client.put("a%2F1", b"x");
     client.put("b", b"x");
@@ -187,20 +187,21 @@ fn changes_are_told_in_order_from_any_revision() {
     assert_eq!(header(&next, "raftlet-follow"), Some("prefix=b&changes&after=4"));
     assert!(next.body.starts_with(b"{\"changes\":[],"));
     // A stream goes on without a word.
-    let followed = Request::new(Method::Get, "/kv?prefix=b&changes&after=2").with_header("accept", "text/event-stream");
-    let quiet = client.0.send(followed);
+    let subscription =
+        Request::new(Method::Get, "/kv?prefix=b&changes&after=2").with_header("accept", "text/event-stream");
+    let quiet = client.0.send(subscription);
     assert_eq!((quiet.status, header(&quiet, "raftlet-follow")), (204, Some("prefix=b&changes&after=4")));
     assert_eq!(client.send(Method::Get, "/kv?changes&after=x").status, 400);
 }
 
 #[test]
-fn changes_of_one_batch_are_told_from_its_midst() {
+fn changes_can_be_listed_from_middle_of_batch() {
     let mut client = Client::new();
     let long = "k".repeat(1_000);
     let put = |at: usize| Request::new(Method::Put, &format!("/kv/{at}{long}")).with_body("x");
     // The last one changes nothing.
-    let refused = put(0).with_header("if-match", "\"9\"");
-    client.0.apply((1..=40).map(put).chain([refused]).collect());
+    let rejected = put(0).with_header("if-match", "\"9\"");
+    client.0.apply((1..=40).map(put).chain([rejected]).collect());
     for (after, limit) in [(0, 40), (7, 9), (15, 3), (38, 40), (40, 40)] {
         let page = client.list(&format!("?changes&after={after}&limit={limit}"));
         let last = (after + limit).min(40);

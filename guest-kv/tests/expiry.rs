@@ -12,7 +12,7 @@ fn send(host: &mut TestHost<KeyValue>, method: Method, target: &str) -> Reply {
 }
 
 #[test]
-fn a_key_with_a_time_to_live_is_gone_after_it() {
+fn key_expires_after_its_ttl() {
     let mut host = TestHost::<KeyValue>::default();
     assert_eq!(send(&mut host, Method::Put, "/kv/a?ttl=30s").status, 201);
     assert_eq!(send(&mut host, Method::Put, "/kv/b?ttl=1m").status, 201);

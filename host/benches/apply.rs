@@ -4,7 +4,7 @@
 //!
 //! `RAFTLET_BENCH_KEYS=10000000` for another size of the state, in keys (default: 10,000 and 1,000,000 in turn);
 //! `RAFTLET_BENCH_MS`: how long a case takes, per variant. For a profile: `RAFTLET_BENCH_CASE=1000x100` runs one size of
-//! batch and value alone, `RAFTLET_BENCH_ONLY=wasm` one variant (`wasm`, `native`, `whole`).
+//! batch and value alone, `RAFTLET_BENCH_ONLY=wasm` one variant (`wasm`, `native`, `full_apply`).
 
 mod common;
 
@@ -20,7 +20,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Commands in a batch, and bytes of a value.
 const BATCHES: [(u64, usize); 4] = [(1, 100), (50, 100), (1_000, 100), (1_000, 16)];
 /// Different batches that are applied in turn, so that no round runs in the caches of the last one.
-const DIFFERENT: u64 = 64;
+const DISTINCT_BATCHES: u64 = 64;
 const ROUNDS: u32 = 25;
 
 fn main() {
@@ -43,11 +43,11 @@ fn case(keys: u64, commands: u64, value_bytes: usize, round: Duration, only: Opt
     // Each with an engine of its own: memory that another case's instances have written would be dearer to set back.
     let engine = &Engine::new().expect("the engine starts");
     let module = common::module(engine);
-    let batches: Vec<_> = (0..DIFFERENT).map(|seed| common::batch(commands, keys, value_bytes, seed)).collect();
+    let batches: Vec<_> = (0..DISTINCT_BATCHES).map(|seed| common::batch(commands, keys, value_bytes, seed)).collect();
     let start = common::map(keys, value_bytes);
     let (mut left, mut right) = (start.clone(), start.clone());
     let mut replica = common::replica(engine, start);
-    let (mut wasm, mut native, mut whole, mut ratios) = (vec![], vec![], vec![], vec![]);
+    let (mut wasm, mut native, mut full_apply, mut ratios) = (vec![], vec![], vec![], vec![]);
     let mut turn = 0;
     let per_command = |name: &str, mut each: Box<dyn FnMut(usize) + '_>, turn: &mut usize| {
         if only.is_some_and(|only| only != name) {
@@ -65,11 +65,14 @@ fn case(keys: u64, commands: u64, value_bytes: usize, round: Duration, only: Opt
     for _ in 0..ROUNDS {
         let a = per_command(
             "wasm",
-            Box::new(|at| left = common::through_wasm(&module, left.clone(), &batches[at], 1).1),
+            Box::new(|at| left = common::apply_wasm(&module, left.clone(), &batches[at], 1).1),
             &mut turn,
         );
-        let b =
-            per_command("native", Box::new(|at| right = common::natively(right.clone(), &batches[at], 1).1), &mut turn);
+        let b = per_command(
+            "native",
+            Box::new(|at| right = common::apply_native(right.clone(), &batches[at], 1).1),
+            &mut turn,
+        );
         let apply = |at: usize| {
             let entry = common::entry(&replica, Kind::Batch, batches[at].clone());
             drop(replica.apply(&entry).expect("this machine is sound"));
@@ -77,13 +80,13 @@ fn case(keys: u64, commands: u64, value_bytes: usize, round: Duration, only: Opt
         let c = per_command("whole", Box::new(apply), &mut turn);
         wasm.push(a);
         native.push(b);
-        whole.push(c);
+        full_apply.push(c);
         ratios.push(a / b);
     }
-    for figures in [&mut wasm, &mut native, &mut whole, &mut ratios] {
-        figures.sort_by(f64::total_cmp);
+    for samples in [&mut wasm, &mut native, &mut full_apply, &mut ratios] {
+        samples.sort_by(f64::total_cmp);
     }
-    let at = |figures: &[f64], part: f64| figures[(figures.len() as f64 * part) as usize];
+    let at = |samples: &[f64], part: f64| samples[(samples.len() as f64 * part) as usize];
     println!(
         "{keys:10} {commands:6} {value_bytes:6} {:8.0} {:8.0}  {:.2} ({:.2}-{:.2}) {:8.0}",
         at(&wasm, 0.5),
@@ -91,6 +94,6 @@ fn case(keys: u64, commands: u64, value_bytes: usize, round: Duration, only: Opt
         at(&ratios, 0.5),
         at(&ratios, 0.25),
         at(&ratios, 0.75),
-        at(&whole, 0.5)
+        at(&full_apply, 0.5)
     );
 }

@@ -46,7 +46,7 @@ fn put(at: u64) -> Request {
 }
 
 fn apply(map: &Map, batch: &[u8]) -> Map {
-    let (replies, after, writes) = common::natively(map.clone(), batch, 1);
+    let (replies, after, writes) = common::apply_native(map.clone(), batch, 1);
     black_box(digest::link(&[0; 32], 1, &writes, &replies));
     after
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 pub use name::{Name, Position, is_file};
 pub use temp_file::TempFile;
 
-use name::Unrelated;
+use name::UnrelatedClusters;
 
 /// The first bytes of a snapshot file, in every format version.
 const MAGIC: &[u8] = b"raftletS";
@@ -22,8 +22,8 @@ const MAGIC: &[u8] = b"raftletS";
 /// Why a backup can't be stored, found or read.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{place}: {why}")]
-    Store { place: String, why: String },
+    #[error("{location}: {reason}")]
+    Store { location: String, reason: String },
     #[error("{}: {error}", .path.display())]
     Io { path: PathBuf, error: io::Error },
     #[error("can't write into {}: {error}", .directory.display())]
@@ -34,10 +34,10 @@ pub enum BackupError {
     Empty(String),
     #[error("{0} is missing or has the wrong size after saving, so no older backup was deleted")]
     Missing(String),
-    #[error("{place} contains backups of several independent clusters; select one with:{unrelated}")]
-    Unrelated { place: String, unrelated: Unrelated },
+    #[error("{location} contains backups of several independent clusters; select one with:{unrelated}")]
+    UnrelatedClusters { location: String, unrelated: UnrelatedClusters },
     #[error("{0} contains no backup of cluster {1:016x}; select another one with:{2}")]
-    NotOfCluster(String, u64, Unrelated),
+    NoBackupOfCluster(String, u64, UnrelatedClusters),
     #[error("{0} is encrypted; pass its private key with --identity FILE")]
     Encrypted(String),
     #[error(
@@ -52,8 +52,8 @@ pub enum BackupError {
 #[derive(Debug, Clone)]
 pub struct Source {
     /// A local or S3 file, or a directory, in which case its newest backup is used.
-    pub place: PathBuf,
-    /// If `place` is a directory, consider only this cluster's backups.
+    pub location: PathBuf,
+    /// If `location` is a directory, consider only this cluster's backups.
     pub cluster: Option<u64>,
     /// The age identity file, for an encrypted backup.
     pub identity: Option<PathBuf>,
@@ -62,13 +62,13 @@ pub struct Source {
 /// A local directory or S3 prefix with backups. Other files in it are never touched.
 pub struct BackupDir {
     /// The location as the user gave it.
-    place: PathBuf,
+    location: PathBuf,
     store: Option<s3::Prefix>,
 }
 
 /// Whether this is an `s3://` URL.
-pub fn is_remote(place: &Path) -> bool {
-    place.to_str().is_some_and(|place| place.starts_with(s3::SCHEME))
+pub fn is_remote(location: &Path) -> bool {
+    location.to_str().is_some_and(|location| location.starts_with(s3::SCHEME))
 }
 
 /// The directory for temporary files. Avoids `/tmp` if possible, which may be in memory.
@@ -84,61 +84,63 @@ pub fn write_error(directory: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 /// Where the automatically named backups of the module at this path are: in a directory of their own, so that `--keep` counts
 /// each module's separately, and a cluster is never restored from one by mistake.
-pub fn module_place(place: &Path, at: &str) -> Result<PathBuf, BackupError> {
-    raftlet_state::check_path(at).map_err(|why| BackupError::Store { place: place.display().to_string(), why })?;
-    Ok(place.join(format!("modules{}", at.trim_end_matches('/'))))
+pub fn module_location(location: &Path, at: &str) -> Result<PathBuf, BackupError> {
+    raftlet_state::check_path(at)
+        .map_err(|reason| BackupError::Store { location: location.display().to_string(), reason })?;
+    Ok(location.join(format!("modules{}", at.trim_end_matches('/'))))
 }
 
 impl BackupDir {
     /// The backups of the module at this path or, without one, of the cluster.
-    pub fn of(place: &Path, module: Option<&str>) -> Result<BackupDir, BackupError> {
-        BackupDir::at(&module.map_or_else(|| Ok(place.to_owned()), |at| module_place(place, at))?)
+    pub fn of(location: &Path, module: Option<&str>) -> Result<BackupDir, BackupError> {
+        BackupDir::at(&module.map_or_else(|| Ok(location.to_owned()), |at| module_location(location, at))?)
     }
 
-    pub fn at(place: &Path) -> Result<BackupDir, BackupError> {
-        let Some(url) = place.to_str().filter(|_| is_remote(place)) else {
-            return Ok(BackupDir { place: place.to_owned(), store: None });
+    pub fn at(location: &Path) -> Result<BackupDir, BackupError> {
+        let Some(url) = location.to_str().filter(|_| is_remote(location)) else {
+            return Ok(BackupDir { location: location.to_owned(), store: None });
         };
         let variable = |name: &str| std::env::var(name).ok();
-        let store = s3::Prefix::new(url, variable).map_err(|why| BackupError::Store { place: url.into(), why })?;
-        Ok(BackupDir { place: place.to_owned(), store: Some(store) })
+        let store =
+            s3::Prefix::new(url, variable).map_err(|reason| BackupError::Store { location: url.into(), reason })?;
+        Ok(BackupDir { location: location.to_owned(), store: Some(store) })
     }
 
     /// The full name of a backup, for messages.
     pub fn path(&self, name: impl ToString) -> PathBuf {
-        self.place.join(name.to_string())
+        self.location.join(name.to_string())
     }
 
     /// Creates a temporary file to pass to [`Self::put`].
     pub fn begin(&self) -> Result<TempFile, BackupError> {
         match self.store {
             Some(_) => TempFile::anonymous(&temp_dir()).map_err(write_error(&temp_dir())),
-            None => TempFile::named(&self.place, "backup".as_ref()).map_err(write_error(&self.place)),
+            None => TempFile::named(&self.location, "backup".as_ref()).map_err(write_error(&self.location)),
         }
     }
 
-    fn failed(&self, why: String) -> BackupError {
-        BackupError::Store { place: self.place.display().to_string(), why }
+    fn store_error(&self, reason: String) -> BackupError {
+        BackupError::Store { location: self.location.display().to_string(), reason }
     }
 
     /// Checks that the location is usable, before there is anything to store.
     pub async fn check(&self) -> Result<(), BackupError> {
         match &self.store {
-            Some(store) => store.check().await.map_err(|why| self.failed(why)),
-            None if self.place.is_dir() => Ok(()),
-            None => Err(self.failed("the directory doesn't exist; create it first".into())),
+            Some(store) => store.check().await.map_err(|reason| self.store_error(reason)),
+            None if self.location.is_dir() => Ok(()),
+            None => Err(self.store_error("the directory doesn't exist; create it first".into())),
         }
     }
 
     /// Stores a backup atomically and durably.
-    pub async fn put(&mut self, name: &Name, made: TempFile) -> Result<(), BackupError> {
-        let named = self.path(name);
+    pub async fn put(&mut self, name: &Name, temp_file: TempFile) -> Result<(), BackupError> {
+        let destination = self.path(name);
         if let Some(store) = &mut self.store {
-            let file = File::open(made.path()).map_err(write_error(&made.directory))?;
+            let file = File::open(temp_file.path()).map_err(write_error(&temp_file.directory))?;
             let put = store.put(&name.to_string(), &file).await;
-            return put.map_err(|why| self.failed(why));
+            return put.map_err(|reason| self.store_error(reason));
         }
-        made.finish(&named, true).map_err(|error| BackupError::Io { path: named, error })
+        temp_file.finish(&destination, true).map_err(|error| BackupError::Io { path: destination, error })
     }
 
     /// Aborts the upload of a [`Self::put`] that was cancelled.
@@ -151,13 +153,13 @@ impl BackupDir {
     /// Lists the automatically named backups with their sizes, by cluster and newest first.
     pub async fn list(&self) -> Result<Vec<(Name, u64)>, BackupError> {
         let names = match &self.store {
-            Some(store) => store.list().await.map_err(|why| self.failed(why))?,
-            None => files(&self.place).map_err(|error| BackupError::Io { path: self.place.clone(), error })?,
+            Some(store) => store.list().await.map_err(|reason| self.store_error(reason))?,
+            None => files(&self.location).map_err(|error| BackupError::Io { path: self.location.clone(), error })?,
         };
-        let own = names.into_iter().filter_map(|(name, bytes)| Some((name.parse().ok()?, bytes)));
-        let mut own: Vec<(Name, u64)> = own.collect();
-        own.sort_by(|(a, _), (b, _)| (a.cluster, b).cmp(&(b.cluster, a)));
-        Ok(own)
+        let backups = names.into_iter().filter_map(|(name, bytes)| Some((name.parse().ok()?, bytes)));
+        let mut backups: Vec<(Name, u64)> = backups.collect();
+        backups.sort_by(|(a, _), (b, _)| (a.cluster, b).cmp(&(b.cluster, a)));
+        Ok(backups)
     }
 
     /// Deletes all but the newest `count` backups of `new`'s cluster, after checking that `new` is stored with the
@@ -167,10 +169,10 @@ impl BackupDir {
         if !all.contains(&(new.clone(), bytes)) {
             return Err(BackupError::Missing(self.path(new).display().to_string()));
         }
-        let old = surplus(all.into_iter().map(|(name, _)| name), count, new);
+        let old = backups_to_delete(all.into_iter().map(|(name, _)| name), count, new);
         for name in &old {
             match &self.store {
-                Some(store) => store.delete(&name.to_string()).await.map_err(|why| self.failed(why))?,
+                Some(store) => store.delete(&name.to_string()).await.map_err(|reason| self.store_error(reason))?,
                 None => {
                     let path = self.path(name);
                     fs::remove_file(&path).map_err(|error| BackupError::Io { path, error })?;
@@ -183,7 +185,7 @@ impl BackupDir {
 
 /// Selects the backups to delete from `names`, which are sorted newest first. `new` is always kept, even if it doesn't
 /// sort first.
-fn surplus(names: impl Iterator<Item = Name>, count: usize, new: &Name) -> Vec<Name> {
+fn backups_to_delete(names: impl Iterator<Item = Name>, count: usize, new: &Name) -> Vec<Name> {
     names.filter(|name| name.cluster == new.cluster && name != new).skip(count.saturating_sub(1)).collect()
 }
 
@@ -200,65 +202,71 @@ fn files(directory: &Path) -> io::Result<Vec<(String, u64)>> {
 }
 
 /// A backup as a local, unencrypted file.
-pub struct Readable {
+pub struct LocalBackup {
     pub path: PathBuf,
     /// The backup's original name, for messages.
-    pub named: PathBuf,
+    pub original_path: PathBuf,
     /// Keeps the temporary file alive.
-    _made: Option<TempFile>,
+    _temp_file: Option<TempFile>,
 }
 
 /// Resolves `source`, and downloads and decrypts it if necessary, into a temporary file in the given directory.
-pub async fn readable(source: &Source, temp_dir: &Path) -> Result<Readable, BackupError> {
-    let Source { place, cluster, identity } = source;
-    let shown = place.display().to_string();
-    let (directory, name) = match shown.rsplit_once('/').filter(|_| is_remote(place) && is_file(place)) {
+pub async fn fetch_local(source: &Source, temp_dir: &Path) -> Result<LocalBackup, BackupError> {
+    let Source { location, cluster, identity } = source;
+    let location_text = location.display().to_string();
+    let (directory, name) = match location_text.rsplit_once('/').filter(|_| is_remote(location) && is_file(location)) {
         Some((directory, name)) => (Some(BackupDir::at(Path::new(directory))?), Some(name.to_owned())),
-        None if is_remote(place) || place.is_dir() => (Some(BackupDir::at(place)?), None),
+        None if is_remote(location) || location.is_dir() => (Some(BackupDir::at(location)?), None),
         None => (None, None),
     };
     let name = match (&directory, name) {
         (Some(directory), None) => {
             let names: Vec<Name> = directory.list().await?.into_iter().map(|(name, _)| name).collect();
             let newest = name::newest(names.iter().cloned(), *cluster);
-            let newest = newest.map_err(|unrelated| BackupError::Unrelated { place: shown.clone(), unrelated })?;
+            let newest = newest
+                .map_err(|unrelated| BackupError::UnrelatedClusters { location: location_text.clone(), unrelated })?;
             let none = || match cluster.filter(|_| !names.is_empty()) {
                 Some(id) => {
                     // The list is sorted by cluster, newest first.
                     let newest = names.chunk_by(|a, b| a.cluster == b.cluster).map(|names| names[0].clone());
-                    BackupError::NotOfCluster(shown.clone(), id, Unrelated(newest.collect()))
+                    BackupError::NoBackupOfCluster(location_text.clone(), id, UnrelatedClusters(newest.collect()))
                 }
-                None => BackupError::Empty(shown.clone()),
+                None => BackupError::Empty(location_text.clone()),
             };
             Some(newest.ok_or_else(none)?.to_string())
         }
         (_, name) => name,
     };
-    let named = match (&directory, &name) {
+    let original_path = match (&directory, &name) {
         (Some(directory), Some(name)) => directory.path(name),
-        _ => place.clone(),
+        _ => location.clone(),
     };
     let make =
         || fs::create_dir_all(temp_dir).and_then(|()| TempFile::anonymous(temp_dir)).map_err(write_error(temp_dir));
     let mut backup = match directory.zip(name) {
-        None | Some((BackupDir { store: None, .. }, _)) => Readable { path: named.clone(), named, _made: None },
+        None | Some((BackupDir { store: None, .. }, _)) => {
+            LocalBackup { path: original_path.clone(), original_path, _temp_file: None }
+        }
         Some((directory @ BackupDir { store: Some(_), .. }, name)) => {
-            let made = make()?;
+            let temp_file = make()?;
             let store = directory.store.as_ref().expect("it has one");
-            store.get(&name, made.file()).await.map_err(|why| directory.failed(format!("{name}: {why}")))?;
-            Readable { path: made.path(), named, _made: Some(made) }
+            store
+                .get(&name, temp_file.file())
+                .await
+                .map_err(|reason| directory.store_error(format!("{name}: {reason}")))?;
+            LocalBackup { path: temp_file.path(), original_path, _temp_file: Some(temp_file) }
         }
     };
     // The caller reports an unreadable file when it opens it.
     if encryption::is_encrypted(&backup.path).unwrap_or(false) {
-        let identity = identity.as_deref().ok_or_else(|| BackupError::Encrypted(shown.clone()))?;
-        let made = make()?;
-        let opened = encryption::decrypt(&backup.path, made.file(), identity);
-        opened.map_err(|why| BackupError::Store { place: shown, why })?;
-        backup = Readable { path: made.path(), _made: Some(made), ..backup };
+        let identity = identity.as_deref().ok_or_else(|| BackupError::Encrypted(location_text.clone()))?;
+        let temp_file = make()?;
+        let decrypted = encryption::decrypt(&backup.path, temp_file.file(), identity);
+        decrypted.map_err(|reason| BackupError::Store { location: location_text, reason })?;
+        backup = LocalBackup { path: temp_file.path(), _temp_file: Some(temp_file), ..backup };
     }
     if is_other_format(&backup.path).unwrap_or(false) {
-        return Err(BackupError::OtherFormat(backup.named));
+        return Err(BackupError::OtherFormat(backup.original_path));
     }
     Ok(backup)
 }
@@ -281,9 +289,9 @@ mod tests {
     }
 
     async fn put(directory: &mut BackupDir, name: &Name) {
-        let made = directory.begin().unwrap();
-        fs::write(made.path(), MAGIC).unwrap();
-        directory.put(name, made).await.unwrap();
+        let temp_file = directory.begin().unwrap();
+        fs::write(temp_file.path(), MAGIC).unwrap();
+        directory.put(name, temp_file).await.unwrap();
     }
 
     #[tokio::test]
@@ -314,12 +322,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_of_a_directory_is_read() {
+    async fn newest_backup_in_directory_is_selected() {
         let dir = tempfile::tempdir().unwrap();
         let mut directory = BackupDir::at(dir.path()).unwrap();
         let read = async |cluster| {
-            let source = Source { place: dir.path().to_owned(), cluster, identity: None };
-            readable(&source, Path::new("/nowhere")).await.map(|readable| readable.path)
+            let source = Source { location: dir.path().to_owned(), cluster, identity: None };
+            fetch_local(&source, Path::new("/nowhere")).await.map(|fetch_local| fetch_local.path)
         };
         assert!(matches!(read(None).await, Err(BackupError::Empty(_))));
         for backup in [name(20, 1), name(30, 1), name(10, 1)] {
@@ -327,10 +335,10 @@ mod tests {
         }
         assert_eq!(read(None).await.unwrap(), directory.path(name(30, 1)));
         put(&mut directory, &name(40, 2)).await;
-        let said = read(None).await.unwrap_err().to_string();
+        let error = read(None).await.unwrap_err().to_string();
         assert!(
-            said.contains("--cluster-id 0000000000000001") && said.contains("--cluster-id 0000000000000002"),
-            "{said}"
+            error.contains("--cluster-id 0000000000000001") && error.contains("--cluster-id 0000000000000002"),
+            "{error}"
         );
         assert_eq!(read(Some(1)).await.unwrap(), directory.path(name(30, 1)));
         let unknown = read(Some(3)).await.unwrap_err().to_string();

@@ -17,7 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> std::process::ExitCode {
     let mut arguments = std::env::args().skip(1);
     if arguments.next().as_deref() == Some(raftlet_guest::native::WORKER) {
-        return raftlet_guest::native::work(&arguments.collect::<Vec<_>>()).into();
+        return raftlet_guest::native::run_worker(&arguments.collect::<Vec<_>>()).into();
     }
     raftlet_disk::failpoint::setup();
     cli::main()

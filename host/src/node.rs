@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use raftlet_config::{HttpLimits, NodeConfig};
-use raftlet_group::{Group, Stored};
+use raftlet_group::{Group, Storage};
 use raftlet_guest::{Engine, Worker};
-use raftlet_http::{LAST_REQUEST, Server};
+use raftlet_http::{LAST_REQUEST_TIMEOUT, Server};
 use raftlet_metrics::Metrics;
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::Identity;
@@ -42,11 +42,11 @@ use tracing_appender::non_blocking::ErrorCounter;
 
 use callers::Callers;
 use cluster::Cluster;
-use operate::Operator;
+use operate::AdminService;
 use service::Service;
 
 pub use deployments::{limit_names, unknown_limit};
-pub use joining::{bootstraps, complete, restore};
+pub use joining::{bootstraps, resolve_membership, restore};
 pub use lines::{Lines, Logs, is_line_of};
 pub use listening::Listening;
 pub use probes::Health;
@@ -59,12 +59,12 @@ const EARLY_FILES: [&str; 6] = ["log", "log.old", "pid", "pid.new", LOST_AND_FOU
 /// Exists at the root of a new ext4 volume.
 pub const LOST_AND_FOUND: &str = "lost+found";
 /// The default code cache, in the data directory.
-const COMPILED: &str = "compiled";
+const CODE_CACHE_DIR: &str = "compiled";
 /// The listen backlog. When a node fails, all its clients may reconnect here at once, and those beyond the backlog wait
 /// a second or more. Matches the usual `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
 /// How long in-flight requests may take to finish at shutdown.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resources that belong to the process rather than to the Raft group.
 pub struct Process {
@@ -92,9 +92,9 @@ impl Node {
     /// still have to join its cluster or apply its log.
     pub async fn start(config: NodeConfig, logs: Logs, health: &Health) -> anyhow::Result<Node> {
         config.validate()?;
-        let program = std::env::current_exe().context("can't find the raftlet executable")?;
-        let code_dir = config.code_dir.clone().unwrap_or_else(|| config.dir.join(COMPILED));
-        let engine = Engine::with_worker(Worker { program, cache: Some(code_dir) })?;
+        let executable = std::env::current_exe().context("can't find the raftlet executable")?;
+        let code_dir = config.code_dir.clone().unwrap_or_else(|| config.dir.join(CODE_CACHE_DIR));
+        let engine = Engine::with_worker(Worker { executable, cache: Some(code_dir) })?;
         // Bind first: a port in use is the most common mistake, and it should fail before a directory is created or a
         // long recovery starts.
         let clients = bind(config.listen, "--listen")?;
@@ -105,7 +105,7 @@ impl Node {
         config.settings.limits = config.settings.limits.with_body_in_queue();
         // Clients will use the advertised host name, so allow it.
         if let Some(url) = &config.client_url {
-            config.settings.limits.allowed_hosts.add_of(url);
+            config.settings.limits.allowed_hosts.add_url_host(url);
         }
         let operators = match config.admin_listen {
             Some(address) => Some(bind(address, "--admin-listen")?),
@@ -116,7 +116,7 @@ impl Node {
         let identity = Identity::open(&config.dir, config.id, &EARLY_FILES)?;
 
         let metrics = Arc::new(Metrics::new());
-        let mut stored = Stored::open(&config, identity.cluster.is_some(), &metrics).await?;
+        let mut stored = Storage::open(&config, identity.cluster.is_some(), &metrics).await?;
         starting::make_startable(&config, identity, &mut stored, &clients, &peers).await?;
         let dropped = logs.dropped.clone();
         let process = Arc::new(Process { config, engine, metrics, started: Instant::now(), admin_address, dropped });
@@ -129,8 +129,8 @@ impl Node {
             process: process.clone(),
             group: group.clone(),
             unready_since: Mutex::default(),
-            under_way: Arc::default(),
-            lost: watch::Sender::default(),
+            deferred_writes: Arc::default(),
+            subscription_error: watch::Sender::default(),
             cluster: Cluster::default(),
         });
         let mut tasks = JoinSet::new();
@@ -148,7 +148,7 @@ impl Node {
             process.metrics.http.clone(),
         );
         health.set_started(&service);
-        let operator = Arc::new(Operator { group: group.clone(), service, logs, client_certificates });
+        let operator = Arc::new(AdminService { group: group.clone(), service, logs, client_certificates });
         let admin = match operators.zip(admin_address) {
             Some((listener, address)) => {
                 Some(Server::start_admin(listener, callers.authenticator(address)?, operator, allowed_hosts))
@@ -163,8 +163,8 @@ impl Node {
             [Some(address), admin_address].map(|address| address.is_some_and(|address| security.has_tls(address)));
         let certificate = security.tls_cert.as_ref().and_then(|file| std::path::absolute(file).ok());
         let boot_id = format!("{:016x}", group.batcher.boot());
-        let note = Listening { address, tls, boot_id, certificate, shown: Vec::new() };
-        tasks.spawn(note.keep(process.config.dir.clone()));
+        let listening_record = Listening { address, tls, boot_id, certificate, shown: Vec::new() };
+        tasks.spawn(listening_record.keep_updated(process.config.dir.clone()));
         tracing::info!("node {} serves clients on {address}", process.config.id);
         Ok(Node { server, admin, group, tasks, exit })
     }
@@ -179,13 +179,13 @@ impl Node {
         let Node { server, admin, group, tasks, exit: _exit } = self;
         drop((admin, tasks));
         group.consensus.transfer_leadership().await;
-        let mut server = pin!(server.shutdown(DRAIN));
+        let mut server = pin!(server.shutdown(DRAIN_TIMEOUT));
         // Let active connections send one more request, whose response closes them. The group's drain would reject
         // those requests, so it starts afterwards.
-        let is_over = timeout(LAST_REQUEST, server.as_mut()).await.is_ok();
+        let is_drained = timeout(LAST_REQUEST_TIMEOUT, server.as_mut()).await.is_ok();
         // The remaining requests may complete only through the drain.
-        let rest = async { if is_over { 0 } else { server.await } };
-        tokio::join!(rest, group.drain(DRAIN));
+        let rest = async { if is_drained { 0 } else { server.await } };
+        tokio::join!(rest, group.drain(DRAIN_TIMEOUT));
         group.stop().await;
     }
 }

@@ -15,7 +15,7 @@ use raftlet_entry::{
     BatchId, Entry, EntryHeader, Kind, LogId, Member, NodeId, Proposal, Role, TypeConfig, Upgrade, Vote,
 };
 use raftlet_group::LOG_DIR;
-use raftlet_log::{Found, LogOptions, SledLog, inspect};
+use raftlet_log::{LogItem, LogOptions, SledLog, inspect};
 use raftlet_machine::Batch;
 use raftlet_program::Feature;
 use raftlet_raft::clock::now_ms;
@@ -25,7 +25,7 @@ use raftlet_state::snapshot::{self, Snapshots};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log position and membership of a stopped node.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct Survivor {
     /// The number of commands that this node doesn't know to be committed. They may or may not have been acknowledged.
     pub in_doubt: u64,
     /// Whether the feature level lets modules be told about the recovery.
-    pub tells_modules: bool,
+    pub notifies_modules: bool,
     members: BTreeMap<NodeId, Member>,
     voters: BTreeSet<NodeId>,
     vote: Option<Vote>,
@@ -59,7 +59,7 @@ impl Survivor {
         let (mut time_ms, mut level) = (0, 0);
         let mut commands = Vec::new();
         let report = inspect(&dir.join(LOG_DIR), 0..u64::MAX, |found| {
-            let Found::Entry { entry, .. } = found else { return };
+            let LogItem::Entry { entry, .. } = found else { return };
             match entry.payload {
                 EntryPayload::Membership(membership) => logged = Some((entry.log_id, membership)),
                 EntryPayload::Normal(proposal) if proposal.header.kind == Kind::Batch => {
@@ -78,14 +78,14 @@ impl Survivor {
         }
         let bounds = report.bounds.context("the log has no metadata")?;
         let snapshots = Snapshots::open(dir)?;
-        let snapshot = snapshots.kept().into_iter().next();
+        let snapshot = snapshots.retained().into_iter().next();
         if let Some(file) = &snapshot {
             level = level.max(snapshot::header(&file.path)?.level);
         }
         let snapshot = snapshot.map(|file| file.meta);
-        let of_snapshot = snapshot.as_ref().and_then(|meta| meta.last_log_id);
+        let snapshot_last = snapshot.as_ref().and_then(|meta| meta.last_log_id);
         ensure!(
-            bounds.last >= of_snapshot,
+            bounds.last >= snapshot_last,
             "the log ends before the newest snapshot; start the node once to reconcile them, stop it, and try again"
         );
         let last = bounds.last.context("the log is empty, so there is nothing to recover")?;
@@ -101,7 +101,7 @@ impl Survivor {
             last,
             time_ms,
             in_doubt: commands.iter().filter(|(index, _)| *index > committed).map(|(_, count)| count).sum(),
-            tells_modules: Feature::Lifecycle.is_enabled_at(level),
+            notifies_modules: Feature::Lifecycle.is_enabled_at(level),
             members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
             voters: membership.voter_ids().collect(),
             vote: bounds.vote,
@@ -111,19 +111,19 @@ impl Survivor {
     /// The other voters, and whether each one's peer address accepts connections. An empty node there doesn't count.
     pub async fn others(&self) -> BTreeMap<NodeId, bool> {
         let others = self.voters.iter().filter(|id| **id != self.node);
-        let asked = others.map(async |id| {
+        let probes = others.map(async |id| {
             let address = self.members.get(id).map(|member| member.address.as_str()).unwrap_or_default();
             let accepts =
-                timeout(ANSWER_WITHIN, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok());
+                timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok());
             (*id, accepts && !seed::is_empty(address).await.unwrap_or(false))
         });
-        futures_util::future::join_all(asked).await.into_iter().collect()
+        futures_util::future::join_all(probes).await.into_iter().collect()
     }
 
     /// Whether this node and the reachable voters form a quorum.
     pub fn is_majority(&self, others: &BTreeMap<NodeId, bool>) -> bool {
-        let here = usize::from(self.voters.contains(&self.node));
-        others.values().filter(|answers| **answers).count() + here > self.voters.len() / 2
+        let own_vote = usize::from(self.voters.contains(&self.node));
+        others.values().filter(|is_reachable| **is_reachable).count() + own_vote > self.voters.len() / 2
     }
 
     /// Writes the new membership after the last entry, durably. When the node starts, it elects itself.
@@ -141,7 +141,8 @@ impl Survivor {
         let id = BatchId { node: self.node, boot: random(), sequence: 0 };
         let header = EntryHeader { kind: Kind::Recovery, id, time_ms: now_ms(), digest_index: 0, digest: [0; 16] };
         // First, so that no crash leaves the new membership without it.
-        let notice = self.tells_modules.then(|| EntryPayload::Normal(Proposal { header, bytes: Default::default() }));
+        let notice =
+            self.notifies_modules.then(|| EntryPayload::Normal(Proposal { header, bytes: Default::default() }));
         let payloads = notice.into_iter().chain([EntryPayload::Membership(membership)]);
         let entry = |(payload, index)| Entry { log_id: log_id(term, index), payload };
         let entries = Vec::from_iter(payloads.zip(self.last.index + 1..).map(entry));

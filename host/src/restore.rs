@@ -8,12 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::backup::{BackupError, Source, readable};
+use crate::backup::{BackupError, Source, fetch_local};
 use crate::node::LOST_AND_FOUND;
 use openraft::storage::RaftLogStorage;
-use raftlet_config::{Founding, check_peer_address};
+use raftlet_config::{BootstrapOptions, check_peer_address};
 use raftlet_entry::{LEVEL, Member, Vote};
-use raftlet_group::{LOG_DIR, Sealing};
+use raftlet_group::{LOG_DIR, SealingCompiler};
 use raftlet_guest::{Engine, Worker};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_program::{Compiler as _, Feature, Limits, Settings};
@@ -22,7 +22,7 @@ use raftlet_raft::clock::now_ms;
 use raftlet_raft::identity::{self, Identity, random};
 use raftlet_raft::secret::{self, Keys};
 use raftlet_state::snapshot::{self, Header, Notified, SnapshotError, Summary};
-use raftlet_state::{COMMANDS_SKIPPED, ROOT, command_number_after_restore, draw_secret};
+use raftlet_state::{COMMANDS_SKIPPED, ROOT, command_number_after_restore, generate_secret};
 
 /// The snapshot directory within a data directory.
 const SNAPSHOTS: &str = "snapshots";
@@ -32,7 +32,7 @@ const MARKER: &str = "restore.partial";
 const PLAN: &[u8] = b"restored from a snapshot; the module is in it\n";
 
 /// What happens to a module that isn't told about a restore.
-pub const COUNTERS_GO_BACK: &str = "Counters in its store have gone back: an etcd module reuses revisions, so watches can miss \
+pub const COUNTERS_ROLLED_BACK: &str = "Counters in its store have gone back: an etcd module reuses revisions, so watches can miss \
                                     writes and stale transactions can succeed";
 
 /// What to restore, and who the first node will be.
@@ -47,7 +47,7 @@ pub struct Restore {
     /// Replaces the module at `/`, and may migrate its data. `None` keeps the module in the snapshot.
     pub module: Option<PathBuf>,
     /// The configuration of the module at `/`.
-    pub founding: Founding,
+    pub bootstrap_options: BootstrapOptions,
     /// Resets the state's clock to this machine's time.
     pub reset_clock: bool,
     /// A cache for compiled modules.
@@ -83,10 +83,10 @@ pub enum RestoreError {
     Snapshot(#[from] SnapshotError),
     #[error("the snapshot {} has no module: it was taken before the cluster was bootstrapped", .0.display())]
     NoModule(PathBuf),
-    #[error("the module {} can't take over the snapshot's data: {why}", .path.display())]
-    Module { path: PathBuf, why: String },
+    #[error("the module {} can't take over the snapshot's data: {reason}", .path.display())]
+    Module { path: PathBuf, reason: String },
     #[error("can't apply --set or --public: {0}")]
-    Founding(String),
+    BootstrapOptions(String),
     #[error("{}: {error}", .path.display())]
     Io { path: PathBuf, error: io::Error },
     #[error("can't create the new log: {0}")]
@@ -103,24 +103,24 @@ impl Restore {
         check_peer_address(self.node, &self.address).map_err(|e| RestoreError::Address(e.to_string()))?;
         let existed = self.check_empty()?;
         // A failed restore must leave nothing behind.
-        let done = self.fetch_and_fill().await;
-        if done.is_err() {
+        let result = self.fetch_and_fill().await;
+        if result.is_err() {
             self.clean_up(existed);
         }
-        done
+        result
     }
 
     async fn fetch_and_fill(&self) -> Result<Restored, RestoreError> {
-        let backup = readable(&self.source, &self.dir.join(SNAPSHOTS)).await?;
+        let backup = fetch_local(&self.source, &self.dir.join(SNAPSHOTS)).await?;
         let summary = snapshot::verify(&backup.path)?;
         if summary.header.cluster == 0 {
-            return Err(RestoreError::NoModule(backup.named.clone()));
+            return Err(RestoreError::NoModule(backup.original_path.clone()));
         }
-        let settings = self.settings(&summary.header).map_err(RestoreError::Founding)?;
+        let settings = self.settings(&summary.header).map_err(RestoreError::BootstrapOptions)?;
         let cluster = restored_id(summary.header.cluster);
         let next_steps = next_steps(&summary.header);
         let (summary, warnings) = self.fill(&backup.path, cluster, &settings).await?;
-        Ok(Restored { backup: backup.named.clone(), summary, cluster, next_steps, warnings })
+        Ok(Restored { backup: backup.original_path.clone(), summary, cluster, next_steps, warnings })
     }
 
     /// Returns whether the directory exists. It must be empty, except for the files of an interrupted restore,
@@ -141,7 +141,7 @@ impl Restore {
         };
         let found: Vec<PathBuf> = found.into_iter().filter(|path| !path.ends_with(LOST_AND_FOUND)).collect();
         let partial = if found == [&*snapshots] { list(&snapshots).map_err(io)? } else { found };
-        if !partial.iter().all(|path| path.extension().is_some_and(|ending| ending == "partial")) {
+        if !partial.iter().all(|path| path.extension().is_some_and(|extension| extension == "partial")) {
             return Err(RestoreError::NotEmpty(self.dir.clone()));
         }
         partial.iter().try_for_each(fs::remove_file).map_err(io)?;
@@ -150,14 +150,14 @@ impl Restore {
 
     /// Validates `--set` and `--public` against the backup, and returns the settings of the module at `/`.
     fn settings(&self, header: &Header) -> Result<Settings, String> {
-        let Founding { settings, is_public } = &self.founding;
+        let BootstrapOptions { settings, is_public } = &self.bootstrap_options;
         if (!settings.is_empty() || is_public.is_some()) && header.mounts.iter().all(|m| m.activation.path != ROOT) {
             return Err("the backup has no module at /".into());
         }
         if is_public.is_some() && !Feature::HostNames.is_enabled_at(header.level) {
             return Err("the backup is from feature level 1, which has no public modules".into());
         }
-        raftlet_group::changed(Settings::new(), settings)
+        raftlet_group::merge_settings(Settings::new(), settings)
     }
 
     async fn fill(
@@ -176,45 +176,45 @@ impl Restore {
         File::create(&marker).and_then(|_| sync(&self.dir)).map_err(io(&marker))?;
         let identity = Identity::bootstrap_node(self.node, cluster);
         let member = Member { address: self.address.clone(), identity: identity.identity, ..Member::default() };
-        let keys = Keys::draw();
+        let keys = Keys::generate();
         let seal = |settings: &Settings| match settings.is_empty() {
             true => Ok(Vec::new()),
-            false => raftlet_group::seal(&keys, settings).map_err(|why| io(&self.dir)(io::Error::other(why))),
+            false => raftlet_group::seal(&keys, settings).map_err(|reason| io(&self.dir)(io::Error::other(reason))),
         };
         let names = Vec::from_iter(settings.keys().map(String::as_str));
-        let (secret, settings) = (seal(&draw_secret())?, seal(settings)?);
-        let unnamed = snapshots.join("restored.partial");
-        let mut summary = snapshot::rewrite(backup, &unnamed, |header| {
+        let (secret, settings) = (seal(&generate_secret())?, seal(settings)?);
+        let temporary = snapshots.join("restored.partial");
+        let mut summary = snapshot::rewrite(backup, &temporary, |header| {
             if self.reset_clock {
                 header.time_ms = now_ms();
             }
-            own(header, self.node, member, cluster);
+            rewrite_header(header, self.node, member, cluster);
             if !header.secret.is_empty() {
                 header.secret = secret;
             }
             if let Some(mount) = header.mounts.iter_mut().find(|mount| mount.activation.path == ROOT) {
                 mount.activation.settings = settings;
-                mount.reach.is_public = self.founding.is_public.unwrap_or(mount.reach.is_public);
+                mount.reach.is_public = self.bootstrap_options.is_public.unwrap_or(mount.reach.is_public);
             }
         })?;
-        let program = std::env::current_exe().map_err(io(&self.dir))?;
-        let engine = Engine::with_worker(Worker { program, cache: self.code_dir.clone() });
+        let executable = std::env::current_exe().map_err(io(&self.dir))?;
+        let engine = Engine::with_worker(Worker { executable, cache: self.code_dir.clone() });
         let engine = engine.map_err(|e| io(&self.dir)(io::Error::other(e.to_string())))?;
         // Running modules needs the key, to decrypt the cluster secret.
-        secret::keep(&self.dir, &keys).map_err(io(&self.dir))?;
-        let compiler = Arc::new(Sealing { compiler: Arc::new(engine), dir: self.dir.clone() });
+        secret::save(&self.dir, &keys).map_err(io(&self.dir))?;
+        let compiler = Arc::new(SealingCompiler { compiler: Arc::new(engine), dir: self.dir.clone() });
         if let Some(path) = &self.module {
             let module = raftlet_group::read_module(path).map_err(io(path))?.into_owned();
-            let refused = |why: String| RestoreError::Module { path: path.clone(), why };
-            compiler.check(&module, Limits::default().of_engine(compiler.identity(LEVEL))).map_err(refused)?;
-            summary = snapshot::upgrade(&unnamed, compiler.clone(), module.into())?.map_err(refused)?;
+            let rejected = |reason: String| RestoreError::Module { path: path.clone(), reason };
+            compiler.check(&module, Limits::default().of_engine(compiler.identity(LEVEL))).map_err(rejected)?;
+            summary = snapshot::upgrade(&temporary, compiler.clone(), module.into())?.map_err(rejected)?;
         }
         let Notified { summary: notified, unaware } =
-            snapshot::notify_restored(&unnamed, compiler, &names)?.map_err(RestoreError::Founding)?;
+            snapshot::notify_restored(&temporary, compiler, &names)?.map_err(RestoreError::BootstrapOptions)?;
         let summary = notified.unwrap_or(summary);
         let last = summary.header.last;
-        let named = snapshots.join(snapshot::file_name(last, summary.header.id));
-        fs::rename(&unnamed, &named).map_err(io(&named))?;
+        let final_path = snapshots.join(snapshot::file_name(last, summary.header.id));
+        fs::rename(&temporary, &final_path).map_err(io(&final_path))?;
         sync(&snapshots).map_err(io(&snapshots))?;
         self.log(last.leader_id.term).await.map_err(RestoreError::Log)?;
         Bootstrap::plan(&self.dir, PLAN).map_err(io(&self.dir))?;
@@ -275,7 +275,7 @@ fn warnings(unaware: Vec<(String, Option<String>)>) -> Vec<String> {
     let failed = failed.into_iter().map(|(path, error)| {
         format!("the module at {path} failed when it was told about the restore: {}", error.unwrap_or_default())
     });
-    old.into_iter().chain(failed).map(|cause| format!("{cause}. {COUNTERS_GO_BACK}. {remedy}")).collect()
+    old.into_iter().chain(failed).map(|cause| format!("{cause}. {COUNTERS_ROLLED_BACK}. {remedy}")).collect()
 }
 
 fn next_steps(backup: &Header) -> String {
@@ -306,13 +306,13 @@ pub fn family(cluster: u64) -> u32 {
 
 /// Generates a random ID for a cluster that is restored from this one.
 pub fn restored_id(cluster: u64) -> u64 {
-    let drawn = || u64::from(family(cluster)) << 32 | u64::from(random() as u32);
-    std::iter::repeat_with(drawn).find(|new| *new != cluster && *new != 0).expect("it goes on until there is one")
+    let generate = || u64::from(family(cluster)) << 32 | u64::from(random() as u32);
+    std::iter::repeat_with(generate).find(|new| *new != cluster && *new != 0).expect("it goes on until there is one")
 }
 
 /// Rewrites the header for the new cluster. The clock and the idempotency keys are kept. Command numbers jump far
 /// beyond any that the old cluster can have used since the snapshot, because clients may still hold its revisions.
-fn own(header: &mut Header, node: u64, member: Member, cluster: u64) {
+fn rewrite_header(header: &mut Header, node: u64, member: Member, cluster: u64) {
     let time_ms = header.time_ms.max(now_ms());
     let membership = openraft::Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, member)]));
     let membership = membership.expect("one voter that is a node");

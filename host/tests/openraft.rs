@@ -17,10 +17,10 @@ use openraft::{Raft, RaftNetworkFactory, RaftNetworkV2};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, LogId, Member, NodeId, SnapshotFile, TypeConfig, Vote, testing};
 use raftlet_log::{LogOptions, SledLog};
-use raftlet_program::{BatchReplies, Compiler, Limits, Program};
+use raftlet_program::{BatchReplies, CompiledModule, Compiler, Limits};
 use raftlet_raft::was_never_logged;
 use raftlet_state::snapshot::Snapshots;
-use raftlet_state::{Applied, ApplyControl, Backlog, Gate, StateMachine};
+use raftlet_state::{ApplyControl, ApplyObserver, Backlog, Gate, StateMachine};
 
 /// Peers that vote for anybody, follow, and take no entry.
 struct Voters;
@@ -67,28 +67,28 @@ impl RaftNetworkV2<TypeConfig> for Voters {
 }
 
 /// Nothing is applied that it would be told of.
-struct Nobody;
+struct Noop;
 
-impl Applied for Nobody {
+impl ApplyObserver for Noop {
     fn applied(&self, _: BatchId, _: LogId, _: BatchReplies) {}
-    fn changed(&self, _: raftlet_state::Deployed) {}
+    fn changed(&self, _: raftlet_state::ChangeResult) {}
     fn term_began(&self, _: u64, _: &[BatchId]) {}
     fn withheld(&self, _: BatchId) {}
     fn replaced(&self) {}
 }
 
-impl Backlog for Nobody {
+impl Backlog for Noop {
     fn read(&self, _: u64, _: u64) -> std::io::Result<Vec<Entry>> {
         Ok(Vec::new())
     }
 }
 
-impl Compiler for Nobody {
+impl Compiler for Noop {
     fn identity(&self, _: u32) -> &str {
         "none"
     }
 
-    fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn Program>, String> {
+    fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn CompiledModule>, String> {
         Err("no module is activated here".into())
     }
 }
@@ -101,28 +101,31 @@ async fn write(raft: &Raft<TypeConfig, StateMachine>) -> ClientWriteResult<TypeC
 }
 
 #[tokio::test]
-async fn openraft_forwards_only_what_it_never_logged() {
+async fn forward_to_leader_implies_entry_was_never_logged() {
     let dir = tempfile::tempdir().unwrap();
     let log = SledLog::open(dir.path(), LogOptions::default()).unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
-    let control =
-        ApplyControl { gate: Gate::open(dir.path(), &[], None).unwrap(), backlog: Box::new(Nobody), last_before: 0 };
-    let (machine, _outlook) =
-        StateMachine::start(Arc::new(Nobody), snapshots, Arc::new(Nobody), Arc::default(), control).unwrap();
+    let control = ApplyControl {
+        gate: Gate::open(dir.path(), &[], None).unwrap(),
+        backlog: Box::new(Noop),
+        last_index_at_start: 0,
+    };
+    let (machine, _view) =
+        StateMachine::start(Arc::new(Noop), snapshots, Arc::new(Noop), Arc::default(), control).unwrap();
     let config = Arc::new(openraft::Config::default().validate().unwrap());
     let raft = Raft::new(1, config, Voters, log.clone(), machine).await.unwrap();
     let member = |id: u64| (id, Member { address: format!("127.0.0.1:{id}"), identity: id, ..Member::default() });
     raft.initialize((1..=3).map(member).collect::<BTreeMap<_, _>>()).await.unwrap();
-    let soon = Some(Duration::from_secs(60));
+    let timeout = Some(Duration::from_secs(60));
     // A leader takes writes once a quorum has heard of it.
-    raft.wait(soon).metrics(|m| m.last_quorum_acked.is_some(), "a leader").await.unwrap();
+    raft.wait(timeout).metrics(|m| m.last_quorum_acked.is_some(), "a leader").await.unwrap();
 
     let before = raft.metrics().borrow_watched().last_log_index;
     let overwritten = tokio::spawn({
         let raft = raft.clone();
         async move { write(&raft).await }
     });
-    raft.wait(soon).log_index(before.map(|i| i + 1), "logged").await.unwrap();
+    raft.wait(timeout).log_index(before.map(|i| i + 1), "logged").await.unwrap();
     // Another leader overwrites everything after the first entry.
     let entries = testing::entries(99, 1..2, 10);
     let vote = Vote::new_committed(99, 2);

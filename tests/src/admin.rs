@@ -45,7 +45,7 @@ impl Cluster {
     /// Waits until every running node has applied what any of them has applied now. `token`: any valid one.
     #[track_caller]
     pub fn wait_applied(&self, token: &str) {
-        let applied = |id: u64| self.status_by(id, token)["applied_index"].as_u64().unwrap_or(0);
+        let applied = |id: u64| self.status_with_token(id, token)["applied_index"].as_u64().unwrap_or(0);
         let running = || self.ids().filter(|id| self.is_running(*id));
         let newest = running().map(applied).max().unwrap_or(0);
         wait::until("all nodes have applied it", wait::LONG, || {
@@ -56,7 +56,7 @@ impl Cluster {
     /// The address of a node's admin port, if it was started with `--admin-listen`.
     #[track_caller]
     pub fn admin_address(&self, id: u64, token: &str) -> SocketAddr {
-        self.status_by(id, token)["admin_address"]
+        self.status_with_token(id, token)["admin_address"]
             .as_str()
             .and_then(|address| address.parse().ok())
             .expect("an admin port")
@@ -64,7 +64,7 @@ impl Cluster {
 
     /// `/_/status` of a node that requires tokens.
     #[track_caller]
-    pub fn status_by(&self, id: u64, token: &str) -> Value {
+    pub fn status_with_token(&self, id: u64, token: &str) -> Value {
         let authorization = format!("Bearer {token}");
         wait::until("the node gives its status", wait::LONG, || {
             let response =

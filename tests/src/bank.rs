@@ -9,7 +9,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use serde_json::{Value, json};
 
-use crate::keyed::insist_json;
+use crate::keyed::retry_json;
 use crate::{Cluster, paths};
 
 const ACCOUNTS: u32 = 10;
@@ -25,7 +25,7 @@ pub struct Bank {
 }
 
 fn transaction(nodes: &[SocketAddr], node: usize, key: &str, statements: &Value) -> Value {
-    let response = insist_json(nodes, node, "POST", "/bank/db/request?transaction", key, statements);
+    let response = retry_json(nodes, node, "POST", "/bank/db/request?transaction", key, statements);
     assert_eq!(response.status, 200, "{response}");
     response.json()["results"].take()
 }
@@ -83,7 +83,7 @@ impl Bank {
             "pragma integrity_check",
         ]);
         for node in cluster.addresses() {
-            let results = insist_json(&[node], 0, "POST", "/bank/db/query", "audit", &checks).json();
+            let results = retry_json(&[node], 0, "POST", "/bank/db/query", "audit", &checks).json();
             let found = [0, 1, 2].map(|at| &results["results"][at]["values"][0][0]);
             assert_eq!(found, [&json!(committed.join(",")), &json!(ACCOUNTS), &json!("ok")], "on {node}");
         }

@@ -29,14 +29,14 @@ impl Busy {
             run(&[&deploy[..], &fuel].concat(), wait::LONG).status.success().then_some(())
         });
         let (stop, addresses) = (Arc::new(AtomicBool::new(false)), cluster.addresses());
-        let is_over = stop.clone();
+        let should_stop = stop.clone();
         let client = thread::spawn(move || {
-            for address in addresses.iter().cycle().take_while(|_| !is_over.load(Relaxed)) {
+            for address in addresses.iter().cycle().take_while(|_| !should_stop.load(Relaxed)) {
                 // It burns all the fuel that a command has.
-                let began = Instant::now();
+                let started = Instant::now();
                 drop(Client::new(*address).request("POST", "/busy/loop", &[], b""));
                 // It is busy half of the time, so that a restarted node can catch up with it.
-                sleep(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
+                sleep(started.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
             }
         });
         Busy { stop, client: Some(client) }

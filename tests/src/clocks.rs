@@ -39,7 +39,7 @@ mod tests {
     const DAY_MS: i64 = 86_400_000;
 
     /// Seconds since the epoch, as a process with this clock sees them.
-    fn seen(directory: &Path) -> i64 {
+    fn observed_time(directory: &Path) -> i64 {
         let date = Command::new("date").arg("+%s").envs(environment(directory, 1)).output().expect("date runs");
         String::from_utf8(date.stdout).expect("digits").trim().parse().expect("a number")
     }
@@ -50,7 +50,8 @@ mod tests {
         for days in [0, -400, 3] {
             set(directory.path(), 1, days * DAY_MS);
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
-            let difference = seen(directory.path()) - i64::try_from(now).expect("small") - days * DAY_MS / 1000;
+            let difference =
+                observed_time(directory.path()) - i64::try_from(now).expect("small") - days * DAY_MS / 1000;
             assert!((0..60).contains(&difference), "{days} days: {difference} s off");
         }
     }

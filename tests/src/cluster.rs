@@ -21,18 +21,18 @@ use crate::slots::{self, Slot};
 use crate::{clocks, paths, wait};
 
 /// Generous, because each node compiles its module, and a JavaScript engine takes minutes on a busy machine.
-pub const START_WITHIN: Duration = Duration::from_secs(600);
+pub const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for an election and its effects.
-pub const ELECT_WITHIN: Duration = wait::LONG;
+pub const ELECTION_TIMEOUT: Duration = wait::LONG;
 /// How long all nodes may take to apply what they have, on a slow machine, and with a module that takes long.
-const APPLIED_WITHIN: Duration = wait::LONG;
+const APPLY_TIMEOUT: Duration = wait::LONG;
 /// How long a graceful stop may take.
-pub const STOP_WITHIN: Duration = Duration::from_secs(300);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a node may take to detect or do something by itself, and to log it.
-const SAID_WITHIN: Duration = wait::LONG;
-const STATUS_WITHIN: Duration = Duration::from_secs(2);
+const LOG_TIMEOUT: Duration = wait::LONG;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments that prevent spurious elections and request timeouts on a busy machine. Real elections take longer too.
-pub const CALM: [&str; 3] = ["--election-min=10s", "--election-max=15s", "--request-timeout=5m"];
+pub const LONG_TIMEOUTS: [&str; 3] = ["--election-min=10s", "--election-max=15s", "--request-timeout=5m"];
 const TAIL_LINES: usize = 40;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     peers: Vec<(u64, SocketAddr)>,
     /// Stay reserved, so that no other test's node listens where this cluster's still dial.
-    old_ports: Vec<Reserved>,
+    retired_ports: Vec<Reserved>,
     network: Option<Network>,
     options: Options,
     directory: TempDir,
@@ -60,7 +60,7 @@ pub struct Options {
     /// Each node has its own wall clock (`clocks.rs`).
     pub clocks: bool,
     /// The nodes' initial binary, if it isn't the one under test.
-    pub program: Option<PathBuf>,
+    pub binary: Option<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -70,13 +70,13 @@ struct Node {
     peer: Reserved,
     process: Option<Process>,
     paused: bool,
-    program: PathBuf,
+    binary: PathBuf,
     /// Additional environment variables for its next start.
     environment: Vec<(String, String)>,
     /// A node bootstraps the cluster only at its first start.
     started_before: bool,
     /// The length of its stderr output before its last start.
-    said_before: usize,
+    log_len_at_start: usize,
 }
 
 /// The response of `/_/status`.
@@ -104,9 +104,9 @@ pub struct Module {
 }
 
 impl Options {
-    /// Options for a cluster that loses no node: see [`CALM`].
-    pub fn calm() -> Options {
-        Options { args: CALM.map(Into::into).into(), ..Options::default() }
+    /// Options for a cluster that loses no node: see [`LONG_TIMEOUTS`].
+    pub fn long_timeouts() -> Options {
+        Options { args: LONG_TIMEOUTS.map(Into::into).into(), ..Options::default() }
     }
 
     /// Options for nodes with an admin listener.
@@ -141,23 +141,23 @@ impl Cluster {
     /// Reserves ports and creates directories, without starting a process.
     pub fn prepare(nodes: u64, options: Options, slot: Option<Slot>) -> Cluster {
         let reserve = || Reserved::any().expect("a free port");
-        let program = options.program.clone().unwrap_or_else(paths::raftlet);
+        let binary = options.binary.clone().unwrap_or_else(paths::raftlet);
         let node = |id| Node {
             id,
             listen: reserve(),
             peer: reserve(),
             process: None,
             paused: false,
-            program: program.clone(),
+            binary: binary.clone(),
             environment: Vec::new(),
             started_before: false,
-            said_before: 0,
+            log_len_at_start: 0,
         };
         let nodes: Vec<Node> = (1..=nodes).map(node).collect();
         let peers: Vec<(u64, SocketAddr)> = nodes.iter().map(|n| (n.id, n.peer.address())).collect();
         let network = options.proxied.then(|| Network::between(&peers).expect("ports for the links"));
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
-        Cluster { peers, old_ports: Vec::new(), network, nodes, options, directory, _slot: slot }
+        Cluster { peers, retired_ports: Vec::new(), network, nodes, options, directory, _slot: slot }
     }
 
     pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
@@ -192,23 +192,23 @@ impl Cluster {
     }
 
     /// Returns the node's stderr output from all its runs. A background thread writes the log, so a line may appear
-    /// after its effect; use `wait_said` to wait for one.
+    /// after its effect; use `wait_for_log` to wait for one.
     pub fn log(&self, id: u64) -> String {
         let path = self.directory.path().join(format!("node-{id}.err"));
         String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
     }
 
     /// Whether the node has written anything to stderr since its last start.
-    pub fn has_spoken(&self, id: u64) -> bool {
-        self.log(id).len() > self.node(id).said_before
+    pub fn has_logged(&self, id: u64) -> bool {
+        self.log(id).len() > self.node(id).log_len_at_start
     }
 
     /// Waits until the node's log contains the text after this byte offset.
     #[track_caller]
-    pub fn wait_said(&self, id: u64, from: usize, words: &str) {
-        let said = || self.log(id).get(from..).is_some_and(|log| log.contains(words)).then_some(());
-        if wait::poll(SAID_WITHIN, said).is_none() {
-            panic!("node {id} doesn't say {words:?}:\n{}", tail(&self.log(id), TAIL_LINES));
+    pub fn wait_for_log(&self, id: u64, from: usize, text: &str) {
+        let is_logged = || self.log(id).get(from..).is_some_and(|log| log.contains(text)).then_some(());
+        if wait::poll(LOG_TIMEOUT, is_logged).is_none() {
+            panic!("node {id} doesn't say {text:?}:\n{}", tail(&self.log(id), TAIL_LINES));
         }
     }
 
@@ -244,7 +244,7 @@ impl Cluster {
     pub fn restart(&mut self, id: u64) {
         let bootstrap = id == 1 && !self.node(id).started_before;
         let args = self.arguments(id, bootstrap);
-        self.restart_as(id, &args);
+        self.restart_with_args(id, &args);
     }
 
     /// Starts a member without `--id` and `--peers`, so that it uses its stored membership. Does not wait.
@@ -254,38 +254,38 @@ impl Cluster {
             let at = args.iter().position(|arg| arg == flag).expect("every node has it");
             args.drain(at..at + 2);
         }
-        self.restart_as(id, &args);
+        self.restart_with_args(id, &args);
     }
 
     /// Gives a stopped node a new peer port, of which the other nodes' `--peers` know nothing.
     pub fn move_peer_port(&mut self, id: u64) {
         let old = std::mem::replace(&mut self.node_mut(id).peer, Reserved::any().expect("a free port"));
-        self.old_ports.push(old);
+        self.retired_ports.push(old);
     }
 
     /// Sets a variable in the environment of the node's next start, and of that one only.
-    pub fn set_variable(&mut self, id: u64, name: &str, value: &str) {
+    pub fn set_env(&mut self, id: u64, name: &str, value: &str) {
         self.node_mut(id).environment.push((name.to_owned(), value.to_owned()));
     }
 
     /// Sets the node's binary for its next and later starts.
-    pub fn set_program(&mut self, id: u64, program: &Path) {
-        self.node_mut(id).program = program.to_owned();
+    pub fn set_binary(&mut self, id: u64, binary: &Path) {
+        self.node_mut(id).binary = binary.to_owned();
     }
 
     /// Starts a node that does not run with these arguments.
-    pub fn restart_as(&mut self, id: u64, args: &[OsString]) {
+    pub fn restart_with_args(&mut self, id: u64, args: &[OsString]) {
         let directory = self.directory.path().to_owned();
-        let said = self.log(id).len();
+        let log_len = self.log(id).len();
         let clock = self.options.clocks.then(|| clocks::environment(&directory, id)).into_iter().flatten();
         let node = self.node_mut(id);
         assert!(node.process.is_none(), "node {id} runs already");
         let mut environment = std::mem::take(&mut node.environment);
         environment.extend(clock);
         let name = format!("node-{id}");
-        node.process = Some(Process::start_program(&node.program, &name, &directory, args, &environment, Signal::KILL));
+        node.process = Some(Process::start_binary(&node.binary, &name, &directory, args, &environment, Signal::KILL));
         node.started_before = true;
-        node.said_before = said;
+        node.log_len_at_start = log_len;
         node.paused = false;
     }
 
@@ -347,7 +347,7 @@ impl Cluster {
     /// Waits until the node exits.
     #[track_caller]
     pub fn wait_exit(&mut self, id: u64) -> ExitStatus {
-        let status = self.running(id).wait(STOP_WITHIN);
+        let status = self.running(id).wait(STOP_TIMEOUT);
         self.node_mut(id).process = None;
         status
     }
@@ -381,7 +381,7 @@ impl Cluster {
         if self.node(id).process.is_none() || self.node(id).paused {
             return None;
         }
-        let response = self.client(id).answer_within(STATUS_WITHIN).get("/_/status").ok()?;
+        let response = self.client(id).response_timeout(STATUS_TIMEOUT).get("/_/status").ok()?;
         if response.status != 200 {
             return None;
         }
@@ -398,19 +398,19 @@ impl Cluster {
 
     #[track_caller]
     pub fn wait_ready(&mut self, id: u64) {
-        wait::until(&format!("node {id} is ready"), START_WITHIN, || {
+        wait::until(&format!("node {id} is ready"), START_TIMEOUT, || {
             if let Some(status) = self.exited(id) {
                 panic!("node {id} ended ({status}) before it was ready:\n{}", tail(&self.log(id), TAIL_LINES));
             }
-            let answer = self.client(id).answer_within(STATUS_WITHIN).get("/_/ready").ok()?;
-            (answer.status == 200).then_some(())
+            let response = self.client(id).response_timeout(STATUS_TIMEOUT).get("/_/ready").ok()?;
+            (response.status == 200).then_some(())
         });
     }
 
     /// Waits until a quorum follows one leader in one term, and returns the leader's id.
     #[track_caller]
     pub fn leader(&self) -> u64 {
-        wait::until("a majority follows one leader", ELECT_WITHIN, || {
+        wait::until("a majority follows one leader", ELECTION_TIMEOUT, || {
             let statuses = self.statuses();
             let leader = statuses.iter().filter(|s| s.role == "leader").max_by_key(|s| s.term)?;
             let follows = |s: &&Status| s.term == leader.term && s.leader_id == Some(leader.node_id);
@@ -440,12 +440,12 @@ impl Cluster {
     pub fn wait_converged(&self) -> String {
         let running = self.nodes.iter().filter(|n| n.process.is_some() && !n.paused).count();
         let mut seen: HashMap<u64, (u64, String)> = HashMap::new();
-        let converged = wait::poll(APPLIED_WITHIN, || {
+        let converged = wait::poll(APPLY_TIMEOUT, || {
             let statuses = self.statuses();
             for s in &statuses {
-                let (Some(index), Some(shown)) = (s.applied_index, &s.state_digest) else { continue };
-                let (node, digest) = seen.entry(index).or_insert_with(|| (s.node_id, shown.clone()));
-                assert_eq!(digest, shown, "nodes {node} and {} differ at index {index}", s.node_id);
+                let (Some(index), Some(reported)) = (s.applied_index, &s.state_digest) else { continue };
+                let (node, digest) = seen.entry(index).or_insert_with(|| (s.node_id, reported.clone()));
+                assert_eq!(digest, reported, "nodes {node} and {} differ at index {index}", s.node_id);
             }
             let first = statuses.first()?;
             let same = |s: &Status| {

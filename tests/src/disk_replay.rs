@@ -42,13 +42,13 @@ pub struct Recording {
     pub records: Vec<Record>,
     ignore_data_syncs: bool,
     /// Names of directories.
-    written_at_once: Vec<String>,
+    dirsync: Vec<String>,
 }
 
 impl Recording {
     /// Before the first run. `root` must not be reached through a symbolic link.
     pub fn new(root: &Path) -> Recording {
-        Recording { root: root.to_owned(), records: Vec::new(), ignore_data_syncs: false, written_at_once: Vec::new() }
+        Recording { root: root.to_owned(), records: Vec::new(), ignore_data_syncs: false, dirsync: Vec::new() }
     }
 
     /// A directory in the root that was there, durably, before the first run.
@@ -56,7 +56,7 @@ impl Recording {
         let path = self.root.join(name);
         let operations = [
             Operation::Mkdir { path },
-            Operation::SyncStart { token: 0, what: record::Synced::Directory(self.root.clone()) },
+            Operation::SyncStart { token: 0, target: record::SyncTarget::Directory(self.root.clone()) },
             Operation::SyncEnd { token: 0, data_only: false },
         ];
         self.records.extend(operations.map(|operation| Record { time_ns: 0, operation }));
@@ -64,8 +64,8 @@ impl Recording {
     }
 
     /// Each change of the names in directories of this name is durable at once: they have the flag of `chattr +D`.
-    pub fn written_at_once(mut self, name: &str) -> Recording {
-        self.written_at_once.push(name.to_owned());
+    pub fn dirsync(mut self, name: &str) -> Recording {
+        self.dirsync.push(name.to_owned());
         self
     }
 
@@ -107,7 +107,7 @@ impl Recording {
 
     pub fn replay(&self) -> Replay<'_> {
         let mut disk = Disk::new(&self.root);
-        disk.written_at_once.clone_from(&self.written_at_once);
+        disk.dirsync.clone_from(&self.dirsync);
         Replay { recording: self, disk, position: 0 }
     }
 

@@ -15,7 +15,7 @@ use crate::Client;
 use crate::http::Response;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Entrance {
+pub enum Transport {
     Http1,
     Http2,
     /// `/_/batch` with lines of JSON.
@@ -47,13 +47,13 @@ impl Call {
     }
 
     #[must_use]
-    pub fn with(mut self, name: &str, value: impl ToString) -> Call {
+    pub fn with_header(mut self, name: &str, value: impl ToString) -> Call {
         self.headers.push((name.into(), value.to_string()));
         self
     }
 
     #[must_use]
-    pub fn by(self, token: Option<&str>) -> Call {
+    pub fn with_token(self, token: Option<&str>) -> Call {
         Call { token: token.map(|token| format!("Bearer {token}")), ..self }
     }
 
@@ -64,19 +64,25 @@ impl Call {
     }
 }
 
-impl Entrance {
-    pub const ALL: [Entrance; 6] =
-        [Entrance::Http1, Entrance::Http2, Entrance::Lines, Entrance::Archive, Entrance::WebSocket, Entrance::Grpc];
+impl Transport {
+    pub const ALL: [Transport; 6] = [
+        Transport::Http1,
+        Transport::Http2,
+        Transport::Lines,
+        Transport::Archive,
+        Transport::WebSocket,
+        Transport::Grpc,
+    ];
 
     /// Sends the call on a connection of its own. In a batch, the response is that of the call, unless the batch is rejected.
     #[track_caller]
     pub fn send(self, node: SocketAddr, call: &Call) -> Response {
         match self {
-            Entrance::Http1 => http1(node, call),
-            Entrance::Http2 => http2(node, &call.method, call, call.body.clone().into(), None),
-            Entrance::Lines | Entrance::Archive => batch(node, call, self == Entrance::Lines),
-            Entrance::WebSocket => websocket(node, call),
-            Entrance::Grpc => {
+            Transport::Http1 => http1(node, call),
+            Transport::Http2 => http2(node, &call.method, call, call.body.clone().into(), None),
+            Transport::Lines | Transport::Archive => batch(node, call, self == Transport::Lines),
+            Transport::WebSocket => websocket(node, call),
+            Transport::Grpc => {
                 let message = [&[0], &(call.body.len() as u32).to_be_bytes()[..], call.body.as_bytes()].concat();
                 http2(node, "POST", call, message, Some("application/grpc+json"))
             }
@@ -145,19 +151,19 @@ fn batch(node: SocketAddr, call: &Call, as_lines: bool) -> Response {
     };
     let token = call.token.as_deref().map(|token| ("authorization", token));
     let headers: Vec<_> = token.into_iter().chain([("content-type", content_type)]).collect();
-    let whole = Client::new(node).request("POST", "/_/batch", &headers, &body).expect("a response");
-    if whole.status != 200 {
-        return whole;
+    let batch_response = Client::new(node).request("POST", "/_/batch", &headers, &body).expect("a response");
+    if batch_response.status != 200 {
+        return batch_response;
     }
     if as_lines {
-        let line = whole.json();
+        let line = batch_response.json();
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
         let headers =
             line["headers"].as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value)));
         let status = line["status"].as_u64().expect("a status") as u16;
         return Response { status, headers: headers.collect(), body: text(&line["body"]).into() };
     }
-    let reply = Replies::from_bytes(&whole.body).expect("an archive").replies.remove(0);
+    let reply = Replies::from_bytes(&batch_response.body).expect("an archive").replies.remove(0);
     let headers =
         reply.headers.into_iter().map(|header| (header.name, String::from_utf8_lossy(&header.value).into_owned()));
     Response { status: reply.status, headers: headers.collect(), body: reply.body }
@@ -174,8 +180,8 @@ fn websocket(node: SocketAddr, call: &Call) -> Response {
     }
     let mut socket = match tungstenite::client(request, TcpStream::connect(node).expect("the node listens")) {
         Ok((socket, _)) => socket,
-        Err(HandshakeError::Failure(tungstenite::Error::Http(refusal))) => {
-            let (head, body) = refusal.into_parts();
+        Err(HandshakeError::Failure(tungstenite::Error::Http(rejection))) => {
+            let (head, body) = rejection.into_parts();
             return Response {
                 status: head.status.as_u16(),
                 headers: pairs(head.headers.iter()),

@@ -13,10 +13,10 @@ use crate::{needs, paths};
 pub const GOFLAGS: &str = "'-gcflags=all=-l -dwarf=false' -ldflags=-s -buildvcs=false";
 
 /// The directory with `compare`, `coredns`, `watches`, `etcdctl`, `etcdutl`, and `server`, which is etcd.
-pub fn programs() -> &'static Path {
+pub fn bin_dir() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
-        let go = needs::program(needs::GO, "go");
+        let go = needs::binary(needs::GO, "go");
         // Test binaries run at the same time. Without the lock, each would compile the same packages.
         let lock = File::create(paths::target().join("etcd.lock")).expect("the target directory is writable");
         lock.lock().expect("the file can be locked");

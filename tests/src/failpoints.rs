@@ -16,7 +16,7 @@ use crate::settings;
 pub struct Failpoint {
     /// `component.step`, as in the host's source.
     pub name: &'static str,
-    pub reach: Reach,
+    pub trigger: Trigger,
     /// The maximum number of passes before the failpoint fires; the seed chooses the actual number. 0 for rare steps.
     pub passes_max: u32,
     /// The effect of an I/O error there. None if the failpoint can't inject one.
@@ -25,7 +25,7 @@ pub struct Failpoint {
 
 /// How a node that was started with a failpoint gets there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum Trigger {
     /// By clients' writes, whatever its role.
     Writes,
     /// By clients' writes, as the leader.
@@ -43,7 +43,7 @@ pub enum Reach {
     /// As the leader of a node that is so far behind.
     Serves,
     /// By bootstrapping a cluster.
-    Founds,
+    Bootstraps,
     /// By joining a cluster that another node bootstraps.
     Joins,
     /// By being told to skip the entry that it holds.
@@ -51,9 +51,9 @@ pub enum Reach {
     /// By diverging as the leader.
     Diverges,
     /// As the leader, when another node diverges.
-    Judges,
+    Audits,
     /// By `raftlet node rejoin`.
-    Marks,
+    MarksRejoin,
     /// By `raftlet node compact`.
     Compacts,
     /// By starting after `raftlet node rejoin`.
@@ -64,32 +64,34 @@ pub enum Reach {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnError {
     /// The node logs the error and exits.
-    Ends,
+    Exit,
     /// The node logs the error and continues.
-    GoesOn,
+    Continue,
 }
 
 /// What is done at a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum How {
+pub enum FailAction {
     Crash,
     /// `eio` or `enospc`.
     Error(&'static str, OnError),
 }
 
-use OnError::{Ends, GoesOn};
-use Reach::{Compacts, Diverges, Fetches, Founds, Joins, Judges, Leads, Marks, Rejoins, Serves, Skips, Snapshots};
-use Reach::{Starts, Truncates, Votes, Writes};
+use OnError::{Continue, Exit};
+use Trigger::{
+    Audits, Bootstraps, Compacts, Diverges, Fetches, Joins, Leads, MarksRejoin, Rejoins, Serves, Skips, Snapshots,
+};
+use Trigger::{Starts, Truncates, Votes, Writes};
 
 /// All failpoints, by component. The comments say what has just happened or is about to.
 pub const ALL: &[Failpoint] = &[
     // Creating the log: before anything exists; before the marker; before its name is durable; afterwards.
     at("log.create-begun", Joins, 0, None),
-    at("log.create-before-sync", Founds, 0, None),
+    at("log.create-before-sync", Bootstraps, 0, None),
     at("log.create-before-rename", Joins, 0, None),
-    at("log.create-after-rename", Founds, 0, None),
+    at("log.create-after-rename", Bootstraps, 0, None),
     // A node has joined, but the bootstrap node hasn't logged that yet, or hasn't learned of it.
-    at("founding.joined", Founds, 1, None),
+    at("founding.joined", Bootstraps, 1, None),
     at("joining.joined", Joins, 0, None),
     // About to open sled. Sled has what only the journal had.
     at("log.open", Starts, 0, None),
@@ -97,20 +99,20 @@ pub const ALL: &[Failpoint] = &[
     // The log was rewritten. The old data has been moved aside, and the new data hasn't been renamed yet.
     at("log.rewritten", Compacts, 0, None),
     // During a commit: before the write; before the sync; before the watermark is updated; before the acknowledgement.
-    at("log.before-write", Writes, 200, Some(Ends)),
-    at("log.before-sync", Writes, 200, Some(Ends)),
-    at("log.before-watermark", Writes, 200, Some(Ends)),
+    at("log.before-write", Writes, 200, Some(Exit)),
+    at("log.before-sync", Writes, 200, Some(Exit)),
+    at("log.before-watermark", Writes, 200, Some(Exit)),
     at("log.after-sync", Writes, 200, None),
     // Sled is synced for many commits: it has them in memory; they are in the kernel.
-    at("log.before-flush", Snapshots, 1, Some(Ends)),
-    at("log.before-db-sync", Snapshots, 1, Some(Ends)),
+    at("log.before-flush", Snapshots, 1, Some(Exit)),
+    at("log.before-db-sync", Snapshots, 1, Some(Exit)),
     // About to take an operation into a commit; to delete what a truncation left after the end.
-    at("log.vote", Votes, 0, Some(Ends)),
-    at("log.truncate", Truncates, 0, Some(Ends)),
-    at("log.delete-beyond", Truncates, 0, Some(Ends)),
-    at("log.purge", Snapshots, 1, Some(Ends)),
+    at("log.vote", Votes, 0, Some(Exit)),
+    at("log.truncate", Truncates, 0, Some(Exit)),
+    at("log.delete-beyond", Truncates, 0, Some(Exit)),
+    at("log.purge", Snapshots, 1, Some(Exit)),
     // About to delete some of what is purged.
-    at("log.purge-values", Snapshots, 2, Some(Ends)),
+    at("log.purge-values", Snapshots, 2, Some(Exit)),
     // An entry and its execution.
     at("apply.before", Writes, 200, None),
     at("apply.after", Writes, 200, None),
@@ -118,110 +120,114 @@ pub const ALL: &[Failpoint] = &[
     at("checkpoint.before-propose", Leads, 1, None),
     at("checkpoint.before-digest", Writes, 2, None),
     // The crash marker of the entry that is being applied is read and rewritten.
-    at("note.before-count", Starts, 0, Some(Ends)),
-    at("note.after-count", Starts, 0, Some(Ends)),
+    at("note.before-count", Starts, 0, Some(Exit)),
+    at("note.after-count", Starts, 0, Some(Exit)),
     // Entries to be skipped are remembered.
-    at("skip.before-write", Skips, 0, Some(GoesOn)),
-    at("skip.after-write", Skips, 0, Some(GoesOn)),
+    at("skip.before-write", Skips, 0, Some(Continue)),
+    at("skip.after-write", Skips, 0, Some(Continue)),
     // A leader is about to announce a verdict; a diverged leader transfers leadership; a diverged node marks itself.
-    at("audit.before-verdict", Judges, 0, None),
+    at("audit.before-verdict", Audits, 0, None),
     at("audit.before-hand-over", Diverges, 0, None),
-    at("quarantine.before-marker", Diverges, 0, Some(GoesOn)),
-    at("quarantine.after-marker", Diverges, 0, Some(GoesOn)),
+    at("quarantine.before-marker", Diverges, 0, Some(Continue)),
+    at("quarantine.after-marker", Diverges, 0, Some(Continue)),
     // A snapshot is begun, written, synced, named, put in its place; what is older goes; the log is purged.
-    at("snapshot.begin", Snapshots, 1, Some(GoesOn)),
-    at("snapshot.block", Snapshots, 3, Some(GoesOn)),
-    at("snapshot.before-sync", Snapshots, 1, Some(GoesOn)),
+    at("snapshot.begin", Snapshots, 1, Some(Continue)),
+    at("snapshot.block", Snapshots, 3, Some(Continue)),
+    at("snapshot.before-sync", Snapshots, 1, Some(Continue)),
     at("snapshot.before-rename", Snapshots, 1, None),
     at("snapshot.after-rename", Snapshots, 1, None),
     at("snapshot.before-delete", Snapshots, 1, None),
     at("snapshot.before-purge", Snapshots, 1, None),
     // A snapshot from a peer: a chunk is requested, received; the file is complete, verified, durable, submitted,
     // installed.
-    at("transfer.serve", Serves, 0, Some(GoesOn)),
-    at("transfer.chunk", Fetches, 0, Some(GoesOn)),
+    at("transfer.serve", Serves, 0, Some(Continue)),
+    at("transfer.chunk", Fetches, 0, Some(Continue)),
     at("transfer.before-adopt", Fetches, 0, None),
-    at("snapshot.adopt", Fetches, 0, Some(GoesOn)),
-    at("snapshot.adopt-sync", Fetches, 0, Some(GoesOn)),
+    at("snapshot.adopt", Fetches, 0, Some(Continue)),
+    at("snapshot.adopt-sync", Fetches, 0, Some(Continue)),
     at("transfer.after-adopt", Fetches, 0, None),
     at("transfer.before-install", Fetches, 0, None),
-    at("snapshot.install", Fetches, 0, Some(Ends)),
+    at("snapshot.install", Fetches, 0, Some(Exit)),
     at("snapshot.before-swap", Fetches, 0, None),
     at("transfer.after-install", Fetches, 0, None),
     // A node is marked for resynchronization; it has resynchronized, and the mark is about to be removed.
-    at("rejoin.before-mark", Marks, 0, Some(Ends)),
+    at("rejoin.before-mark", MarksRejoin, 0, Some(Exit)),
     at("rejoin.before-unmark", Rejoins, 0, None),
 ];
 
-const fn at(name: &'static str, reach: Reach, passes_max: u32, on_error: Option<OnError>) -> Failpoint {
-    Failpoint { name, reach, passes_max, on_error }
+const fn at(name: &'static str, trigger: Trigger, passes_max: u32, on_error: Option<OnError>) -> Failpoint {
+    Failpoint { name, trigger, passes_max, on_error }
 }
 
 impl Failpoint {
     /// A crash and, if the failpoint supports them, I/O errors. `RAFTLET_FAILPOINT_ERRORS` sets how many, up to 2.
-    pub fn ways(&self, rng: &mut Rng) -> Vec<How> {
-        let mut errors: Vec<How> =
-            self.on_error.map(|e| ["eio", "enospc"].map(|name| How::Error(name, e))).into_iter().flatten().collect();
+    pub fn actions(&self, rng: &mut Rng) -> Vec<FailAction> {
+        let mut errors: Vec<FailAction> = self
+            .on_error
+            .map(|e| ["eio", "enospc"].map(|name| FailAction::Error(name, e)))
+            .into_iter()
+            .flatten()
+            .collect();
         rng.shuffle(&mut errors);
         let count = settings::number("RAFTLET_FAILPOINT_ERRORS", 1) as usize;
-        std::iter::once(How::Crash).chain(errors.into_iter().take(count)).collect()
+        std::iter::once(FailAction::Crash).chain(errors.into_iter().take(count)).collect()
     }
 
     /// The text for `FAILPOINTS`: the failpoint fires after so many passes.
-    pub fn setting(&self, how: How, passes: u32) -> String {
-        let action = match how {
-            How::Crash => "return".into(),
-            How::Error(error, _) => format!("return({error})"),
+    pub fn setting(&self, action: FailAction, passes: u32) -> String {
+        let action_text = match action {
+            FailAction::Crash => "return".into(),
+            FailAction::Error(error, _) => format!("return({error})"),
         };
-        if self.reach == Reach::Fetches && matches!(how, How::Error(_, OnError::GoesOn)) {
+        if self.trigger == Trigger::Fetches && matches!(action, FailAction::Error(_, OnError::Continue)) {
             // Once: as long as it can't store the state, it isn't ready.
-            return format!("{}=1*{action}", self.name);
+            return format!("{}=1*{action_text}", self.name);
         }
         match passes {
-            0 => format!("{}={action}", self.name),
-            passes => format!("{}={passes}*off->{action}", self.name),
+            0 => format!("{}={action_text}", self.name),
+            passes => format!("{}={passes}*off->{action_text}", self.name),
         }
     }
 }
 
-impl How {
+impl FailAction {
     /// The text that the node's log must contain.
-    pub fn trace(self) -> &'static str {
+    pub fn log_message(self) -> &'static str {
         match self {
-            How::Crash => "failpoint: the process dies here",
-            How::Error("eio", _) => "os error 5",
-            How::Error(_, _) => "os error 28",
+            FailAction::Crash => "failpoint: the process dies here",
+            FailAction::Error("eio", _) => "os error 5",
+            FailAction::Error(_, _) => "os error 28",
         }
     }
 
     /// The node must have been killed by a signal or have exited with an error, and must have logged the failpoint.
     #[track_caller]
-    pub fn check_end(self, status: ExitStatus, said: &str) {
+    pub fn assert_exit(self, status: ExitStatus, log: &str) {
         match self {
-            How::Crash => assert_eq!(status.signal(), Some(9), "{status}:\n{}", tail(said, 30)),
-            How::Error(..) => {
-                assert!(status.code().is_some_and(|c| c != 0), "{status}, not an error:\n{}", tail(said, 30))
+            FailAction::Crash => assert_eq!(status.signal(), Some(9), "{status}:\n{}", tail(log, 30)),
+            FailAction::Error(..) => {
+                assert!(status.code().is_some_and(|c| c != 0), "{status}, not an error:\n{}", tail(log, 30))
             }
         }
-        assert!(said.contains(self.trace()), "its log tells nothing of it:\n{}", tail(said, 30));
+        assert!(log.contains(self.log_message()), "its log tells nothing of it:\n{}", tail(log, 30));
     }
 }
 
 /// Whether this is the long run of `cargo xtask proof`, or a run of one failpoint.
-pub fn all_are_wanted() -> bool {
+pub fn is_exhaustive_run() -> bool {
     ["RAFTLET_FAILPOINT", "RAFTLET_FAILPOINT_ERRORS"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
 /// The failpoints of the list that are reached in these ways and that the source has: one that is only listed fails a test of
 /// its own. `RAFTLET_FAILPOINT` chooses one, whatever the source has.
-pub fn chosen(reaches: &[Reach]) -> Vec<&'static Failpoint> {
+pub fn selected(triggers: &[Trigger]) -> Vec<&'static Failpoint> {
     let only = std::env::var("RAFTLET_FAILPOINT").ok();
     let source = in_source();
     let wanted = |f: &&Failpoint| match &only {
         Some(name) => name == f.name,
         None => source.contains_key(f.name),
     };
-    ALL.iter().filter(|f| reaches.contains(&f.reach)).filter(wanted).collect()
+    ALL.iter().filter(|f| triggers.contains(&f.trigger)).filter(wanted).collect()
 }
 
 /// The value of `FAILPOINTS` with which a new cluster starts at feature level 3.
@@ -234,7 +240,7 @@ pub fn in_source() -> BTreeMap<String, bool> {
     collect(&source.join("host"), &mut files);
     assert!(!files.is_empty(), "the host's source is there");
     let texts = files.iter().map(|file| fs::read_to_string(file).expect("the source can be read"));
-    texts.flat_map(|text| named(&text)).collect()
+    texts.flat_map(|text| parse_failpoints(&text)).collect()
 }
 
 fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
@@ -249,7 +255,7 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// The names in a source text. Comments don't count.
-fn named(text: &str) -> Vec<(String, bool)> {
+fn parse_failpoints(text: &str) -> Vec<(String, bool)> {
     let code: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let code = code.join("\n");
     let name = |after: &str| {
@@ -275,7 +281,7 @@ mod tests {
                 if condition
             );
         "#;
-        let found = named(text);
+        let found = parse_failpoints(text);
         assert_eq!(found, [("a.one".into(), false), ("a.two".into(), true), ("a.three".into(), false)]);
     }
 

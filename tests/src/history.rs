@@ -41,11 +41,11 @@ pub enum Action {
     Put {
         key: String,
         value: u64,
-        when: When,
+        when: Precondition,
     },
     Delete {
         key: String,
-        when: When,
+        when: Precondition,
     },
     /// All keys with this prefix, in one read.
     List {
@@ -55,7 +55,7 @@ pub enum Action {
 
 /// A write's condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum When {
+pub enum Precondition {
     Always,
     /// `If-None-Match: *`
     Absent,

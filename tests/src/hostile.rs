@@ -137,8 +137,8 @@ pub fn module(directory: &Path, schema: u32) -> PathBuf {
     let done = memory.reply(Reply::status(200));
     let failed = memory.reply(Reply::status(500).with_body("text/plain", FORGERY));
     let metrics = memory.reply(Reply::status(200).with_header(METRICS, "true").with_body("text/plain", metrics()));
-    let [why, length] = memory.slice(FORGERY);
-    let not_migrated = memory.words(&[1, why, length]);
+    let [reason, length] = memory.slice(FORGERY);
+    let not_migrated = memory.words(&[1, reason, length]);
     let [name, method, path, none] = [FORGERY, "POST", "/later", ""].map(|text| memory.arguments(text));
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\{byte:02x}")).collect::<String>();
     let (data, function) = (hex(&memory.0), hex(FORGERY.as_bytes()));

@@ -10,16 +10,16 @@ use std::time::Duration;
 use serde_json::Value;
 use socket2::SockRef;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const HOOK_RETRIES: usize = 10;
 /// The response timeout. It exceeds all of the server's own timeouts, so that those fire first.
-const ANSWER_WITHIN: Duration = crate::wait::LONG;
+const RESPONSE_TIMEOUT: Duration = crate::wait::LONG;
 
 /// One connection to one node, opened when needed.
 #[derive(Debug)]
 pub struct Client {
     address: SocketAddr,
-    answer_within: Duration,
+    response_timeout: Duration,
     stream: Option<BufReader<TcpStream>>,
     connections: u32,
 }
@@ -50,7 +50,7 @@ pub enum Outcome {
 
 impl Client {
     pub fn new(address: SocketAddr) -> Client {
-        Client { address, answer_within: ANSWER_WITHIN, stream: None, connections: 0 }
+        Client { address, response_timeout: RESPONSE_TIMEOUT, stream: None, connections: 0 }
     }
 
     /// The node's address.
@@ -58,8 +58,8 @@ impl Client {
         self.address
     }
 
-    pub fn answer_within(mut self, limit: Duration) -> Client {
-        self.answer_within = limit;
+    pub fn response_timeout(mut self, timeout: Duration) -> Client {
+        self.response_timeout = timeout;
         self
     }
 
@@ -111,9 +111,9 @@ impl Client {
     }
 
     /// Reads the next response. Closes the connection when the server says so.
-    pub fn receive(&mut self, to_head: bool) -> Result<Response, Failure> {
+    pub fn receive(&mut self, is_head: bool) -> Result<Response, Failure> {
         let stream = self.connected().map_err(Failure::NotSent)?;
-        let result = read_response(stream, to_head);
+        let result = read_response(stream, is_head);
         let keep = matches!(&result, Ok(r) if !r.header("connection").is_some_and(|c| c.eq_ignore_ascii_case("close")));
         if !keep {
             self.stream = None;
@@ -132,13 +132,13 @@ impl Client {
         matches!(stream.fill_buf(), Ok(&[]))
     }
 
-    fn exchange(&mut self, bytes: &[u8], to_head: bool) -> Result<Response, Failure> {
+    fn exchange(&mut self, bytes: &[u8], is_head: bool) -> Result<Response, Failure> {
         // Check a pooled connection first: a request that is sent on a closed one has an unknown outcome.
-        self.stream.take_if(|stream| has_ended(stream));
+        self.stream.take_if(|stream| is_closed(stream));
         let stream = self.connected().map_err(Failure::NotSent)?;
         // A server may reject a large body without reading it, so its response takes precedence over the write error.
         let written = stream.get_mut().write_all(bytes);
-        let result = self.receive(to_head);
+        let result = self.receive(is_head);
         match (written, result) {
             (_, Ok(response)) => Ok(response),
             (Err(e), Err(_)) => Err(Failure::Broken(e)),
@@ -148,10 +148,10 @@ impl Client {
 
     fn connected(&mut self) -> io::Result<&mut BufReader<TcpStream>> {
         if self.stream.is_none() {
-            let stream = TcpStream::connect_timeout(&self.address, CONNECT_WITHIN)?;
+            let stream = TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT)?;
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(self.answer_within))?;
-            stream.set_write_timeout(Some(self.answer_within))?;
+            stream.set_read_timeout(Some(self.response_timeout))?;
+            stream.set_write_timeout(Some(self.response_timeout))?;
             self.stream = Some(BufReader::new(stream));
             self.connections += 1;
         }
@@ -178,7 +178,7 @@ impl Response {
     }
 
     /// Returns the outcome in the host's problem document, or `None` for any other response.
-    pub fn refusal(&self) -> Option<Outcome> {
+    pub fn problem_outcome(&self) -> Option<Outcome> {
         if !self.header("content-type")?.starts_with("application/problem+json") {
             return None;
         }
@@ -202,7 +202,7 @@ impl fmt::Display for Response {
 }
 
 /// Whether the server has closed it, and all was read.
-fn has_ended(stream: &BufReader<TcpStream>) -> bool {
+fn is_closed(stream: &BufReader<TcpStream>) -> bool {
     let mut byte = [MaybeUninit::uninit()];
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
     stream.buffer().is_empty() && matches!(SockRef::from(stream.get_ref()).recv_with_flags(&mut byte, flags), Ok(0))
@@ -220,7 +220,7 @@ pub fn encode(method: &str, target: &str, headers: &[(&str, &str)], body: &[u8])
     [head.as_bytes(), b"\r\n", body].concat()
 }
 
-fn read_response(stream: &mut impl BufRead, to_head: bool) -> io::Result<Response> {
+fn read_response(stream: &mut impl BufRead, is_head: bool) -> io::Result<Response> {
     loop {
         let (status, headers) = read_head(stream)?;
         let mut response = Response { status, headers, body: Vec::new() };
@@ -228,7 +228,7 @@ fn read_response(stream: &mut impl BufRead, to_head: bool) -> io::Result<Respons
         if (100..200).contains(&status) {
             continue;
         }
-        if to_head || matches!(status, 204 | 304) {
+        if is_head || matches!(status, 204 | 304) {
             return Ok(response);
         }
         if response.header("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked")) {
@@ -320,7 +320,7 @@ mod tests {
     fn the_outcome_is_read_from_problem_documents() {
         let problem = |body: &str| {
             let head = "HTTP/1.1 503 X\r\nContent-Type: application/problem+json\r\nContent-Length: ";
-            response(&format!("{head}{}\r\n\r\n{body}", body.len())).unwrap().refusal()
+            response(&format!("{head}{}\r\n\r\n{body}", body.len())).unwrap().problem_outcome()
         };
         assert_eq!(problem(r#"{"outcome":"rejected"}"#), Some(Outcome::Rejected));
         assert_eq!(problem(r#"{"outcome":"unknown"}"#), Some(Outcome::Unknown));

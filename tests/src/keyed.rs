@@ -11,15 +11,15 @@ use crate::http::{Client, Failure, Response};
 pub const KEY: &str = "idempotency-key";
 pub const REPLAYED: &str = "idempotent-replayed";
 /// The timeout for a command, including retries during an election.
-pub const INSIST: Duration = crate::wait::LONG;
+pub const RETRY_TIMEOUT: Duration = crate::wait::LONG;
 
 /// Status, headers and body.
-pub type Essence = (u16, Vec<(String, String)>, Vec<u8>);
+pub type ReplayedParts = (u16, Vec<(String, String)>, Vec<u8>);
 
 /// The parts of a response that a retry must reproduce. The rest describes the log entry or the time.
-pub fn essence(response: &Response) -> Essence {
-    let of_the_moment = ["connection", "date", "raftlet-index", "raftlet-term", REPLAYED, "retry-after"];
-    let headers = response.headers.iter().filter(|(name, _)| !of_the_moment.contains(&name.as_str()));
+pub fn replayed_parts(response: &Response) -> ReplayedParts {
+    let volatile_headers = ["connection", "date", "raftlet-index", "raftlet-term", REPLAYED, "retry-after"];
+    let headers = response.headers.iter().filter(|(name, _)| !volatile_headers.contains(&name.as_str()));
     let is_problem = response.header("content-type") == Some("application/problem+json");
     let mut headers: Vec<(String, String)> = headers.cloned().collect();
     if !is_problem {
@@ -34,27 +34,27 @@ pub fn essence(response: &Response) -> Essence {
 
 /// Sends the same request to each node in turn until the outcome is known.
 #[track_caller]
-pub fn insist(nodes: &[SocketAddr], first: usize, method: &str, target: &str, key: &str, body: &[u8]) -> Response {
-    insist_with(nodes, first, method, target, &[(KEY, key)], body)
-}
-
-/// Sends the same JSON to each node in turn until the outcome is known.
-#[track_caller]
-pub fn insist_json(
+pub fn retry_request(
     nodes: &[SocketAddr],
     first: usize,
     method: &str,
     target: &str,
     key: &str,
-    body: &Value,
+    body: &[u8],
 ) -> Response {
+    retry_with_headers(nodes, first, method, target, &[(KEY, key)], body)
+}
+
+/// Sends the same JSON to each node in turn until the outcome is known.
+#[track_caller]
+pub fn retry_json(nodes: &[SocketAddr], first: usize, method: &str, target: &str, key: &str, body: &Value) -> Response {
     let headers = [(KEY, key), ("content-type", "application/json")];
-    insist_with(nodes, first, method, target, &headers, body.to_string().as_bytes())
+    retry_with_headers(nodes, first, method, target, &headers, body.to_string().as_bytes())
 }
 
 /// The same with these headers, of which one has the key.
 #[track_caller]
-pub fn insist_with(
+pub fn retry_with_headers(
     nodes: &[SocketAddr],
     first: usize,
     method: &str,
@@ -62,12 +62,12 @@ pub fn insist_with(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Response {
-    let deadline = Instant::now() + INSIST;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     for node in (0..nodes.len()).cycle().skip(first % nodes.len()) {
-        let mut client = Client::new(nodes[node]).answer_within(Duration::from_secs(12));
+        let mut client = Client::new(nodes[node]).response_timeout(Duration::from_secs(12));
         let last = match client.request(method, target, headers, body) {
             Ok(response) if !matches!(response.status, 503 | 504) => return response,
-            Ok(refused) => refused.to_string(),
+            Ok(rejected) => rejected.to_string(),
             Err(Failure::NotSent(e) | Failure::Broken(e)) => e.to_string(),
         };
         assert!(Instant::now() < deadline, "{method} {target} was never answered; at last: {last}");

@@ -36,10 +36,10 @@ impl Lan {
 
     pub fn machine(&self, number: u8) -> Machine {
         let address = Ipv4Addr::new(10, 77, 0, number);
-        let there = |network: &File| format!("/proc/{}/fd/{}", std::process::id(), network.as_raw_fd());
+        let namespace_path = |network: &File| format!("/proc/{}/fd/{}", std::process::id(), network.as_raw_fd());
         let network = new_network().expect("the first one could be made");
         ip("link set lo up");
-        ip(&format!("link add eth0 type veth peer name port{number} netns {}", there(&self.switch)));
+        ip(&format!("link add eth0 type veth peer name port{number} netns {}", namespace_path(&self.switch)));
         ip(&format!("address add {address}/24 dev eth0"));
         ip("link set eth0 up");
         enter(&self.switch).expect("it was there a moment ago");

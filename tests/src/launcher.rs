@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use crate::cluster::{START_WITHIN, STOP_WITHIN};
+use crate::cluster::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::http::Client;
 use crate::ports::{self, Reserved};
 use crate::process::{self, Process, Signal, assert_no_panic, tail};
@@ -22,16 +22,16 @@ pub struct Launcher {
     nodes: u16,
     port: u16,
     directory: tempfile::TempDir,
-    _held: Vec<Reserved>,
+    _reserved_ports: Vec<Reserved>,
     _slot: Slot,
 }
 
 impl Launcher {
     pub fn new(nodes: u16) -> Launcher {
         let slot = slots::take();
-        let (port, held) = ports::for_launcher(nodes);
+        let (port, reserved) = ports::for_launcher(nodes);
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
-        Launcher { process: None, nodes, port, directory, _held: held, _slot: slot }
+        Launcher { process: None, nodes, port, directory, _reserved_ports: reserved, _slot: slot }
     }
 
     /// The number of nodes at the next start, limited by the reserved ports.
@@ -65,26 +65,26 @@ impl Launcher {
         args.extend([self.nodes.to_string().into(), "--port".into(), self.port.to_string().into()]);
         args.extend(["--dir".into(), self.dir().into()]);
         args.extend(more.iter().map(Into::into));
-        let said = self.stdout().len();
+        let stdout_len = self.stdout().len();
         // SIGTERM, so that the nodes go with it.
         self.process = Some(Process::start("launcher", self.directory.path(), &args, Signal::TERM));
         for id in self.ids() {
             self.wait_ready(id);
         }
         // From here on a lost node is an event; before, it is a failed start.
-        wait::until("the launcher shows what to try", START_WITHIN, || {
-            self.stdout().get(said..).is_some_and(|text| text.contains("curl ")).then_some(())
+        wait::until("the launcher shows what to try", START_TIMEOUT, || {
+            self.stdout().get(stdout_len..).is_some_and(|text| text.contains("curl ")).then_some(())
         });
     }
 
     #[track_caller]
     pub fn wait_ready(&mut self, id: u64) {
-        wait::until(&format!("node {id} is ready"), START_WITHIN, || {
+        wait::until(&format!("node {id} is ready"), START_TIMEOUT, || {
             if let Some(status) = self.process.as_mut().and_then(Process::exited) {
                 panic!("the launcher ended ({status}):\n{}", tail(&self.output(), 40));
             }
-            let answer = self.client(id).answer_within(Duration::from_secs(2)).get("/_/ready").ok()?;
-            (answer.status == 200).then_some(())
+            let response = self.client(id).response_timeout(Duration::from_secs(2)).get("/_/ready").ok()?;
+            (response.status == 200).then_some(())
         });
     }
 
@@ -115,12 +115,12 @@ impl Launcher {
 
     /// Triggers the launcher's exit, waits for it, and checks that its nodes have exited too.
     #[track_caller]
-    pub fn end_by(&mut self, act: impl FnOnce(&mut Process)) -> ExitStatus {
+    pub fn stop_with(&mut self, act: impl FnOnce(&mut Process)) -> ExitStatus {
         // Before, because a launcher removes the files.
         let pids: Vec<u32> = self.ids().filter_map(|id| self.pid(id)).collect();
         let process = self.process.as_mut().expect("the launcher runs");
         act(process);
-        let status = process.wait(STOP_WITHIN);
+        let status = process.wait(STOP_TIMEOUT);
         for pid in pids {
             assert!(!is_node_of(pid, &self.dir()), "process {pid} outlived its launcher");
         }

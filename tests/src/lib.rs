@@ -51,5 +51,5 @@ pub mod workload;
 pub use cluster::{Cluster, Status};
 pub use http::{Client, Response};
 pub use launcher::Launcher;
-pub use load::{Fate, Ledger, Load};
+pub use load::{Ledger, Load, WriteOutcome};
 pub use process::Process;

@@ -20,27 +20,27 @@ const PACE: Duration = Duration::from_millis(20);
 const SLOW_PACE: Duration = Duration::from_millis(50);
 const READERS_PER_NODE: usize = 8;
 /// The response timeout, after which a writer tries another node.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The outcome of a write, as the client knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteOutcome {
     Acknowledged,
     Rejected,
     Unknown,
 }
 
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct WriteRecord {
     pub path: String,
     pub value: Vec<u8>,
-    pub fate: Fate,
+    pub outcome: WriteOutcome,
 }
 
 /// All writes of a load.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    pub writes: Vec<Written>,
+    pub writes: Vec<WriteRecord>,
 }
 
 /// Writers that run until they are stopped. Dropping stops them too.
@@ -48,20 +48,20 @@ pub struct Ledger {
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    writers: Vec<JoinHandle<Vec<Written>>>,
+    writers: Vec<JoinHandle<Vec<WriteRecord>>>,
 }
 
-impl Fate {
+impl WriteOutcome {
     /// # Panics
     /// On a response that is neither success nor a problem document with an outcome.
-    pub fn of(result: &Result<Response, Failure>) -> Fate {
+    pub fn of(result: &Result<Response, Failure>) -> WriteOutcome {
         match result {
-            Err(Failure::NotSent(_)) => Fate::Rejected,
-            Err(Failure::Broken(_)) => Fate::Unknown,
-            Ok(response) if response.is_success() => Fate::Acknowledged,
-            Ok(response) => match response.refusal() {
-                Some(Outcome::Rejected) => Fate::Rejected,
-                Some(Outcome::Unknown) => Fate::Unknown,
+            Err(Failure::NotSent(_)) => WriteOutcome::Rejected,
+            Err(Failure::Broken(_)) => WriteOutcome::Unknown,
+            Ok(response) if response.is_success() => WriteOutcome::Acknowledged,
+            Ok(response) => match response.problem_outcome() {
+                Some(Outcome::Rejected) => WriteOutcome::Rejected,
+                Some(Outcome::Unknown) => WriteOutcome::Unknown,
                 None => panic!("neither a success nor a problem with an outcome: {response}"),
             },
         }
@@ -110,9 +110,9 @@ impl Load {
 
     /// Waits until this many more writes are acknowledged.
     #[track_caller]
-    pub fn wait_for_more(&self, writes: u64, within: Duration) {
+    pub fn wait_for_more(&self, writes: u64, timeout: Duration) {
         let goal = self.acknowledged() + writes;
-        wait::until(&format!("{writes} more writes are acknowledged"), within, || {
+        wait::until(&format!("{writes} more writes are acknowledged"), timeout, || {
             let dead = self.writers.iter().any(|w| w.is_finished());
             assert!(!dead, "a writer ended before it was told to; its message is above");
             (self.acknowledged() >= goal).then_some(())
@@ -150,34 +150,34 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self) -> Vec<Written> {
+    fn run(mut self) -> Vec<WriteRecord> {
         let mut writes = Vec::new();
         let mut client = self.connect();
         while !self.stop.load(Ordering::Acquire) {
-            let began = Instant::now();
+            let started = Instant::now();
             let path = format!("/kv/{}/{}", self.name, writes.len());
             let value = (self.value)(&mut self.rng);
-            let fate = Fate::of(&client.put(&path, &value));
-            writes.push(Written { path, value, fate });
-            if fate == Fate::Acknowledged {
+            let outcome = WriteOutcome::of(&client.put(&path, &value));
+            writes.push(WriteRecord { path, value, outcome });
+            if outcome == WriteOutcome::Acknowledged {
                 self.acknowledged.fetch_add(1, Ordering::AcqRel);
             } else {
                 self.node += 1;
                 client = self.connect();
             }
-            std::thread::sleep(self.pace.saturating_sub(began.elapsed()));
+            std::thread::sleep(self.pace.saturating_sub(started.elapsed()));
         }
         writes
     }
 
     fn connect(&self) -> Client {
-        Client::new(self.addresses[self.node % self.addresses.len()]).answer_within(ANSWER_WITHIN)
+        Client::new(self.addresses[self.node % self.addresses.len()]).response_timeout(RESPONSE_TIMEOUT)
     }
 }
 
 impl Ledger {
-    pub fn count(&self, fate: Fate) -> usize {
-        self.writes.iter().filter(|w| w.fate == fate).count()
+    pub fn count(&self, outcome: WriteOutcome) -> usize {
+        self.writes.iter().filter(|w| w.outcome == outcome).count()
     }
 
     /// Returns a random sample of the writes, with replacement. It is empty if there are none.
@@ -203,13 +203,13 @@ impl Ledger {
     pub fn verify_on(&self, cluster: &Cluster, nodes: &[u64]) {
         println!(
             "{} acknowledged, {} rejected, {} unknown",
-            self.count(Fate::Acknowledged),
-            self.count(Fate::Rejected),
-            self.count(Fate::Unknown)
+            self.count(WriteOutcome::Acknowledged),
+            self.count(WriteOutcome::Rejected),
+            self.count(WriteOutcome::Unknown)
         );
-        assert!(self.count(Fate::Acknowledged) > 0, "nothing was acknowledged: the load proves nothing");
+        assert!(self.count(WriteOutcome::Acknowledged) > 0, "nothing was acknowledged: the load proves nothing");
         let share = self.writes.len().div_ceil(READERS_PER_NODE).max(1);
-        let wrong: Vec<String> = std::thread::scope(|scope| {
+        let mismatches: Vec<String> = std::thread::scope(|scope| {
             let readers: Vec<_> = nodes
                 .iter()
                 .flat_map(|&id| self.writes.chunks(share).map(move |writes| (id, writes)))
@@ -217,27 +217,32 @@ impl Ledger {
                 .collect();
             readers.into_iter().flat_map(|r| r.join().expect("the reader did not panic")).collect()
         });
-        assert!(wrong.is_empty(), "{} wrong reads, the first: {:#?}", wrong.len(), &wrong[..wrong.len().min(10)]);
+        assert!(
+            mismatches.is_empty(),
+            "{} wrong reads, the first: {:#?}",
+            mismatches.len(),
+            &mismatches[..mismatches.len().min(10)]
+        );
     }
 }
 
-fn check(client: &mut Client, node: u64, writes: &[Written]) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for Written { path, value, fate } in writes {
+fn check(client: &mut Client, node: u64, writes: &[WriteRecord]) -> Vec<String> {
+    let mut mismatches = Vec::new();
+    for WriteRecord { path, value, outcome } in writes {
         let response = client.get(path).unwrap_or_else(|e| panic!("GET {path} on node {node}: {e:?}"));
-        let there = match response.status {
+        let is_present = match response.status {
             200 => response.body == *value,
             404 => false,
             _ => panic!("GET {path} on node {node}: {response}"),
         };
-        let right = match (fate, response.status) {
-            (Fate::Acknowledged, _) => there,
-            (Fate::Rejected, status) => status == 404,
-            (Fate::Unknown, status) => status == 404 || there,
+        let is_consistent = match (outcome, response.status) {
+            (WriteOutcome::Acknowledged, _) => is_present,
+            (WriteOutcome::Rejected, status) => status == 404,
+            (WriteOutcome::Unknown, status) => status == 404 || is_present,
         };
-        if !right {
-            wrong.push(format!("{fate:?} write of {} bytes, node {node}, {path}: {response}", value.len()));
+        if !is_consistent {
+            mismatches.push(format!("{outcome:?} write of {} bytes, node {node}, {path}: {response}", value.len()));
         }
     }
-    wrong
+    mismatches
 }

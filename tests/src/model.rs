@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::history::{Action, NEVER, Operation, Outcome, When};
+use crate::history::{Action, NEVER, Operation, Outcome, Precondition};
 
 /// What a key holds.
 pub type Slot = u32;
@@ -27,7 +27,7 @@ pub struct Call {
     pub returned: u64,
     pub effect: Effect,
     /// The revision. Calls with one happen in the order of their revisions.
-    pub rank: Option<u64>,
+    pub revision: Option<u64>,
     /// An unknown outcome with no observed effect, which may also never be applied.
     pub optional: bool,
     /// The call's place in the history.
@@ -37,23 +37,23 @@ pub struct Call {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// All of these keys were seen at one moment.
-    See(Vec<(usize, Sight)>),
-    /// `said`: whether it was created or replaced (None: a condition failed); no `said` at all: unknown.
+    Read(Vec<(usize, Observation)>),
+    /// `response`: whether it was created or replaced (None: a condition failed); no `response` at all: unknown.
     Put {
         key: usize,
         when: Condition,
-        said: Option<Option<bool>>,
-        leaves: Slot,
+        response: Option<Option<bool>>,
+        new_slot: Slot,
     },
     Delete {
         key: usize,
         when: Condition,
-        said: Option<Deletion>,
+        response: Option<Deletion>,
     },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sight {
+pub enum Observation {
     Is(Slot),
     /// A list showed a revision that no reply and no read connects with a value: an unseen put's.
     SomeUnseen,
@@ -84,8 +84,8 @@ pub struct Problem {
 
 /// A violation that is found without a search.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Impossible {
-    pub why: String,
+pub struct Contradiction {
+    pub reason: String,
     /// Places in the history.
     pub operations: Vec<usize>,
 }
@@ -100,7 +100,7 @@ struct Puts<'h> {
 
 impl Problem {
     /// The operations on these keys as one object. Lists count with those of the keys that they cover.
-    pub fn of(history: &[Operation], keys: &[String]) -> Result<Problem, Impossible> {
+    pub fn of(history: &[Operation], keys: &[String]) -> Result<Problem, Contradiction> {
         let puts = Puts::of(history)?;
         let index: BTreeMap<&str, usize> = keys.iter().enumerate().map(|(at, key)| (key.as_str(), at)).collect();
         let calls = history.iter().enumerate().filter_map(|(source, operation)| puts.call(source, operation, &index));
@@ -110,8 +110,8 @@ impl Problem {
     }
 
     /// Forgets the revisions, so that only times and values count.
-    pub fn without_ranks(mut self) -> Problem {
-        self.calls.iter_mut().for_each(|call| call.rank = None);
+    pub fn without_revisions(mut self) -> Problem {
+        self.calls.iter_mut().for_each(|call| call.revision = None);
         self
     }
 
@@ -121,7 +121,7 @@ impl Problem {
 }
 
 impl<'h> Puts<'h> {
-    fn of(history: &'h [Operation]) -> Result<Self, Impossible> {
+    fn of(history: &'h [Operation]) -> Result<Self, Contradiction> {
         let mut puts = Puts { by_value: HashMap::new(), by_etag: HashMap::new(), etags: HashMap::new(), history };
         for (at, operation) in history.iter().enumerate() {
             if let Action::Put { value, .. } = operation.action {
@@ -145,30 +145,30 @@ impl<'h> Puts<'h> {
         Ok(puts)
     }
 
-    fn check_written(&self, key: &str, value: u64, at: usize) -> Result<(), Impossible> {
+    fn check_written(&self, key: &str, value: u64, at: usize) -> Result<(), Contradiction> {
         let Some(&(put, _)) = self.by_value.get(&value) else {
-            return Err(Impossible { why: format!("nobody wrote {value}"), operations: vec![at] });
+            return Err(Contradiction { reason: format!("nobody wrote {value}"), operations: vec![at] });
         };
         let written = &self.history[put];
-        let why = match written.outcome {
+        let reason = match written.outcome {
             _ if written.action.key() != key => format!("{value} was written to {}", written.action.key()),
             Outcome::Rejected => format!("the put of {value} was rejected and happened"),
             Outcome::Failed => format!("the condition of the put of {value} failed, and it happened"),
             _ => return Ok(()),
         };
-        Err(Impossible { why, operations: vec![put, at] })
+        Err(Contradiction { reason, operations: vec![put, at] })
     }
 
-    fn learn(&mut self, value: u64, etag: u64, at: usize) -> Result<(), Impossible> {
+    fn learn(&mut self, value: u64, etag: u64, at: usize) -> Result<(), Contradiction> {
         let other = *self.by_etag.entry(etag).or_insert(value);
         let (known, first) = *self.etags.entry(value).or_insert((etag, at));
-        let why = match () {
+        let reason = match () {
             () if other != value => format!("{other} and {value} have the same revision {etag}"),
             () if known != etag => format!("{value} has revisions {known} and {etag}: it was applied twice"),
             () => return Ok(()),
         };
         let put = self.by_value.get(&value).map(|(put, _)| *put);
-        Err(Impossible { why, operations: put.into_iter().chain([first, at]).collect() })
+        Err(Contradiction { reason, operations: put.into_iter().chain([first, at]).collect() })
     }
 
     fn call(&self, source: usize, operation: &Operation, keys: &BTreeMap<&str, usize>) -> Option<Call> {
@@ -180,13 +180,13 @@ impl<'h> Puts<'h> {
             invoked: operation.invoked,
             returned: if unknown { NEVER } else { operation.returned },
             effect: self.effect(operation, keys)?,
-            rank: None,
+            revision: None,
             optional: unknown,
             source,
         };
         if let Action::Put { value, .. } = operation.action {
-            call.rank = self.etags.get(&value).map(|(etag, _)| *etag);
-            call.optional = unknown && call.rank.is_none();
+            call.revision = self.etags.get(&value).map(|(etag, _)| *etag);
+            call.optional = unknown && call.revision.is_none();
         }
         Some(call)
     }
@@ -195,12 +195,12 @@ impl<'h> Puts<'h> {
         let key = keys.get(operation.action.key()).copied();
         Some(match &operation.action {
             Action::Get { .. } => {
-                let sight = match &operation.outcome {
-                    Outcome::Found { value, .. } => Sight::Is(self.by_value[value].1),
-                    Outcome::Missing => Sight::Is(ABSENT),
+                let observation = match &operation.outcome {
+                    Outcome::Found { value, .. } => Observation::Is(self.by_value[value].1),
+                    Outcome::Missing => Observation::Is(ABSENT),
                     other => panic!("a get can't end with {other:?}"),
                 };
-                Effect::See(vec![(key?, sight)])
+                Effect::Read(vec![(key?, observation)])
             }
             Action::List { prefix } => {
                 let Outcome::Listed(listed) = &operation.outcome else { panic!("a list can't end otherwise") };
@@ -209,47 +209,47 @@ impl<'h> Puts<'h> {
                 if seen.is_empty() {
                     return None;
                 }
-                Effect::See(seen)
+                Effect::Read(seen)
             }
             Action::Put { value, when, .. } => {
-                let said = match operation.outcome {
+                let response = match operation.outcome {
                     Outcome::Stored { created, .. } => Some(Some(created)),
                     Outcome::Failed => Some(None),
                     Outcome::Unknown => None,
                     ref other => panic!("a put can't end with {other:?}"),
                 };
                 let seen = self.etags.contains_key(value);
-                let leaves = if seen { self.by_value[value].1 } else { UNSEEN };
-                Effect::Put { key: key?, when: self.condition(*when), said, leaves }
+                let new_slot = if seen { self.by_value[value].1 } else { UNSEEN };
+                Effect::Put { key: key?, when: self.condition(*when), response, new_slot }
             }
             Action::Delete { when, .. } => {
-                let said = match operation.outcome {
+                let response = match operation.outcome {
                     Outcome::Deleted => Some(Deletion::Done),
                     Outcome::Missing => Some(Deletion::Missing),
                     Outcome::Failed => Some(Deletion::Failed),
                     Outcome::Unknown => None,
                     ref other => panic!("a delete can't end with {other:?}"),
                 };
-                Effect::Delete { key: key?, when: self.condition(*when), said }
+                Effect::Delete { key: key?, when: self.condition(*when), response }
             }
         })
     }
 
-    fn listed(&self, listed: &[(String, u64)], key: &str) -> Sight {
-        let Some((_, etag)) = listed.iter().find(|(name, _)| name == key) else { return Sight::Is(ABSENT) };
-        self.by_etag.get(etag).map_or(Sight::SomeUnseen, |value| match self.by_value.get(value) {
-            Some((_, slot)) => Sight::Is(*slot),
-            None => Sight::SomeUnseen,
+    fn listed(&self, listed: &[(String, u64)], key: &str) -> Observation {
+        let Some((_, etag)) = listed.iter().find(|(name, _)| name == key) else { return Observation::Is(ABSENT) };
+        self.by_etag.get(etag).map_or(Observation::SomeUnseen, |value| match self.by_value.get(value) {
+            Some((_, slot)) => Observation::Is(*slot),
+            None => Observation::SomeUnseen,
         })
     }
 
-    fn condition(&self, when: When) -> Condition {
+    fn condition(&self, when: Precondition) -> Condition {
         match when {
-            When::Always => Condition::Always,
-            When::Absent => Condition::Absent,
-            When::Present => Condition::Present,
+            Precondition::Always => Condition::Always,
+            Precondition::Absent => Condition::Absent,
+            Precondition::Present => Condition::Present,
             // Clients only use etags that a reply or a read of a value gave them: any other is never right.
-            When::Match(etag) => {
+            Precondition::Match(etag) => {
                 let put = self.by_etag.get(&etag).and_then(|value| self.by_value.get(value));
                 Condition::Is(put.map_or(Slot::MAX, |(_, slot)| *slot))
             }
@@ -272,9 +272,9 @@ impl Condition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// The call would have returned a different response.
-    Wrong,
+    Inconsistent,
     /// The response is consistent, and nothing changes.
-    Same,
+    Unchanged,
     /// The response is consistent, and this key changes.
     Sets(usize, Slot),
 }
@@ -282,35 +282,35 @@ pub enum Step {
 impl Effect {
     pub fn step(&self, state: &State, optional: bool) -> Step {
         match self {
-            Effect::See(seen) => {
-                let right = |(key, sight): &(usize, Sight)| match sight {
-                    Sight::Is(slot) => state[*key] == *slot,
-                    Sight::SomeUnseen => state[*key] == UNSEEN,
+            Effect::Read(seen) => {
+                let is_consistent = |(key, observation): &(usize, Observation)| match observation {
+                    Observation::Is(slot) => state[*key] == *slot,
+                    Observation::SomeUnseen => state[*key] == UNSEEN,
                 };
-                if seen.iter().all(right) { Step::Same } else { Step::Wrong }
+                if seen.iter().all(is_consistent) { Step::Unchanged } else { Step::Inconsistent }
             }
-            Effect::Put { key, when, said, leaves } => {
+            Effect::Put { key, when, response, new_slot } => {
                 let slot = state[*key];
-                match (when.holds(slot), said) {
-                    (true, Some(Some(created))) if *created != (slot == ABSENT) => Step::Wrong,
-                    (true, Some(Some(_)) | None) => Step::Sets(*key, *leaves),
-                    (false, Some(None)) => Step::Same,
+                match (when.holds(slot), response) {
+                    (true, Some(Some(created))) if *created != (slot == ABSENT) => Step::Inconsistent,
+                    (true, Some(Some(_)) | None) => Step::Sets(*key, *new_slot),
+                    (false, Some(None)) => Step::Unchanged,
                     // Without an effect an unknown outcome needs no place; if it was seen, it had one.
-                    (false, None) if optional => Step::Same,
-                    _ => Step::Wrong,
+                    (false, None) if optional => Step::Unchanged,
+                    _ => Step::Inconsistent,
                 }
             }
-            Effect::Delete { key, when, said } => {
+            Effect::Delete { key, when, response } => {
                 let slot = state[*key];
-                let does = match slot {
+                let actual = match slot {
                     ABSENT => Deletion::Missing,
                     _ if when.holds(slot) => Deletion::Done,
                     _ => Deletion::Failed,
                 };
-                match (said.is_none_or(|said| said == does), does) {
-                    (false, _) => Step::Wrong,
+                match (response.is_none_or(|response| response == actual), actual) {
+                    (false, _) => Step::Inconsistent,
                     (true, Deletion::Done) => Step::Sets(*key, ABSENT),
-                    (true, _) => Step::Same,
+                    (true, _) => Step::Unchanged,
                 }
             }
         }
@@ -319,7 +319,7 @@ impl Effect {
     /// The keys it looks at or writes.
     pub fn keys(&self) -> Vec<usize> {
         match self {
-            Effect::See(seen) => seen.iter().map(|(key, _)| *key).collect(),
+            Effect::Read(seen) => seen.iter().map(|(key, _)| *key).collect(),
             Effect::Put { key, .. } | Effect::Delete { key, .. } => vec![*key],
         }
     }

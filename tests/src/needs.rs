@@ -16,7 +16,7 @@ use crate::paths;
 #[track_caller]
 pub fn require(prerequisites: &[Prerequisite]) {
     for prerequisite in prerequisites {
-        assert!(prerequisite.is_installed(&paths::target()), "{MISSING}{}", prerequisite.advice());
+        assert!(prerequisite.is_installed(&paths::target()), "{MISSING}{}", prerequisite.install_hint());
     }
 }
 
@@ -25,7 +25,7 @@ pub fn require(prerequisites: &[Prerequisite]) {
 /// # Panics
 /// As [`require`].
 #[track_caller]
-pub fn program(prerequisite: Prerequisite, name: &str) -> PathBuf {
+pub fn binary(prerequisite: Prerequisite, name: &str) -> PathBuf {
     require(&[prerequisite]);
     let path = search_path(&paths::target());
     let found = std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file());

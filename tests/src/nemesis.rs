@@ -19,14 +19,14 @@ use crate::workload::Workload;
 /// How long a fault lasts.
 const FAULT_MS: std::ops::Range<u64> = 300..3_500;
 /// The pause between rounds.
-const CALM_MS: std::ops::Range<u64> = 100..1_500;
+const ROUND_PAUSE_MS: std::ops::Range<u64> = 100..1_500;
 /// The timeout for progress after all faults are healed: an election and a debug build's start, on a busy machine.
-const PROGRESS_WITHIN: Duration = crate::wait::LONG;
+const PROGRESS_TIMEOUT: Duration = crate::wait::LONG;
 const PROGRESS_OPERATIONS: u64 = 20;
 /// The maximum time that a follower is kept away while its leader purges the entries that it lacks.
-const LAG_WITHIN: Duration = Duration::from_secs(20);
+const LAG_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a change of members may take.
-const CHANGED_WITHIN: Duration = Duration::from_secs(30);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
@@ -80,22 +80,22 @@ pub struct Nemesis {
     kinds: Vec<Fault>,
     bag: Vec<Fault>,
     /// Nodes that the test has stopped: they aren't started when all is healed.
-    pub away: BTreeSet<u64>,
+    pub kept_down: BTreeSet<u64>,
     /// How often each was injected.
     pub injected: BTreeMap<Fault, u32>,
     /// How often a follower came back to leaders that had made two snapshots without it.
-    pub outrun: u32,
+    pub lagged_past_purge: u32,
     /// How many changes of members were made.
     pub members: Arc<AtomicU32>,
     /// The timeline of faults, for the report.
-    pub diary: Vec<(u64, String)>,
+    pub timeline: Vec<(u64, String)>,
 }
 
 impl Nemesis {
     pub fn new(rng: Rng, kinds: &[Fault]) -> Nemesis {
         let kinds = kinds.to_vec();
-        let (bag, away, injected, members, diary) = Default::default();
-        Nemesis { rng, kinds, bag, away, injected, outrun: 0, members, diary }
+        let (bag, kept_down, injected, members, timeline) = Default::default();
+        Nemesis { rng, kinds, bag, kept_down, injected, lagged_past_purge: 0, members, timeline }
     }
 
     /// Rounds of faults until the time is over; all is healed at the end, and nodes that were killed are starting.
@@ -104,32 +104,32 @@ impl Nemesis {
         let end = Instant::now() + during;
         while Instant::now() < end {
             self.round(cluster, load);
-            self.rest(CALM_MS);
+            self.sleep_random(ROUND_PAUSE_MS);
         }
     }
 
     /// One to three faults, one on top of the other; then all is healed and the clients must be served.
     #[track_caller]
     pub fn round(&mut self, cluster: &mut Cluster, load: &Workload) {
-        self.disturb(cluster, load);
-        self.settle(cluster, load);
+        self.inject_faults(cluster, load);
+        self.heal_and_wait(cluster, load);
     }
 
     /// The faults alone.
-    pub fn disturb(&mut self, cluster: &mut Cluster, load: &Workload) {
+    pub fn inject_faults(&mut self, cluster: &mut Cluster, load: &Workload) {
         let faults = [1, 1, 2, 3][self.rng.usize(0..4)];
         for _ in 0..faults {
-            let fault = self.draw();
+            let fault = self.next_fault();
             self.inject(fault, cluster, load);
-            self.rest(FAULT_MS);
+            self.sleep_random(FAULT_MS);
         }
     }
 
     /// Heals everything; the clients must be served.
     #[track_caller]
-    pub fn settle(&mut self, cluster: &mut Cluster, load: &Workload) {
+    pub fn heal_and_wait(&mut self, cluster: &mut Cluster, load: &Workload) {
         self.heal(cluster, load);
-        load.wait_for_more(PROGRESS_OPERATIONS, PROGRESS_WITHIN);
+        load.wait_for_more(PROGRESS_OPERATIONS, PROGRESS_TIMEOUT);
         self.check_alive(cluster);
     }
 
@@ -140,14 +140,14 @@ impl Nemesis {
     /// Undoes everything that can be undone.
     pub fn heal(&mut self, cluster: &mut Cluster, load: &Workload) {
         cluster.network().heal();
-        for id in cluster.ids().filter(|id| !self.away.contains(id)) {
+        for id in cluster.ids().filter(|id| !self.kept_down.contains(id)) {
             if !cluster.is_running(id) {
                 cluster.restart(id);
             } else if cluster.is_paused(id) {
                 cluster.resume(id);
             }
         }
-        self.note(load, "healed".into());
+        self.record_event(load, "healed".into());
     }
 
     #[track_caller]
@@ -159,7 +159,7 @@ impl Nemesis {
         }
     }
 
-    fn draw(&mut self) -> Fault {
+    fn next_fault(&mut self) -> Fault {
         if self.bag.is_empty() {
             self.bag.clone_from(&self.kinds);
             self.rng.shuffle(&mut self.bag);
@@ -173,13 +173,13 @@ impl Nemesis {
         let (Some(&one), leader) = (self.rng.choice(&running), leader(cluster)) else { return };
         let leader = leader.unwrap_or(one);
         let other = self.other(&ids, one);
-        let what = match fault {
+        let description = match fault {
             Fault::Kill => kill(cluster, one),
             Fault::KillLeader => kill(cluster, leader),
             Fault::Restart => {
                 cluster.kill_all();
                 cluster.network().heal();
-                ids.iter().filter(|id| !self.away.contains(id)).for_each(|id| cluster.restart(*id));
+                ids.iter().filter(|id| !self.kept_down.contains(id)).for_each(|id| cluster.restart(*id));
                 "all nodes".to_owned()
             }
             Fault::Terminate => {
@@ -215,7 +215,7 @@ impl Nemesis {
             Fault::Member => self.change_member(cluster, one, other),
         };
         *self.injected.entry(fault).or_default() += 1;
-        self.note(load, format!("{fault:?}: {what} (leader {leader})"));
+        self.record_event(load, format!("{fault:?}: {description} (leader {leader})"));
     }
 
     fn half_isolate(&mut self, cluster: &Cluster, leader: u64, ids: &[u64]) -> String {
@@ -230,9 +230,9 @@ impl Nemesis {
     fn partition(&mut self, cluster: &Cluster, mut ids: Vec<u64>) -> String {
         self.rng.shuffle(&mut ids);
         let minority = self.rng.usize(1..=ids.len().div_ceil(2) - 1);
-        let (few, most) = ids.split_at(minority);
-        cluster.network().partition(few, most);
-        format!("{few:?} from {most:?}")
+        let (minority_ids, majority_ids) = ids.split_at(minority);
+        cluster.network().partition(minority_ids, majority_ids);
+        format!("{minority_ids:?} from {majority_ids:?}")
     }
 
     fn slow(&mut self, cluster: &Cluster, ids: &[u64]) -> String {
@@ -278,12 +278,12 @@ impl Nemesis {
         self.heal(cluster, load);
         let follower = self.other(ids, leader);
         let others: Vec<u64> = ids.iter().copied().filter(|id| *id != follower).collect();
-        let has = cluster.status(follower).and_then(|status| status.last_log_index).unwrap_or(0);
+        let last_index = cluster.status(follower).and_then(|status| status.last_log_index).unwrap_or(0);
         cluster.network().partition(&[follower], &others);
         // Two snapshots on, because a log is kept to the older of two.
-        let began = Instant::now();
-        let (mut newest, mut snapshots) = (has, 0);
-        while snapshots < 2 && began.elapsed() < LAG_WITHIN {
+        let started = Instant::now();
+        let (mut newest, mut snapshots) = (last_index, 0);
+        while snapshots < 2 && started.elapsed() < LAG_TIMEOUT {
             std::thread::sleep(Duration::from_millis(100));
             let snapshot =
                 cluster.statuses().iter().filter(|s| s.node_id != follower).filter_map(|s| s.snapshot_index).max();
@@ -292,24 +292,25 @@ impl Nemesis {
                 snapshots += 1;
             }
         }
-        self.outrun += u32::from(snapshots >= 2);
-        self.note(load, format!("node {follower} has {has}, the others' newest snapshot {newest}"));
-        format!("node {follower} for {:?}, {snapshots} snapshots", began.elapsed())
+        self.lagged_past_purge += u32::from(snapshots >= 2);
+        self.record_event(load, format!("node {follower} has {last_index}, the others' newest snapshot {newest}"));
+        format!("node {follower} for {:?}, {snapshots} snapshots", started.elapsed())
     }
 
-    fn change_member(&mut self, cluster: &Cluster, asked: u64, node: u64) -> String {
+    fn change_member(&mut self, cluster: &Cluster, via: u64, node: u64) -> String {
         let change = if self.rng.bool() { "promote" } else { "demote" };
-        let status = cluster.client(asked).get("/_/status").map(|status| status.json());
+        let status = cluster.client(via).get("/_/status").map(|status| status.json());
         let admin = status.ok().and_then(|status| status["admin_address"].as_str()?.parse().ok());
         if let Some(admin) = admin {
             let (members, target) = (self.members.clone(), format!("/_/nodes/{node}/{change}"));
             // The change may be rejected, interrupted or completed.
             std::thread::spawn(move || {
-                let answer = Client::new(admin).answer_within(CHANGED_WITHIN).request("POST", &target, &[], b"");
-                members.fetch_add(u32::from(answer.is_ok_and(|answer| answer.is_success())), Relaxed);
+                let response =
+                    Client::new(admin).response_timeout(MEMBERSHIP_CHANGE_TIMEOUT).request("POST", &target, &[], b"");
+                members.fetch_add(u32::from(response.is_ok_and(|response| response.is_success())), Relaxed);
             });
         }
-        format!("{change} {node}, said to node {asked}")
+        format!("{change} {node}, said to node {via}")
     }
 
     fn other(&mut self, ids: &[u64], one: u64) -> u64 {
@@ -317,13 +318,13 @@ impl Nemesis {
         *self.rng.choice(&others).expect("a cluster has several nodes")
     }
 
-    fn rest(&mut self, milliseconds: std::ops::Range<u64>) {
+    fn sleep_random(&mut self, milliseconds: std::ops::Range<u64>) {
         std::thread::sleep(Duration::from_millis(self.rng.u64(milliseconds)));
     }
 
     /// Adds to the timeline.
-    pub fn note(&mut self, load: &Workload, what: String) {
-        self.diary.push((load.clock().now(), what));
+    pub fn record_event(&mut self, load: &Workload, description: String) {
+        self.timeline.push((load.clock().now(), description));
     }
 }
 

@@ -11,37 +11,37 @@ use crate::ports::Reserved;
 use crate::process::{Process, Signal};
 use crate::{paths, wait};
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 #[derive(Debug)]
-pub struct Newcomer {
+pub struct JoiningNode {
     dir: PathBuf,
     listen: Reserved,
     pub peer: Reserved,
     /// The binary for its next start.
-    pub program: PathBuf,
+    pub binary: PathBuf,
     /// Variables of its next start.
     pub environment: Vec<(String, String)>,
     process: Option<Process>,
 }
 
-impl Newcomer {
-    pub fn start(cluster: &Cluster, name: &str, invitation: &str) -> Newcomer {
-        Self::start_program(&paths::raftlet(), cluster.directory(), name, invitation)
+impl JoiningNode {
+    pub fn start(cluster: &Cluster, name: &str, invitation: &str) -> JoiningNode {
+        Self::start_binary(&paths::raftlet(), cluster.directory(), name, invitation)
     }
 
     /// Starts a binary other than the one under test. Its data directory is created in `directory`.
-    pub fn start_program(program: &Path, directory: &Path, name: &str, invitation: &str) -> Newcomer {
-        let mut new = Self::new(program, directory, name);
+    pub fn start_binary(binary: &Path, directory: &Path, name: &str, invitation: &str) -> JoiningNode {
+        let mut new = Self::new(binary, directory, name);
         new.run(&["--join", invitation]);
         new
     }
 
     /// Before its first start.
-    pub fn new(program: &Path, directory: &Path, name: &str) -> Newcomer {
+    pub fn new(binary: &Path, directory: &Path, name: &str) -> JoiningNode {
         let port = || Reserved::any().expect("a free port");
-        let (listen, peer, program) = (port(), port(), program.to_owned());
-        Newcomer { dir: directory.join(name), listen, peer, program, environment: Vec::new(), process: None }
+        let (listen, peer, binary) = (port(), port(), binary.to_owned());
+        JoiningNode { dir: directory.join(name), listen, peer, binary, environment: Vec::new(), process: None }
     }
 
     /// Starts it, again if it has run before.
@@ -54,7 +54,7 @@ impl Newcomer {
         args.extend(more.iter().map(Into::into));
         let directory = self.dir.parent().expect("it is in a directory");
         self.process =
-            Some(Process::start_program(&self.program, &name, directory, &args, &self.environment, Signal::KILL));
+            Some(Process::start_binary(&self.binary, &name, directory, &args, &self.environment, Signal::KILL));
     }
 
     pub fn process(&mut self) -> &mut Process {
@@ -67,7 +67,7 @@ impl Newcomer {
 
     #[track_caller]
     pub fn wait_ready(&mut self) {
-        wait::until("the new node is ready", WITHIN, || {
+        wait::until("the new node is ready", TIMEOUT, || {
             let ended = self.process().exited();
             assert!(ended.is_none(), "it ended with {ended:?}: {}", self.process().stderr());
             (self.client().get("/_/ready").ok()?.status == 200).then_some(())
@@ -77,7 +77,7 @@ impl Newcomer {
     /// Waits until its state is that of the node at this address.
     #[track_caller]
     pub fn assert_same(&self, other: SocketAddr) {
-        wait::until("both have the same state", WITHIN, || {
+        wait::until("both have the same state", TIMEOUT, || {
             (state(self.client())? == state(Client::new(other))?).then_some(())
         });
     }

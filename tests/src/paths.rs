@@ -8,7 +8,7 @@ use crate::released;
 /// The `raftlet` binary: `RAFTLET_BIN`, else the dev build of this workspace. `released` means the program of the last release.
 pub fn raftlet() -> PathBuf {
     let path = match env::var_os("RAFTLET_BIN") {
-        Some(name) if name == "released" => released::program(),
+        Some(name) if name == "released" => released::binary(),
         given => given.map_or_else(|| target().join("debug/raftlet"), PathBuf::from),
     };
     assert!(

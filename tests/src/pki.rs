@@ -53,8 +53,8 @@ impl Pki {
         fs::write(self.path(&format!("{file}.pem")), parts.iter().map(read).collect::<String>()).expect("written");
     }
 
-    pub fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
+    pub fn command(&self, binary: &str) -> Command {
+        let mut command = Command::new(binary);
         command.current_dir(self.0.path());
         command
     }

@@ -41,8 +41,8 @@ pub fn for_launcher(count: u16) -> (u16, Vec<Reserved>) {
         // Below the range that Linux gives to outgoing connections.
         let base = fastrand::u16(11_000..31_000);
         let wanted = [base, base + 1_000, base - 1_000].into_iter().flat_map(|first| first..first + count);
-        if let Ok(held) = wanted.map(Reserved::exactly).collect() {
-            return (base, held);
+        if let Ok(reserved) = wanted.map(Reserved::exactly).collect() {
+            return (base, reserved);
         }
     }
     panic!("no {count} free ports in a row after {TRIES} tries");
@@ -54,13 +54,13 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn a_reserved_port_is_for_one_server_and_no_other_reservation() {
-        let held = Reserved::any().unwrap();
-        assert!(Reserved::exactly(held.address().port()).is_err());
-        assert!(TcpStream::connect(held.address()).is_err(), "nobody listens yet");
+    fn reserved_port_admits_one_listener_and_no_second_reservation() {
+        let reserved = Reserved::any().unwrap();
+        assert!(Reserved::exactly(reserved.address().port()).is_err());
+        assert!(TcpStream::connect(reserved.address()).is_err(), "nobody listens yet");
         for _ in 0..2 {
-            let server = TcpListener::bind(held.address()).expect("the server may bind it, again and again");
-            assert!(TcpListener::bind(held.address()).is_err(), "but only one at a time");
+            let server = TcpListener::bind(reserved.address()).expect("the server may bind it, again and again");
+            assert!(TcpListener::bind(reserved.address()).is_err(), "but only one at a time");
             TcpStream::connect(server.local_addr().unwrap()).unwrap();
         }
     }

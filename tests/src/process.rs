@@ -17,7 +17,7 @@ use crate::lan::{self, Machine};
 use crate::{paths, wait};
 
 /// How long a signal may take to stop a process, which may be blocked in fsync.
-const STOPPED_WITHIN: Duration = wait::LONG;
+const PAUSE_TIMEOUT: Duration = wait::LONG;
 
 /// A running or ended process whose output goes to files, so that it can be read at any time and no pipe fills up.
 #[derive(Debug)]
@@ -35,14 +35,14 @@ pub struct Finished {
     pub stdout: String,
     pub stderr: String,
     /// Names of what it left in the temporary directory.
-    pub left: Vec<String>,
+    pub leftover_files: Vec<String>,
 }
 
 impl Process {
-    /// Starts `raftlet ARGS`. Output is appended to `DIRECTORY/NAME.out` and `DIRECTORY/NAME.err`. `at_parents_death` is
+    /// Starts `raftlet ARGS`. Output is appended to `DIRECTORY/NAME.out` and `DIRECTORY/NAME.err`. `parent_death_signal` is
     /// the signal it gets if the test process is killed.
-    pub fn start(name: &str, directory: &Path, args: &[OsString], at_parents_death: Signal) -> Process {
-        Self::start_in(name, directory, args, &[], at_parents_death)
+    pub fn start(name: &str, directory: &Path, args: &[OsString], parent_death_signal: Signal) -> Process {
+        Self::start_in(name, directory, args, &[], parent_death_signal)
     }
 
     /// Starts `raftlet ARGS` with more variables in its environment.
@@ -51,42 +51,49 @@ impl Process {
         directory: &Path,
         args: &[OsString],
         environment: &[(String, String)],
-        at_parents_death: Signal,
+        parent_death_signal: Signal,
     ) -> Process {
-        Self::start_program(&paths::raftlet(), name, directory, args, environment, at_parents_death)
+        Self::start_binary(&paths::raftlet(), name, directory, args, environment, parent_death_signal)
     }
 
     /// Starts a binary other than the one under test.
-    pub fn start_program(
-        program: &Path,
+    pub fn start_binary(
+        binary: &Path,
         name: &str,
         directory: &Path,
         args: &[OsString],
         environment: &[(String, String)],
-        at_parents_death: Signal,
+        parent_death_signal: Signal,
     ) -> Process {
-        Self::start_by(program, name, directory, args, environment, move || {
-            Ok(set_parent_process_death_signal(Some(at_parents_death))?)
+        Self::start_with_pre_exec(binary, name, directory, args, environment, move || {
+            Ok(set_parent_process_death_signal(Some(parent_death_signal))?)
         })
     }
 
     /// Starts `raftlet ARGS` on another machine. It gets SIGKILL if the test process is killed.
     pub fn start_on(machine: &Machine, name: &str, directory: &Path, args: &[OsString]) -> Process {
-        Self::start_by(&paths::raftlet(), name, directory, args, &[], on(machine))
+        Self::start_with_pre_exec(&paths::raftlet(), name, directory, args, &[], on(machine))
     }
 
     /// Runs `lines` in a shell on another machine, with `raftlet` in its `PATH`.
-    pub fn type_on(machine: &Machine, name: &str, directory: &Path, lines: &str) -> Process {
-        let program = paths::raftlet();
-        let own = program.parent().expect("it is in a directory").display();
-        let path = format!("{own}:{}", std::env::var("PATH").unwrap_or_default());
+    pub fn run_shell_on(machine: &Machine, name: &str, directory: &Path, lines: &str) -> Process {
+        let binary = paths::raftlet();
+        let bin_dir = binary.parent().expect("it is in a directory").display();
+        let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
         let shell = Path::new("/bin/sh");
-        Self::start_by(shell, name, directory, &["-ec".into(), lines.into()], &[("PATH".into(), path)], on(machine))
+        Self::start_with_pre_exec(
+            shell,
+            name,
+            directory,
+            &["-ec".into(), lines.into()],
+            &[("PATH".into(), path)],
+            on(machine),
+        )
     }
 
     /// `prepare` runs in the new process, and makes system calls only.
-    fn start_by(
-        program: &Path,
+    fn start_with_pre_exec(
+        binary: &Path,
         name: &str,
         directory: &Path,
         args: &[OsString],
@@ -94,8 +101,8 @@ impl Process {
         prepare: impl FnMut() -> io::Result<()> + Send + Sync + 'static,
     ) -> Process {
         let (stdout, stderr) = (directory.join(format!("{name}.out")), directory.join(format!("{name}.err")));
-        let mut command = Command::new(program);
-        command.args(args).stdin(Stdio::null()).stdout(appended(&stdout)).stderr(appended(&stderr));
+        let mut command = Command::new(binary);
+        command.args(args).stdin(Stdio::null()).stdout(open_append(&stdout)).stderr(open_append(&stderr));
         // Its temporary files are deleted with the test's directory.
         command.env("TMPDIR", directory);
         // Don't pass on the harness's variables, or the settings of the user who runs the tests.
@@ -104,7 +111,7 @@ impl Process {
                 command.env_remove(variable);
             }
         }
-        command.env("RAFTLET_CODE_DIR", paths::code(program));
+        command.env("RAFTLET_CODE_DIR", paths::code(binary));
         command.envs(environment.iter().map(|(name, value)| (name, value)));
         // SAFETY: it allocates nothing.
         unsafe { command.pre_exec(prepare) };
@@ -128,7 +135,7 @@ impl Process {
     #[track_caller]
     pub fn pause(&mut self) {
         self.signal(Signal::STOP);
-        wait::until("all its threads are stopped", STOPPED_WITHIN, || {
+        wait::until("all its threads are stopped", PAUSE_TIMEOUT, || {
             (self.exited().is_some() || are_stopped(self.pid())).then_some(())
         });
     }
@@ -144,10 +151,10 @@ impl Process {
     }
 
     #[track_caller]
-    pub fn wait(&mut self, within: Duration) -> ExitStatus {
-        match wait::poll(within, || self.exited()) {
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        match wait::poll(timeout, || self.exited()) {
             Some(status) => status,
-            None => panic!("{} did not end within {within:?}; it wrote:\n{}", self.name, tail(&self.stderr(), 30)),
+            None => panic!("{} did not end within {timeout:?}; it wrote:\n{}", self.name, tail(&self.stderr(), 30)),
         }
     }
 
@@ -178,21 +185,27 @@ impl Drop for Process {
 
 /// Runs `raftlet ARGS` to its end.
 #[track_caller]
-pub fn run<A: Into<OsString> + Clone>(args: &[A], within: Duration) -> Finished {
-    run_program(&paths::raftlet(), args, within)
+pub fn run<A: Into<OsString> + Clone>(args: &[A], timeout: Duration) -> Finished {
+    run_binary(&paths::raftlet(), args, timeout)
 }
 
 /// Runs a binary other than the one under test until it exits.
 #[track_caller]
-pub fn run_program<A: Into<OsString> + Clone>(program: &Path, args: &[A], within: Duration) -> Finished {
+pub fn run_binary<A: Into<OsString> + Clone>(binary: &Path, args: &[A], timeout: Duration) -> Finished {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let args: Vec<OsString> = args.iter().cloned().map(Into::into).collect();
     // SIGTERM, so that a command that has children of its own can stop them.
-    let mut process = Process::start_program(program, "raftlet", directory.path(), &args, &[], Signal::TERM);
-    let status = process.wait(within);
+    let mut process = Process::start_binary(binary, "raftlet", directory.path(), &args, &[], Signal::TERM);
+    let status = process.wait(timeout);
     let names = fs::read_dir(directory.path()).expect("the directory is there").filter_map(Result::ok);
-    let left = names.map(|e| e.file_name().to_string_lossy().into_owned()).filter(|n| !n.starts_with("raftlet."));
-    let finished = Finished { status, stdout: process.stdout(), stderr: process.stderr(), left: left.collect() };
+    let leftover_files =
+        names.map(|e| e.file_name().to_string_lossy().into_owned()).filter(|n| !n.starts_with("raftlet."));
+    let finished = Finished {
+        status,
+        stdout: process.stdout(),
+        stderr: process.stderr(),
+        leftover_files: leftover_files.collect(),
+    };
     assert_no_panic("raftlet", &finished.stderr);
     finished
 }
@@ -252,12 +265,12 @@ pub fn tail(text: &str, lines: usize) -> String {
 /// Checks for panics, which no user input or fault may cause. A module's own log output is ignored.
 #[track_caller]
 pub fn assert_no_panic(name: &str, stderr: &str) {
-    let is_modules = |line: &str| line.contains(" module: ") || line.contains("the module trapped");
-    let panicked = stderr.lines().any(|line| line.contains("panicked") && !is_modules(line));
+    let is_module_output = |line: &str| line.contains(" module: ") || line.contains("the module trapped");
+    let panicked = stderr.lines().any(|line| line.contains("panicked") && !is_module_output(line));
     assert!(!panicked, "{name} panicked:\n{}", tail(stderr, 60));
 }
 
-fn appended(path: &Path) -> File {
+fn open_append(path: &Path) -> File {
     let file = OpenOptions::new().create(true).append(true).open(path);
     file.unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
@@ -266,24 +279,24 @@ fn read(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-type Order = (Command, Sender<io::Result<Child>>);
+type SpawnRequest = (Command, Sender<io::Result<Child>>);
 
 /// Starts children from one thread that lasts as long as the process: the parent's death signal comes when the
 /// *thread* that started the child ends, and tests run in short-lived threads.
 fn spawn(command: Command) -> io::Result<Child> {
-    static SPAWNER: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();
+    static SPAWNER: OnceLock<Mutex<Sender<SpawnRequest>>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
-        let (orders, queue) = channel::<Order>();
+        let (requests, queue) = channel::<SpawnRequest>();
         std::thread::spawn(move || {
             for (mut command, reply) in queue {
                 // The caller may no longer be waiting.
                 let _ = reply.send(command.spawn());
             }
         });
-        Mutex::new(orders)
+        Mutex::new(requests)
     });
-    let (reply, answer) = channel();
-    let orders = spawner.lock().unwrap_or_else(PoisonError::into_inner);
-    orders.send((command, reply)).expect("the spawner lasts for ever");
-    answer.recv().expect("the spawner answers each order")
+    let (reply, response) = channel();
+    let requests = spawner.lock().unwrap_or_else(PoisonError::into_inner);
+    requests.send((command, reply)).expect("the spawner lasts for ever");
+    response.recv().expect("the spawner answers each order")
 }

@@ -32,7 +32,7 @@ pub struct Network {
 struct Link {
     address: SocketAddr,
     state: watch::Sender<State>,
-    carried: Arc<AtomicU64>,
+    bytes_delivered: Arc<AtomicU64>,
 }
 
 /// The current state of a link.
@@ -107,7 +107,7 @@ impl Network {
     }
 
     /// Holds what `from` sends on the connections that it has dialled to `to`. Its responses on the others still pass.
-    pub fn hold_dialled(&self, from: u64, to: u64) {
+    pub fn hold_outbound(&self, from: u64, to: u64) {
         self.link(from, to).state.send_modify(|state| state.forward = Flow::Held);
     }
 
@@ -143,8 +143,8 @@ impl Network {
     }
 
     /// Bytes that all links have delivered so far.
-    pub fn carried(&self) -> u64 {
-        self.links.values().map(|link| link.carried.load(Ordering::Relaxed)).sum()
+    pub fn bytes_delivered(&self) -> u64 {
+        self.links.values().map(|link| link.bytes_delivered.load(Ordering::Relaxed)).sum()
     }
 
     #[track_caller]
@@ -159,14 +159,14 @@ impl Link {
         let link = Link {
             address: listener.local_addr()?,
             state: watch::Sender::new(State::default()),
-            carried: Arc::default(),
+            bytes_delivered: Arc::default(),
         };
-        let (state, carried) = (link.state.subscribe(), link.carried.clone());
+        let (state, bytes_delivered) = (link.state.subscribe(), link.bytes_delivered.clone());
         tokio::spawn(async move {
             // An accept fails if the dialler is gone already; the listener itself lasts.
             loop {
-                if let Ok((dialler, _)) = listener.accept().await {
-                    tokio::spawn(carry(dialler, target, state.clone(), carried.clone()));
+                if let Ok((client, _)) = listener.accept().await {
+                    tokio::spawn(proxy_connection(client, target, state.clone(), bytes_delivered.clone()));
                 }
             }
         });
@@ -175,41 +175,46 @@ impl Link {
 }
 
 /// One connection, from its accept to its end.
-async fn carry(dialler: TcpStream, target: SocketAddr, mut state: watch::Receiver<State>, carried: Arc<AtomicU64>) {
-    let born = *state.borrow_and_update();
+async fn proxy_connection(
+    client: TcpStream,
+    target: SocketAddr,
+    mut state: watch::Receiver<State>,
+    bytes_delivered: Arc<AtomicU64>,
+) {
+    let initial = *state.borrow_and_update();
     // Also for a reset while it hangs.
     let mut end = state.clone();
-    let carrying = async {
+    let connecting = async {
         if state.wait_for(|now| now.forward != Flow::Held).await.is_err() {
             return None;
         }
         let server = TcpStream::connect(target).await.ok()?;
-        let _ = (dialler.set_nodelay(true), server.set_nodelay(true));
+        let _ = (client.set_nodelay(true), server.set_nodelay(true));
         Some(server)
     };
     let server = tokio::select! {
-        server = carrying => server,
-        _ = end.wait_for(|now| now.resets != born.resets || now.late.0 != born.late.0) => None,
+        server = connecting => server,
+        _ = end.wait_for(|now| now.resets != initial.resets || now.late.0 != initial.late.0) => None,
     };
-    let Some(server) = server else { return reset(&[&dialler]) };
+    let Some(server) = server else { return reset(&[&client]) };
     let (sent, requests) = mpsc::channel(CHUNKS_MAX);
-    let (answered, answers) = mpsc::channel(CHUNKS_MAX);
-    let forward = write(requests, &server, end.clone(), born, |state| state.forward, &carried);
-    let backward = write(answers, &dialler, end.clone(), born, |state| state.backward, &carried);
+    let (responded, responses) = mpsc::channel(CHUNKS_MAX);
+    let forward = write(requests, &server, end.clone(), initial, |state| state.forward, &bytes_delivered);
+    let backward = write(responses, &client, end.clone(), initial, |state| state.backward, &bytes_delivered);
     let mut severed = end.clone();
     let with_dialler = async {
         tokio::select! {
-            _ = async { tokio::join!(read(&dialler, sent), read(&server, answered), backward) } => {}
+            _ = async { tokio::join!(read(&client, sent), read(&server, responded), backward) } => {}
             // `sent` is dropped with its reader: what it has taken is all that will be delivered.
-            _ = severed.wait_for(|now| now.late.0 != born.late.0) => {
+            _ = severed.wait_for(|now| now.late.0 != initial.late.0) => {
                 // The dialler may have closed it itself.
-                let _ = SockRef::from(&dialler).shutdown(Shutdown::Both);
+                let _ = SockRef::from(&client).shutdown(Shutdown::Both);
             }
         }
     };
     tokio::select! {
         _ = async { tokio::join!(forward, with_dialler) } => {}
-        _ = end.wait_for(|now| now.resets != born.resets) => reset(&[&dialler, &server]),
+        _ = end.wait_for(|now| now.resets != initial.resets) => reset(&[&client, &server]),
     }
 }
 
@@ -229,7 +234,7 @@ async fn read(from: &TcpStream, to: mpsc::Sender<Chunk>) {
 }
 
 /// All of it, as far as the other side takes it; false if it takes no more.
-async fn deliver(mut bytes: &[u8], to: &TcpStream, carried: &AtomicU64) -> bool {
+async fn deliver(mut bytes: &[u8], to: &TcpStream, bytes_delivered: &AtomicU64) -> bool {
     while !bytes.is_empty() {
         if to.writable().await.is_err() {
             return false;
@@ -237,7 +242,7 @@ async fn deliver(mut bytes: &[u8], to: &TcpStream, carried: &AtomicU64) -> bool 
         match to.try_write(bytes) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
             Ok(written) => {
-                carried.fetch_add(written as u64, Ordering::Relaxed);
+                bytes_delivered.fetch_add(written as u64, Ordering::Relaxed);
                 bytes = &bytes[written..];
             }
             Err(_) => return false,
@@ -251,16 +256,16 @@ async fn write(
     mut chunks: mpsc::Receiver<Chunk>,
     to: &TcpStream,
     mut state: watch::Receiver<State>,
-    born: State,
+    initial: State,
     flow: fn(&State) -> Flow,
-    carried: &AtomicU64,
+    bytes_delivered: &AtomicU64,
 ) {
     loop {
         let next = chunks.recv().await;
-        let passes = |now: &State| flow(now) != Flow::Held || now.late.0 != born.late.0;
+        let passes = |now: &State| flow(now) != Flow::Held || now.late.0 != initial.late.0;
         let Ok(now) = state.wait_for(passes).await.map(|now| *now) else { return };
-        if now.late.0 != born.late.0 {
-            return deliver_late(next, chunks, to, now.late.1, carried).await;
+        if now.late.0 != initial.late.0 {
+            return deliver_late(next, chunks, to, now.late.1, bytes_delivered).await;
         }
         // The end of a connection is as slow as its bytes.
         let Some((arrived, bytes)) = next else { break };
@@ -268,7 +273,7 @@ async fn write(
             sleep_until(arrived + latency).await;
             sleep(Duration::from_secs_f64(bytes.len() as f64 / f64::from(bytes_per_second.max(1)))).await;
         }
-        if !deliver(&bytes, to, carried).await {
+        if !deliver(&bytes, to, bytes_delivered).await {
             return;
         }
     }
@@ -281,12 +286,12 @@ async fn deliver_late(
     mut chunks: mpsc::Receiver<Chunk>,
     to: &TcpStream,
     delay: Duration,
-    carried: &AtomicU64,
+    bytes_delivered: &AtomicU64,
 ) {
     sleep(delay).await;
     let mut next = first;
     while let Some((_, bytes)) = next {
-        if !deliver(&bytes, to, carried).await {
+        if !deliver(&bytes, to, bytes_delivered).await {
             return;
         }
         next = chunks.recv().await;

@@ -19,7 +19,7 @@ const OLD_BIN: &str = "RAFTLET_OLD_BIN";
 /// How the name of a cluster's packed directories ends.
 const DIRECTORIES: &str = "tar.zst";
 /// Until no other process has the new file open for writing.
-const EXECUTABLE_WITHIN: Duration = wait::LONG;
+const EXECUTABLE_TIMEOUT: Duration = wait::LONG;
 
 /// All that are stored, the last release at the end.
 pub fn versions() -> Vec<String> {
@@ -60,7 +60,7 @@ pub fn clusters() -> Vec<PathBuf> {
 #[track_caller]
 pub fn unpack(cluster: &Path, into: &Path) {
     let packed = cluster.with_added_extension(DIRECTORIES);
-    tar::Archive::new(unpacked(&packed)).unpack(into).expect("the directories can be unpacked");
+    tar::Archive::new(decompress(&packed)).unpack(into).expect("the directories can be unpacked");
 }
 
 /// Whether this machine can run the last release's binary. If not, reports the test as skipped.
@@ -79,36 +79,36 @@ pub fn can_run() -> bool {
 /// # Panics
 /// If it isn't for this machine ([`can_run`]).
 #[track_caller]
-pub fn program() -> PathBuf {
+pub fn binary() -> PathBuf {
     static UNPACKED: OnceLock<PathBuf> = OnceLock::new();
     assert!(can_run(), "there is no released program for this machine");
-    std::env::var_os(OLD_BIN).map_or_else(|| UNPACKED.get_or_init(unpack_program).clone(), PathBuf::from)
+    std::env::var_os(OLD_BIN).map_or_else(|| UNPACKED.get_or_init(unpack_binary).clone(), PathBuf::from)
 }
 
 /// Several test binaries may do this at once, so each writes its own file and renames it when it is complete.
-fn unpack_program() -> PathBuf {
+fn unpack_binary() -> PathBuf {
     let version = last();
     let directory = paths::target().join("released");
-    let program = directory.join(format!("raftlet-{version}"));
-    if program.exists() {
-        return program;
+    let binary = directory.join(format!("raftlet-{version}"));
+    if binary.exists() {
+        return binary;
     }
     fs::create_dir_all(&directory).expect("the target directory can be written");
     let file = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempfile_in(&directory);
     let mut file = file.expect("the target directory can be written");
-    io::copy(&mut unpacked(&self::directory(&version).join("raftlet.zst")), &mut file)
+    io::copy(&mut decompress(&self::directory(&version).join("raftlet.zst")), &mut file)
         .expect("the program can be unpacked");
     let file = file.into_temp_path();
     // A child that another thread is starting may still have the file open, and what is open for writing can't be run.
-    wait::until("the released program runs", EXECUTABLE_WITHIN, || Command::new(&file).arg("--version").output().ok());
+    wait::until("the released program runs", EXECUTABLE_TIMEOUT, || Command::new(&file).arg("--version").output().ok());
     // Never replace the file of another test program: its nodes start their compilers by this path.
-    if let Err(failed) = file.persist_noclobber(&program) {
-        assert_eq!(failed.error.kind(), io::ErrorKind::AlreadyExists, "{}: {}", program.display(), failed.error);
+    if let Err(failed) = file.persist_noclobber(&binary) {
+        assert_eq!(failed.error.kind(), io::ErrorKind::AlreadyExists, "{}: {}", binary.display(), failed.error);
     }
-    program
+    binary
 }
 
-fn unpacked(path: &Path) -> impl Read {
+fn decompress(path: &Path) -> impl Read {
     let file = File::open(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     StreamingDecoder::new(BufReader::new(file)).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }

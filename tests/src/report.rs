@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::checker::{Effort, Verdict, Violation, check};
+use crate::checker::{CheckResult, SearchStats, Violation, check};
 use crate::cluster::Cluster;
 use crate::history::{self, Operation, Outcome};
 use crate::model::Problem;
@@ -27,12 +27,14 @@ fn part(history: &[Operation], generation: u64) -> Vec<Operation> {
 ///
 /// # Panics
 /// If the search was given up.
-pub fn violation(history: &[Operation], generation: u64) -> Result<Effort, (Vec<Operation>, Violation)> {
+pub fn violation(history: &[Operation], generation: u64) -> Result<SearchStats, (Vec<Operation>, Violation)> {
     let part = part(history, generation);
     match check(&part, &keys(generation)) {
-        (Verdict::Linearizable, effort) => Ok(effort),
-        (Verdict::Violation(violation), _) => Err((part, violation)),
-        (Verdict::Undecided(why), _) => panic!("generation {generation} is undecided, so nothing is shown: {why}"),
+        (CheckResult::Linearizable, stats) => Ok(stats),
+        (CheckResult::Violation(violation), _) => Err((part, violation)),
+        (CheckResult::Undecided(reason), _) => {
+            panic!("generation {generation} is undecided, so nothing is shown: {reason}")
+        }
     }
 }
 
@@ -44,10 +46,10 @@ pub struct Report<'a> {
 }
 
 impl Report<'_> {
-    pub fn print(&self, lasted: Duration, generations: u64, digest: &str) {
+    pub fn print(&self, elapsed: Duration, generations: u64, digest: &str) {
         let count = |outcome: fn(&Operation) -> bool| self.history.iter().filter(|o| outcome(o)).count();
         println!(
-            "{}: {lasted:.1?}, {} operations ({} rejected, {} unknown, {} sent more than once, {} of them \
+            "{}: {elapsed:.1?}, {} operations ({} rejected, {} unknown, {} sent more than once, {} of them \
              answered by what was kept), {generations} generations of keys, {} faults {:?}, {} changes of members, {} snapshots installed, \
              {} MB between nodes, digest {digest}",
             self.name,
@@ -60,7 +62,7 @@ impl Report<'_> {
             self.nemesis.injected,
             self.nemesis.members.load(Relaxed),
             self.installed(),
-            self.cluster.network().carried() / 1_000_000,
+            self.cluster.network().bytes_delivered() / 1_000_000,
         );
     }
 
@@ -77,22 +79,22 @@ impl Report<'_> {
 
     /// # Panics
     /// On a violation, after it has been saved.
-    pub fn judge(&self, generations: u64) -> Effort {
+    pub fn assert_linearizable(&self, generations: u64) -> SearchStats {
         if std::env::var_os("RAFTLET_LIN_OUT").is_some() {
             println!("the history is in {}", self.save(&[]).display());
         }
-        if let Err(impossible) = Problem::of(self.history, &[]) {
-            let operations = impossible.operations.iter().map(|at| &self.history[*at]);
+        if let Err(contradiction) = Problem::of(self.history, &[]) {
+            let operations = contradiction.operations.iter().map(|at| &self.history[*at]);
             let operations: Vec<Operation> = operations.cloned().collect();
             let directory = self.save(&operations);
-            panic!("{}: {}\n{operations:#?}\nall is in {}", self.name, impossible.why, directory.display());
+            panic!("{}: {}\n{operations:#?}\nall is in {}", self.name, contradiction.reason, directory.display());
         }
-        let mut total = Effort::default();
+        let mut total = SearchStats::default();
         for generation in 0..generations {
             match violation(self.history, generation) {
-                Ok(effort) => {
-                    total.objects += effort.objects;
-                    total.states += effort.states;
+                Ok(stats) => {
+                    total.objects += stats.objects;
+                    total.states += stats.states;
                 }
                 Err((part, violation)) => self.fail(&part, &violation),
             }
@@ -109,15 +111,15 @@ impl Report<'_> {
         stuck.iter().for_each(|o| println!("{o:?}"));
         let around = stuck.first().map_or(0, |o| o.invoked);
         println!("--- faults before them");
-        for (at, what) in self.nemesis.diary.iter().filter(|(at, _)| *at < around).rev().take(8) {
-            println!("{:.3} s: {what}", *at as f64 / 1e9);
+        for (at, description) in self.nemesis.timeline.iter().filter(|(at, _)| *at < around).rev().take(8) {
+            println!("{:.3} s: {description}", *at as f64 / 1e9);
         }
         panic!(
             "{}: not linearizable, keys {:?}, {} operations on them: {}; all is in {}",
             self.name,
             violation.keys,
             failing.len(),
-            violation.why,
+            violation.reason,
             directory.display()
         );
     }
@@ -133,8 +135,8 @@ impl Report<'_> {
             history::write(create("failing.jsonl"), failing).expect("the failing operations can be written");
         }
         let mut faults = create("faults.txt");
-        for (at, what) in &self.nemesis.diary {
-            writeln!(faults, "{at} {what}").expect("the faults can be written");
+        for (at, description) in &self.nemesis.timeline {
+            writeln!(faults, "{at} {description}").expect("the faults can be written");
         }
         for id in self.cluster.ids() {
             fs::write(directory.join(format!("node-{id}.log")), self.cluster.log(id)).expect("a log can be written");

@@ -75,25 +75,25 @@ pub fn damage(path: &Path, rng: &mut Rng) -> io::Result<String> {
             Ok(format!("the digit at {at} of {bytes} is another one"))
         }
         0 | 1 => {
-            let at = place(&file, bytes, rng)?;
+            let at = random_offset(&file, bytes, rng)?;
             let bit = rng.u8(0..8);
             alter(&file, at, |byte| byte ^ 1 << bit)?;
             Ok(format!("bit {bit} of byte {at} of {bytes} flipped"))
         }
         2 => {
-            let (at, by) = (place(&file, bytes, rng)?, rng.u8(1..));
-            alter(&file, at, |byte| byte ^ by)?;
-            Ok(format!("byte {at} of {bytes} xor {by}"))
+            let (at, mask) = (random_offset(&file, bytes, rng)?, rng.u8(1..));
+            alter(&file, at, |byte| byte ^ mask)?;
+            Ok(format!("byte {at} of {bytes} xor {mask}"))
         }
         3 => {
-            let (at, count) = (place(&file, bytes, rng)?, rng.u64(2..=16));
+            let (at, count) = (random_offset(&file, bytes, rng)?, rng.u64(2..=16));
             for at in at..(at + count).min(bytes) {
                 alter(&file, at, |byte| byte ^ 0xff)?;
             }
             Ok(format!("{count} bytes from {at} of {bytes} inverted"))
         }
         _ => {
-            let at = place(&file, bytes, rng)? / SECTOR_BYTES * SECTOR_BYTES;
+            let at = random_offset(&file, bytes, rng)? / SECTOR_BYTES * SECTOR_BYTES;
             let count = SECTOR_BYTES.min(bytes - at);
             file.write_all_at(&vec![0; count as usize], at)?;
             Ok(format!("{count} bytes from {at} of {bytes} are zeros"))
@@ -102,7 +102,7 @@ pub fn damage(path: &Path, rng: &mut Rng) -> io::Result<String> {
 }
 
 /// The position: random or, half of the time, a nonzero byte.
-fn place(file: &File, bytes: u64, rng: &mut Rng) -> io::Result<u64> {
+fn random_offset(file: &File, bytes: u64, rng: &mut Rng) -> io::Result<u64> {
     let mut at = rng.u64(0..bytes);
     if rng.bool() {
         let mut byte = [0];
@@ -164,9 +164,9 @@ mod tests {
         for _ in 0..100 {
             copy(&from, &to).expect("the copy");
             assert_eq!(fs::read(to.join("inner/file")).expect("a file"), bytes);
-            let how = damage(&to.join("inner/file"), &mut rng).expect("damage");
+            let description = damage(&to.join("inner/file"), &mut rng).expect("damage");
             let damaged = fs::read(to.join("inner/file")).expect("a file");
-            assert!(damaged != bytes && damaged.len() == bytes.len(), "{how}");
+            assert!(damaged != bytes && damaged.len() == bytes.len(), "{description}");
             assert_eq!(fs::read(from.join("inner/file")).expect("a file"), bytes);
         }
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::http::Client;
-use crate::load::Fate;
+use crate::load::WriteOutcome;
 use crate::wait;
 
 pub const VALUE_BYTES: usize = 20_000;
 /// How long as many writes as make snapshots may take, on a busy machine.
-pub const PROGRESS_WITHIN: Duration = wait::LONG;
+pub const PROGRESS_TIMEOUT: Duration = wait::LONG;
 
 /// An incompressible value that identifies itself.
 pub fn value(number: usize) -> Vec<u8> {
@@ -30,9 +30,9 @@ pub fn value(number: usize) -> Vec<u8> {
 pub fn write(cluster: &Cluster, node: u64, numbers: Range<usize>) {
     let mut client = cluster.client(node);
     for number in numbers {
-        wait::until("a write is acknowledged", PROGRESS_WITHIN, || {
+        wait::until("a write is acknowledged", PROGRESS_TIMEOUT, || {
             let result = client.put(&format!("/kv/k{number}"), &value(number));
-            (Fate::of(&result) == Fate::Acknowledged).then_some(())
+            (WriteOutcome::of(&result) == WriteOutcome::Acknowledged).then_some(())
         });
     }
 }
@@ -56,7 +56,7 @@ pub fn files(data: &Path, matches: impl Fn(&str) -> bool) -> Vec<PathBuf> {
 }
 
 /// The snapshots that the node can use, the newest first.
-pub fn whole(data: &Path) -> Vec<PathBuf> {
+pub fn usable_snapshots(data: &Path) -> Vec<PathBuf> {
     files(data, |name| name.ends_with(".snapshot") && !name.starts_with("damaged-"))
 }
 
@@ -76,7 +76,7 @@ pub fn partial_bytes(data: &Path) -> Option<u64> {
 
 /// Damages a file; a second time repairs it.
 #[track_caller]
-pub fn flip_a_byte(path: &Path) {
+pub fn flip_byte(path: &Path) {
     let mut bytes = fs::read(path).expect("the file can be read");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x10;
@@ -101,20 +101,21 @@ pub fn purged(cluster: &Cluster, id: u64) -> u64 {
 /// Writes through `writer` until all others but `down` have purged every entry that there is now. Keys have numbers
 /// from `from`; returns how many there are then.
 #[track_caller]
-pub fn leave_behind(cluster: &Cluster, down: u64, writer: u64, from: usize) -> usize {
+pub fn write_until_purged(cluster: &Cluster, down: u64, writer: u64, from: usize) -> usize {
     /// Enough for a snapshot of several chunks.
     const NEW: usize = 120;
-    const AT_ONCE: usize = 20;
-    let there = cluster.status(writer).and_then(|s| s.last_log_index).expect("the writer has a log");
+    const WRITES_PER_ROUND: usize = 20;
+    let last_index = cluster.status(writer).and_then(|s| s.last_log_index).expect("the writer has a log");
     let count = from + NEW;
     write(cluster, writer, from..count);
     // Reuse the keys: a state that grew with the log would keep postponing the next snapshot.
-    let mut again = (from..count).step_by(AT_ONCE).cycle();
-    wait::until("the others have purged their logs", PROGRESS_WITHIN, || {
+    let mut again = (from..count).step_by(WRITES_PER_ROUND).cycle();
+    wait::until("the others have purged their logs", PROGRESS_TIMEOUT, || {
         let first = again.next().expect("a cycle has no end");
-        write(cluster, writer, first..first + AT_ONCE);
+        write(cluster, writer, first..first + WRITES_PER_ROUND);
         // Waited for, because it follows the snapshot; not for long, because only writes make the next one.
-        let beyond = |id: u64| wait::poll(Duration::from_millis(300), || (purged(cluster, id) > there).then_some(()));
+        let beyond =
+            |id: u64| wait::poll(Duration::from_millis(300), || (purged(cluster, id) > last_index).then_some(()));
         cluster.ids().filter(|id| *id != down).all(|id| beyond(id).is_some()).then_some(count)
     })
 }

@@ -12,41 +12,41 @@ use fastrand::Rng;
 
 use crate::cluster::Cluster;
 use crate::http::{Client, Response};
-use crate::load::Fate;
+use crate::load::WriteOutcome;
 
 /// Keys that one client writes in turn.
 const KEYS: usize = 64;
 /// One request in so many is a read that must find the client's last write.
 const READ_EVERY: usize = 10;
-const ANSWER_WITHIN: Duration = crate::wait::LONG;
+const RESPONSE_TIMEOUT: Duration = crate::wait::LONG;
 /// A client that went to another node tries its own again after so many requests: else all would end up on one.
-const AWAY: usize = 200;
+const FAILOVER_REQUESTS: usize = 200;
 /// The delay after a failed connection, which would otherwise be retried in a busy loop.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A request that got a response that a healthy cluster wouldn't give.
 #[derive(Debug, Clone)]
-pub struct Trouble {
-    pub began: Instant,
+pub struct FailedRequest {
+    pub started: Instant,
     pub ended: Instant,
     /// From the last response on this connection to the failure.
-    pub silence: Duration,
+    pub idle: Duration,
     /// The outcome of a write.
-    pub fate: Option<Fate>,
-    pub what: String,
+    pub outcome: Option<WriteOutcome>,
+    pub description: String,
 }
 
 /// The counts since the last call.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct LoadStats {
     /// The latencies of the acknowledged writes.
     pub latencies: Vec<Duration>,
-    pub troubles: Vec<Trouble>,
+    pub failures: Vec<FailedRequest>,
 }
 
 /// What one key may hold.
 #[derive(Debug, Clone)]
-struct Held {
+struct ExpectedValue {
     path: String,
     /// The number of the last acknowledged write. None: nothing may be there.
     acknowledged: Option<u64>,
@@ -55,15 +55,15 @@ struct Held {
 }
 
 #[derive(Debug)]
-pub struct Steady {
+pub struct SteadyLoad {
     stop: Arc<AtomicBool>,
-    tally: Arc<Mutex<Tally>>,
-    clients: Vec<JoinHandle<Vec<Held>>>,
+    stats: Arc<Mutex<LoadStats>>,
+    clients: Vec<JoinHandle<Vec<ExpectedValue>>>,
 }
 
 /// What all keys must hold, once the load has stopped.
 #[derive(Debug)]
-pub struct Expected(Vec<Held>);
+pub struct Expected(Vec<ExpectedValue>);
 
 struct Worker {
     number: usize,
@@ -71,16 +71,16 @@ struct Worker {
     addresses: Vec<SocketAddr>,
     at: usize,
     stop: Arc<AtomicBool>,
-    tally: Arc<Mutex<Tally>>,
+    stats: Arc<Mutex<LoadStats>>,
     /// When it connected, or received its last response.
-    heard: Instant,
-    put_aside: Vec<Held>,
+    last_response: Instant,
+    retired: Vec<ExpectedValue>,
 }
 
-impl Steady {
+impl SteadyLoad {
     /// Closed-loop clients, spread over the nodes.
-    pub fn start(cluster: &Cluster, clients: usize, value_bytes: usize, rng: &mut Rng) -> Steady {
-        let (stop, tally) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Tally::default())));
+    pub fn start(cluster: &Cluster, clients: usize, value_bytes: usize, rng: &mut Rng) -> SteadyLoad {
+        let (stop, stats) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(LoadStats::default())));
         let start = |number| {
             let worker = Worker {
                 number,
@@ -88,15 +88,15 @@ impl Steady {
                 addresses: cluster.addresses(),
                 at: number,
                 stop: stop.clone(),
-                tally: tally.clone(),
-                heard: Instant::now(),
-                put_aside: Vec::new(),
+                stats: stats.clone(),
+                last_response: Instant::now(),
+                retired: Vec::new(),
             };
             let rng = rng.fork();
             std::thread::spawn(move || worker.run(rng))
         };
         let clients = (0..clients).map(start).collect();
-        Steady { stop, tally, clients }
+        SteadyLoad { stop, stats, clients }
     }
 
     /// Takes what was counted since the last call.
@@ -104,9 +104,9 @@ impl Steady {
     /// # Panics
     /// If a client has ended before it was told to: it read something wrong.
     #[track_caller]
-    pub fn take(&self) -> Tally {
+    pub fn take(&self) -> LoadStats {
         assert!(!self.clients.iter().any(JoinHandle::is_finished), "a client ended early; its message is above");
-        std::mem::take(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub fn stop(mut self) -> Expected {
@@ -116,7 +116,7 @@ impl Steady {
     }
 }
 
-impl Drop for Steady {
+impl Drop for SteadyLoad {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
         for client in self.clients.drain(..) {
@@ -127,99 +127,99 @@ impl Drop for Steady {
 }
 
 impl Worker {
-    fn run(mut self, mut rng: Rng) -> Vec<Held> {
-        let mut keys: Vec<Held> = (0..KEYS).map(|slot| self.key(slot, 0)).collect();
+    fn run(mut self, mut rng: Rng) -> Vec<ExpectedValue> {
+        let mut keys: Vec<ExpectedValue> = (0..KEYS).map(|slot| self.key(slot, 0)).collect();
         let mut client = self.connect();
-        let (mut number, mut away) = (0, 0);
+        let (mut number, mut failover_requests) = (0, 0);
         while !self.stop.load(Ordering::Acquire) {
             let slot = rng.usize(0..KEYS);
             let healthy = if rng.usize(0..READ_EVERY) == 0 {
                 self.read(&mut client, &keys[slot])
             } else {
                 number += 1;
-                let fate = self.write(&mut client, &keys[slot].path, number);
-                match fate {
-                    Fate::Acknowledged => keys[slot].acknowledged = Some(number),
-                    Fate::Rejected => {}
-                    Fate::Unknown => {
+                let outcome = self.write(&mut client, &keys[slot].path, number);
+                match outcome {
+                    WriteOutcome::Acknowledged => keys[slot].acknowledged = Some(number),
+                    WriteOutcome::Rejected => {}
+                    WriteOutcome::Unknown => {
                         let replaced = std::mem::replace(&mut keys[slot], self.key(slot, number));
-                        self.put_aside.push(Held { unknown: Some(number), ..replaced });
+                        self.retired.push(ExpectedValue { unknown: Some(number), ..replaced });
                     }
                 }
-                fate == Fate::Acknowledged
+                outcome == WriteOutcome::Acknowledged
             };
-            self.heard = Instant::now();
-            away += usize::from(self.at != self.number);
+            self.last_response = Instant::now();
+            failover_requests += usize::from(self.at != self.number);
             if !healthy {
                 self.at += 1;
                 std::thread::sleep(PAUSE);
                 client = self.connect();
-            } else if away > AWAY {
-                (self.at, away) = (self.number, 0);
+            } else if failover_requests > FAILOVER_REQUESTS {
+                (self.at, failover_requests) = (self.number, 0);
                 client = self.connect();
             }
         }
-        keys.extend(self.put_aside);
+        keys.extend(self.retired);
         keys
     }
 
-    fn key(&self, slot: usize, since: u64) -> Held {
+    fn key(&self, slot: usize, since: u64) -> ExpectedValue {
         let path = format!("/kv/steady/{}/{slot}/{since}", self.number);
-        Held { path, acknowledged: None, unknown: None }
+        ExpectedValue { path, acknowledged: None, unknown: None }
     }
 
     fn connect(&self) -> Client {
-        Client::new(self.addresses[self.at % self.addresses.len()]).answer_within(ANSWER_WITHIN)
+        Client::new(self.addresses[self.at % self.addresses.len()]).response_timeout(RESPONSE_TIMEOUT)
     }
 
-    fn write(&self, client: &mut Client, path: &str, number: u64) -> Fate {
+    fn write(&self, client: &mut Client, path: &str, number: u64) -> WriteOutcome {
         let value = value(path, number, self.value_bytes);
-        let began = Instant::now();
+        let started = Instant::now();
         let result = client.put(path, &value);
-        let fate = Fate::of(&result);
-        let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
-        if fate == Fate::Acknowledged {
-            tally.latencies.push(began.elapsed());
+        let outcome = WriteOutcome::of(&result);
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        if outcome == WriteOutcome::Acknowledged {
+            stats.latencies.push(started.elapsed());
         } else {
-            let what = format!("{fate:?} PUT {path}: {}", shown(result));
-            tally.troubles.push(self.trouble(began, Some(fate), what));
+            let description = format!("{outcome:?} PUT {path}: {}", describe(result));
+            stats.failures.push(self.failure(started, Some(outcome), description));
         }
-        fate
+        outcome
     }
 
-    fn trouble(&self, began: Instant, fate: Option<Fate>, what: String) -> Trouble {
-        Trouble { began, ended: Instant::now(), silence: self.heard.elapsed(), fate, what }
+    fn failure(&self, started: Instant, outcome: Option<WriteOutcome>, description: String) -> FailedRequest {
+        FailedRequest { started, ended: Instant::now(), idle: self.last_response.elapsed(), outcome, description }
     }
 
     /// Returns false if the node didn't respond.
-    fn read(&self, client: &mut Client, key: &Held) -> bool {
-        let began = Instant::now();
+    fn read(&self, client: &mut Client, key: &ExpectedValue) -> bool {
+        let started = Instant::now();
         let result = client.get(&key.path);
         if let Ok(response) = &result
             && matches!(response.status, 200 | 404)
         {
-            let wrong = key.wrong(response);
-            assert!(wrong.is_none(), "{}", wrong.unwrap_or_default());
+            let mismatch = key.mismatch(response);
+            assert!(mismatch.is_none(), "{}", mismatch.unwrap_or_default());
             return true;
         }
-        let what = format!("GET {}: {}", key.path, shown(result));
-        let trouble = self.trouble(began, None, what);
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner).troubles.push(trouble);
+        let description = format!("GET {}: {}", key.path, describe(result));
+        let failure = self.failure(started, None, description);
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).failures.push(failure);
         false
     }
 }
 
-impl Held {
+impl ExpectedValue {
     /// Describes what is wrong with a node's response to a read of this key.
-    fn wrong(&self, response: &Response) -> Option<String> {
+    fn mismatch(&self, response: &Response) -> Option<String> {
         let is = |number| response.status == 200 && response.body == value(&self.path, number, response.body.len());
-        let right = match (self.acknowledged, self.unknown) {
+        let is_consistent = match (self.acknowledged, self.unknown) {
             (None, None) => response.status == 404,
             (None, Some(unknown)) => response.status == 404 || is(unknown),
             (Some(acknowledged), None) => is(acknowledged),
             (Some(acknowledged), Some(unknown)) => is(acknowledged) || is(unknown),
         };
-        (!right).then(|| format!("{self:?} must be found, but: {response}"))
+        (!is_consistent).then(|| format!("{self:?} must be found, but: {response}"))
     }
 }
 
@@ -227,24 +227,29 @@ impl Expected {
     /// Reads every key from every node.
     #[track_caller]
     pub fn verify(&self, cluster: &Cluster) {
-        let wrong: Vec<String> = std::thread::scope(|scope| {
+        let mismatches: Vec<String> = std::thread::scope(|scope| {
             let readers: Vec<_> =
-                cluster.ids().map(|id| scope.spawn(move || self.wrong_on(cluster.client(id)))).collect();
+                cluster.ids().map(|id| scope.spawn(move || self.mismatches_on(cluster.client(id)))).collect();
             readers.into_iter().flat_map(|r| r.join().expect("the reader did not panic")).collect()
         });
-        assert!(wrong.is_empty(), "{} wrong reads, the first: {:#?}", wrong.len(), &wrong[..wrong.len().min(10)]);
+        assert!(
+            mismatches.is_empty(),
+            "{} wrong reads, the first: {:#?}",
+            mismatches.len(),
+            &mismatches[..mismatches.len().min(10)]
+        );
     }
 
-    fn wrong_on(&self, mut client: Client) -> Vec<String> {
-        let read = |held: &Held| match client.get(&held.path) {
-            Ok(response) => held.wrong(&response),
-            Err(e) => Some(format!("GET {}: {e:?}", held.path)),
+    fn mismatches_on(&self, mut client: Client) -> Vec<String> {
+        let read = |expected: &ExpectedValue| match client.get(&expected.path) {
+            Ok(response) => expected.mismatch(&response),
+            Err(e) => Some(format!("GET {}: {e:?}", expected.path)),
         };
         self.0.iter().filter_map(read).collect()
     }
 }
 
-fn shown(result: Result<Response, crate::http::Failure>) -> String {
+fn describe(result: Result<Response, crate::http::Failure>) -> String {
     result.map_or_else(|e| format!("{e:?}"), |r| r.to_string())
 }
 
@@ -264,22 +269,22 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_acknowledged_or_a_later_unknown_write_may_be_found() {
-        let held = |acknowledged, unknown| Held { path: "/kv/a".into(), acknowledged, unknown };
+    fn read_returns_last_acknowledged_or_later_unknown_write() {
+        let expected = |acknowledged, unknown| ExpectedValue { path: "/kv/a".into(), acknowledged, unknown };
         let is = |number| found(200, value("/kv/a", number, 100));
         let none = || found(404, Vec::new());
-        assert_eq!(held(Some(3), None).wrong(&is(3)), None);
-        assert!(held(Some(3), None).wrong(&is(2)).is_some(), "an older write");
-        assert!(held(Some(3), None).wrong(&none()).is_some(), "a lost one");
-        assert!(held(None, None).wrong(&is(1)).is_some(), "a rejected one");
-        for right in [is(3), is(4)] {
-            assert_eq!(held(Some(3), Some(4)).wrong(&right), None);
+        assert_eq!(expected(Some(3), None).mismatch(&is(3)), None);
+        assert!(expected(Some(3), None).mismatch(&is(2)).is_some(), "an older write");
+        assert!(expected(Some(3), None).mismatch(&none()).is_some(), "a lost one");
+        assert!(expected(None, None).mismatch(&is(1)).is_some(), "a rejected one");
+        for allowed in [is(3), is(4)] {
+            assert_eq!(expected(Some(3), Some(4)).mismatch(&allowed), None);
         }
-        assert!(held(Some(3), Some(4)).wrong(&is(2)).is_some());
-        assert_eq!(held(None, Some(4)).wrong(&none()), None);
-        assert!(held(None, Some(4)).wrong(&is(3)).is_some());
+        assert!(expected(Some(3), Some(4)).mismatch(&is(2)).is_some());
+        assert_eq!(expected(None, Some(4)).mismatch(&none()), None);
+        assert!(expected(None, Some(4)).mismatch(&is(3)).is_some());
         let mut altered = is(3);
         altered.body[90] = b'!';
-        assert!(held(Some(3), None).wrong(&altered).is_some(), "a flipped byte");
+        assert!(expected(Some(3), None).mismatch(&altered).is_some(), "a flipped byte");
     }
 }

@@ -24,7 +24,7 @@ pub struct Store {
     // Dropped first, so that nobody writes into the directory when it goes.
     process: Option<Process>,
     address: Reserved,
-    line: Network,
+    network: Network,
     directory: TempDir,
 }
 
@@ -35,14 +35,14 @@ impl Store {
         std::fs::create_dir_all(directory.path().join("data").join(BUCKET)).expect("a directory becomes a bucket");
         let address = Reserved::any().expect("a free port");
         let ends = [(COMMAND, Reserved::any().expect("a free port").address()), (STORE, address.address())];
-        let line = Network::between(&ends).expect("ports for the line");
-        let mut store = Store { process: None, address, line, directory };
+        let network = Network::between(&ends).expect("ports for the line");
+        let mut store = Store { process: None, address, network, directory };
         store.restart();
         store
     }
 
     pub fn restart(&mut self) {
-        let program = needs::program(needs::MINIO, "minio");
+        let binary = needs::binary(needs::MINIO, "minio");
         let data = self.directory.path().join("data").into_os_string();
         let listen = self.address.address().to_string();
         let args = ["server".into(), "--quiet".into(), "--address".into(), listen.into(), data];
@@ -54,12 +54,11 @@ impl Store {
             ("MINIO_BROWSER", "off"),
         ];
         let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let process =
-            Process::start_program(&program, "store", self.directory.path(), &args, &environment, Signal::KILL);
+        let process = Process::start_binary(&binary, "store", self.directory.path(), &args, &environment, Signal::KILL);
         self.process = Some(process);
         wait::until("the store is ready", wait::LONG, || {
-            let answer = Client::new(self.address.address()).get("/minio/health/ready").ok()?;
-            (answer.status == 200).then_some(())
+            let response = Client::new(self.address.address()).get("/minio/health/ready").ok()?;
+            (response.status == 200).then_some(())
         });
     }
 
@@ -69,13 +68,13 @@ impl Store {
     }
 
     /// Between a command and the store: from 1 to 2.
-    pub fn line(&self) -> &Network {
-        &self.line
+    pub fn network(&self) -> &Network {
+        &self.network
     }
 
     /// The address for CLI commands, through the proxy.
     pub fn address(&self) -> SocketAddr {
-        self.line.address(COMMAND, STORE)
+        self.network.address(COMMAND, STORE)
     }
 
     /// The endpoint and credentials for CLI commands. They override all real ones of the user who runs the tests.
@@ -102,7 +101,7 @@ impl Store {
     }
 
     /// Uploads that were begun, and neither completed nor aborted.
-    pub fn unfinished(&self) -> usize {
+    pub fn unfinished_uploads(&self) -> usize {
         fn count(directory: &Path) -> usize {
             let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
             entries.map(|entry| usize::from(entry.file_name() == "xl.meta") + count(&entry.path())).sum()

@@ -11,18 +11,18 @@ const POLL: Duration = Duration::from_millis(20);
 /// Polls until `probe` gives something.
 ///
 /// # Panics
-/// When `within` has passed; the message has `what`.
+/// When `timeout` has passed; the message has `what`.
 #[track_caller]
-pub fn until<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
-    match poll(within, &mut probe) {
+pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
+    match poll(timeout, &mut probe) {
         Some(found) => found,
-        None => panic!("waited {within:?} in vain until {what}"),
+        None => panic!("waited {timeout:?} in vain until {what}"),
     }
 }
 
-/// Polls until `probe` gives something or `within` has passed.
-pub fn poll<T>(within: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + within;
+/// Polls until `probe` gives something or `timeout` has passed.
+pub fn poll<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(found) = probe() {
             return Some(found);

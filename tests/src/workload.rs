@@ -10,7 +10,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use crate::cluster::Cluster;
-use crate::history::{Action, Clock, NEVER, Operation, Outcome, When};
+use crate::history::{Action, Clock, NEVER, Operation, Outcome, Precondition};
 use crate::http::{self, Client, Failure, Response};
 use crate::wait;
 
@@ -20,14 +20,14 @@ pub const KEYS: [&str; 3] = ["a", "b", "c"];
 /// Between two operations of one client, at most.
 const PAUSE_MS_MAX: u64 = 15;
 /// Longer than the nodes' `--request-timeout`, so that the node's own timeout fires first.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an operation with an idempotency key is retried.
-const RETRY_WITHIN: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// What the clients do.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan {
+pub struct WorkloadConfig {
     pub clients: u32,
     /// Every second client's writes have an `Idempotency-Key` and are sent again until their outcome is known. The
     /// other clients send theirs once, because a key would hide that a node has applied one batch twice.
@@ -46,7 +46,7 @@ pub struct Workload {
 #[derive(Debug)]
 struct Shared {
     clock: Clock,
-    plan: Plan,
+    config: WorkloadConfig,
     addresses: Vec<SocketAddr>,
     stop: AtomicBool,
     definite: AtomicU64,
@@ -63,22 +63,22 @@ pub fn keys(generation: u64) -> Vec<String> {
 }
 
 impl Workload {
-    pub fn start(cluster: &Cluster, plan: Plan, rng: &mut Rng) -> Workload {
-        Self::on(cluster.addresses(), plan, rng)
+    pub fn start(cluster: &Cluster, config: WorkloadConfig, rng: &mut Rng) -> Workload {
+        Self::on(cluster.addresses(), config, rng)
     }
 
     /// Clients of nodes that no [`Cluster`] runs.
-    pub fn on(addresses: Vec<SocketAddr>, plan: Plan, rng: &mut Rng) -> Workload {
+    pub fn on(addresses: Vec<SocketAddr>, config: WorkloadConfig, rng: &mut Rng) -> Workload {
         let shared = Arc::new(Shared {
             clock: Clock::start(),
-            plan,
+            config,
             addresses,
             stop: AtomicBool::new(false),
             definite: AtomicU64::new(0),
             history: Mutex::default(),
         });
-        let clients = (0..plan.clients).map(|number| {
-            let one = One::new(number, rng.fork(), shared.clone());
+        let clients = (0..config.clients).map(|number| {
+            let one = WorkloadClient::new(number, rng.fork(), shared.clone());
             std::thread::spawn(move || one.run())
         });
         Workload { clients: clients.collect(), shared }
@@ -95,9 +95,9 @@ impl Workload {
 
     /// Waits until this many more operations have completed.
     #[track_caller]
-    pub fn wait_for_more(&self, operations: u64, within: Duration) {
+    pub fn wait_for_more(&self, operations: u64, timeout: Duration) {
         let goal = self.definite() + operations;
-        wait::until(&format!("{operations} more operations are answered"), within, || {
+        wait::until(&format!("{operations} more operations are answered"), timeout, || {
             let dead = self.clients.iter().any(JoinHandle::is_finished);
             assert!(!dead, "a client ended before it was told to; its message is above");
             (self.definite() >= goal).then_some(())
@@ -112,7 +112,7 @@ impl Workload {
             client.join().expect("the client did not panic");
         }
         let generations = self.shared.generation() + 1;
-        let mut last = One::new(self.shared.plan.clients, Rng::with_seed(0), self.shared.clone());
+        let mut last = WorkloadClient::new(self.shared.config.clients, Rng::with_seed(0), self.shared.clone());
         for node in 0..self.shared.addresses.len() {
             for key in (0..generations).flat_map(keys) {
                 last.node = node;
@@ -146,7 +146,7 @@ impl Shared {
 }
 
 /// One client.
-struct One {
+struct WorkloadClient {
     number: u32,
     rng: Rng,
     shared: Arc<Shared>,
@@ -157,11 +157,11 @@ struct One {
     etags: Vec<(String, u64)>,
 }
 
-impl One {
-    fn new(number: u32, rng: Rng, shared: Arc<Shared>) -> One {
-        let connect = |address: &SocketAddr| Client::new(*address).answer_within(ANSWER_WITHIN);
+impl WorkloadClient {
+    fn new(number: u32, rng: Rng, shared: Arc<Shared>) -> WorkloadClient {
+        let connect = |address: &SocketAddr| Client::new(*address).response_timeout(RESPONSE_TIMEOUT);
         let connections = shared.addresses.iter().map(connect).collect();
-        One { number, rng, shared, node: 0, connections, writes: 0, etags: Vec::new() }
+        WorkloadClient { number, rng, shared, node: 0, connections, writes: 0, etags: Vec::new() }
     }
 
     fn run(mut self) {
@@ -189,18 +189,18 @@ impl One {
         match (self.rng.u8(0..100), known) {
             (0..34, _) => Action::Get { key },
             (34..41, _) => Action::List { prefix },
-            (41..66, _) => self.put(key, When::Always),
-            (66..73, _) => self.put(key, When::Absent),
-            (73..76, _) => self.put(key, When::Present),
-            (76..90, Some(etag)) => self.put(key, When::Match(etag)),
-            (90..93, Some(etag)) => Action::Delete { key, when: When::Match(etag) },
-            (93..100, _) => Action::Delete { key, when: When::Always },
+            (41..66, _) => self.put(key, Precondition::Always),
+            (66..73, _) => self.put(key, Precondition::Absent),
+            (73..76, _) => self.put(key, Precondition::Present),
+            (76..90, Some(etag)) => self.put(key, Precondition::Match(etag)),
+            (90..93, Some(etag)) => Action::Delete { key, when: Precondition::Match(etag) },
+            (93..100, _) => Action::Delete { key, when: Precondition::Always },
             (76..93, None) => Action::Get { key },
             (100.., _) => unreachable!("below 100"),
         }
     }
 
-    fn put(&mut self, key: String, when: When) -> Action {
+    fn put(&mut self, key: String, when: Precondition) -> Action {
         self.writes += 1;
         Action::Put { key, value: u64::from(self.number) << 32 | self.writes, when }
     }
@@ -208,17 +208,17 @@ impl One {
     fn perform(&mut self, action: Action) -> Operation {
         let clock = self.shared.clock;
         let invoked = clock.now();
-        let retry_until = invoked + u64::try_from(RETRY_WITHIN.as_nanos()).expect("seconds");
+        let retry_until = invoked + u64::try_from(RETRY_TIMEOUT.as_nanos()).expect("seconds");
         let token = format!("\"{}-{}\"", self.number, invoked);
-        let keyed = self.shared.plan.retries && self.number.is_multiple_of(2) && action.is_write();
-        let (mut attempts, mut perhaps) = (0, false);
+        let keyed = self.shared.config.retries && self.number.is_multiple_of(2) && action.is_write();
+        let (mut attempts, mut may_have_applied) = (0, false);
         let (outcome, replayed) = loop {
             attempts += 1;
             let (outcome, replayed) = self.attempt(&action, keyed.then_some(token.as_str()));
-            perhaps |= outcome == Outcome::Unknown;
+            may_have_applied |= outcome == Outcome::Unknown;
             match outcome {
                 // After an unknown outcome, a rejection applies only to the last attempt.
-                Outcome::Unknown | Outcome::Rejected if keyed && perhaps => {
+                Outcome::Unknown | Outcome::Rejected if keyed && may_have_applied => {
                     if clock.now() > retry_until {
                         break (Outcome::Unknown, false);
                     }
@@ -235,19 +235,21 @@ impl One {
 
     /// The outcome, and whether the response was replayed.
     fn attempt(&mut self, action: &Action, token: Option<&str>) -> (Outcome, bool) {
-        let stale = if self.shared.plan.stale { "consistency=stale" } else { "" };
+        let stale = if self.shared.config.stale { "consistency=stale" } else { "" };
         let (method, target, when, body) = match action {
-            Action::Get { key } => ("GET", format!("/kv/{key}?{stale}"), When::Always, String::new()),
-            Action::List { prefix } => ("GET", format!("/kv?prefix={prefix}&{stale}"), When::Always, String::new()),
+            Action::Get { key } => ("GET", format!("/kv/{key}?{stale}"), Precondition::Always, String::new()),
+            Action::List { prefix } => {
+                ("GET", format!("/kv?prefix={prefix}&{stale}"), Precondition::Always, String::new())
+            }
             Action::Put { key, value, when } => ("PUT", format!("/kv/{key}"), *when, body(*value)),
             Action::Delete { key, when } => ("DELETE", format!("/kv/{key}"), *when, String::new()),
         };
         let target = target.trim_end_matches(['?', '&']);
         let condition = match when {
-            When::Always => None,
-            When::Absent => Some(("If-None-Match", "*".to_owned())),
-            When::Present => Some(("If-Match", "*".to_owned())),
-            When::Match(etag) => Some(("If-Match", format!("\"{etag}\""))),
+            Precondition::Always => None,
+            Precondition::Absent => Some(("If-None-Match", "*".to_owned())),
+            Precondition::Present => Some(("If-Match", "*".to_owned())),
+            Precondition::Match(etag) => Some(("If-Match", format!("\"{etag}\""))),
         };
         let mut headers: Vec<(&str, &str)> = condition.iter().map(|(name, value)| (*name, value.as_str())).collect();
         headers.extend(token.map(|token| ("Idempotency-Key", token)));
@@ -256,7 +258,7 @@ impl One {
             Err(Failure::NotSent(_)) => (Outcome::Rejected, false),
             Err(Failure::Broken(_)) => {
                 // Whatever comes over it now belongs to this request.
-                *connection = Client::new(self.shared.addresses[self.node]).answer_within(ANSWER_WITHIN);
+                *connection = Client::new(self.shared.addresses[self.node]).response_timeout(RESPONSE_TIMEOUT);
                 (Outcome::Unknown, false)
             }
             Ok(response) => (outcome(action, &response), response.header("idempotent-replayed").is_some()),
@@ -287,7 +289,7 @@ fn body(value: u64) -> String {
 /// # Panics
 /// On a response that the API documentation doesn't allow.
 fn outcome(action: &Action, response: &Response) -> Outcome {
-    match response.refusal() {
+    match response.problem_outcome() {
         Some(http::Outcome::Rejected) => return Outcome::Rejected,
         Some(http::Outcome::Unknown) => return Outcome::Unknown,
         None => {}

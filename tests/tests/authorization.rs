@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use raftlet_tests::cluster::{CALM, Options};
-use raftlet_tests::entrances::{Call, Entrance};
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
+use raftlet_tests::entrances::{Call, Transport};
 use raftlet_tests::http::Response;
 use raftlet_tests::{Client, Cluster, paths, wait};
 use serde_json::Value;
@@ -18,7 +18,7 @@ const MARKER: &str = "Zq7xKv93mWb5TgJ1";
 /// The callers that are authorized for a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    Anybody,
+    Public,
     /// Any valid token. The response shows only the modules in its scope.
     AnyToken,
     /// Any operator. The response shows only the modules in their scope.
@@ -31,11 +31,11 @@ use Rule::*;
 
 const CLIENT_PORT: &[(&str, Rule)] = &[
     ("GET /_/", AnyToken),
-    ("GET /_/health", Anybody),
+    ("GET /_/health", Public),
     ("GET /_/metrics", AnyToken),
     ("GET /_/openapi.json", AnyToken),
     ("GET /_/overview", AnyToken),
-    ("GET /_/ready", Anybody),
+    ("GET /_/ready", Public),
     ("GET /_/status", AnyToken),
     ("POST /_/batch", AnyToken),
 ];
@@ -95,16 +95,16 @@ struct Caller {
 }
 
 impl Caller {
-    fn has(&self, path: &str) -> bool {
+    fn has_in_scope(&self, path: &str) -> bool {
         self.token.is_some() && format!("{path}/").starts_with(&format!("{}/", self.scope))
     }
 
-    fn may(&self, rule: Rule, at: &str) -> bool {
+    fn is_authorized(&self, rule: Rule, at: &str) -> bool {
         match rule {
-            Anybody => true,
+            Public => true,
             AnyToken => self.token.is_some(),
             AnyOperator => self.role == "admin",
-            ModuleOperator => self.role == "admin" && self.has(at),
+            ModuleOperator => self.role == "admin" && self.has_in_scope(at),
             ClusterOperator => self.role == "admin" && self.scope.is_empty(),
         }
     }
@@ -113,13 +113,13 @@ impl Caller {
     #[track_caller]
     fn check(&self, response: &Response, request: &str) {
         let text = format!("{:?} {}", response.headers, String::from_utf8_lossy(&response.body));
-        assert!(self.has("/") || !text.contains(MARKER), "{} gets the marker with {request}", self.name);
-        let is_named = self.has("/") || request.contains("team-ab") || !text.contains("team-ab");
+        assert!(self.has_in_scope("/") || !text.contains(MARKER), "{} gets the marker with {request}", self.name);
+        let is_named = self.has_in_scope("/") || request.contains("team-ab") || !text.contains("team-ab");
         assert!(is_named, "{} learns of another tenant with {request}: {text}", self.name);
     }
 }
 
-struct World {
+struct Fixture {
     cluster: Cluster,
     /// A follower's.
     client: SocketAddr,
@@ -131,9 +131,9 @@ struct World {
     backup: Vec<u8>,
 }
 
-impl World {
-    fn start() -> World {
-        let args = [&["--tokens", "--admin-listen", "127.0.0.1:0"][..], &CALM].concat();
+impl Fixture {
+    fn start() -> Fixture {
+        let args = [&["--tokens", "--admin-listen", "127.0.0.1:0"][..], &LONG_TIMEOUTS].concat();
         let cluster =
             Cluster::start_with(3, Options { args: args.into_iter().map(Into::into).collect(), ..Options::default() });
         let (hostile, setting) = (paths::guest("hostile"), format!("SECRET={MARKER}"));
@@ -162,22 +162,22 @@ impl World {
         }
         let operator = cluster.token("operator", "admin", "/");
         let (client, admin) = (cluster.address(2), cluster.admin_address(2, &operator));
-        let mut world = World { cluster, client, admin, operator, callers, backup: Vec::new() };
+        let mut fixture = Fixture { cluster, client, admin, operator, callers, backup: Vec::new() };
         for line in ["PUT /kv/secret", "PUT /team-ab/kv/secret", "PUT /team-b/put/secret", "POST /team-b/log"] {
-            assert!(world.operate(client, line, MARKER).is_success(), "{line}");
+            assert!(fixture.send_as_operator(client, line, MARKER).is_success(), "{line}");
         }
-        assert!(world.operate(client, "PUT /team-a/kv/secret", "own").is_success());
-        world.backup = world.operate(admin, "GET /_/snapshot?at=/team-a", "").body;
-        world
+        assert!(fixture.send_as_operator(client, "PUT /team-a/kv/secret", "own").is_success());
+        fixture.backup = fixture.send_as_operator(admin, "GET /_/snapshot?at=/team-a", "").body;
+        fixture
     }
 
-    fn operate(&self, port: SocketAddr, line: &str, body: &str) -> Response {
-        Entrance::Http1.send(port, &Call::new(line, body).by(Some(&self.operator)))
+    fn send_as_operator(&self, port: SocketAddr, line: &str, body: &str) -> Response {
+        Transport::Http1.send(port, &Call::new(line, body).with_token(Some(&self.operator)))
     }
 
     /// Fails unless the rows are exactly the port's routes.
     fn check_rows(&self, port: SocketAddr, rows: &[(&str, Rule)]) {
-        let document = self.operate(port, "GET /_/openapi.json", "").json();
+        let document = self.send_as_operator(port, "GET /_/openapi.json", "").json();
         let paths = document["paths"].as_object().expect("paths").iter().filter(|(path, _)| path.starts_with("/_/"));
         let methods = |(path, item): (&String, &Value)| -> Vec<String> {
             item.as_object()
@@ -192,8 +192,11 @@ impl World {
 
     /// The state that none of the callers may change.
     fn protected(&self) -> Vec<String> {
-        assert!(self.operate(self.client, "GET /kv/secret", "").is_success(), "the node has all earlier writes");
-        let get = |target: &str| self.operate(self.admin, &format!("GET {target}"), "").json();
+        assert!(
+            self.send_as_operator(self.client, "GET /kv/secret", "").is_success(),
+            "the node has all earlier writes"
+        );
+        let get = |target: &str| self.send_as_operator(self.admin, &format!("GET {target}"), "").json();
         let list = |target: &str, describe: &dyn Fn(&Value) -> Option<String>| -> Vec<String> {
             get(target).as_array().expect("a list").iter().filter_map(describe).collect()
         };
@@ -241,13 +244,14 @@ fn spellings(own: &str, other: &str) -> Vec<String> {
 }
 
 #[test]
-fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
-    let world = World::start();
-    let before = world.protected();
-    for (port, rows) in [(world.client, CLIENT_PORT), (world.admin, ADMIN_PORT)] {
-        world.check_rows(port, rows);
+fn host_routes_enforce_token_scope() {
+    let fixture = Fixture::start();
+    let before = fixture.protected();
+    for (port, rows) in [(fixture.client, CLIENT_PORT), (fixture.admin, ADMIN_PORT)] {
+        fixture.check_rows(port, rows);
         let mut connection = Client::new(port);
-        for (caller, (route, rule)) in world.callers.iter().flat_map(|caller| rows.iter().map(move |row| (caller, row)))
+        for (caller, (route, rule)) in
+            fixture.callers.iter().flat_map(|caller| rows.iter().map(move |row| (caller, row)))
         {
             let (method, pattern) = route.split_once(' ').expect("a method and a path");
             let path = pattern
@@ -256,7 +260,7 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
                 .replace("{path}", "kv/secret")
                 .replace("{invitation}", "x");
             let body = match *route {
-                "POST /_/modules/restore" if caller.role == "admin" => &world.backup[..],
+                "POST /_/modules/restore" if caller.role == "admin" => &fixture.backup[..],
                 "POST /_/data" => br#"{"key":"planted","value":""}"#,
                 _ => &[],
             };
@@ -280,7 +284,12 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
                 };
                 let response = send(method, &format!("{path}?{query}"));
                 let is_allowed = !matches!(response.status, 401 | 403);
-                assert_eq!(is_allowed, caller.may(*rule, at), "{} sends {route} for {at}: {response}", caller.name);
+                assert_eq!(
+                    is_allowed,
+                    caller.is_authorized(*rule, at),
+                    "{} sends {route} for {at}: {response}",
+                    caller.name
+                );
             }
             let queries = FOREIGN
                 .iter()
@@ -293,17 +302,21 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
                 format!("/_/modules/..{}", &path[2..]),
             ];
             let absolute = format!("http://localhost{path}?at=/team-b");
-            let count = if caller.role == "admin" && port == world.admin { usize::MAX } else { 8 };
+            let count = if caller.role == "admin" && port == fixture.admin { usize::MAX } else { 8 };
             for target in targets.take(count).chain(others.map(|path| format!("{path}?at=/team-b"))).chain([absolute]) {
                 for method in [method].into_iter().chain((method == "GET").then_some("HEAD")) {
                     let response = send(method, &target);
-                    let may = PATHS.iter().any(|at| caller.may(*rule, at));
-                    assert!(may || !response.is_success(), "{} may {method} {target}: {response}", caller.name);
+                    let is_authorized = PATHS.iter().any(|at| caller.is_authorized(*rule, at));
+                    assert!(
+                        is_authorized || !response.is_success(),
+                        "{} may {method} {target}: {response}",
+                        caller.name
+                    );
                 }
             }
         }
     }
-    assert_eq!(world.protected(), before);
+    assert_eq!(fixture.protected(), before);
     // The marker is there to be found.
     for target in [
         "/_/snapshot",
@@ -313,15 +326,15 @@ fn on_the_hosts_routes_a_caller_stays_in_its_scope() {
         "/_/store?at=/team-ab",
         "/_/modules/logs",
     ] {
-        let response = world.operate(world.admin, &format!("GET {target}"), "");
+        let response = fixture.send_as_operator(fixture.admin, &format!("GET {target}"), "");
         assert!(String::from_utf8_lossy(&response.body).contains(MARKER), "{target}");
     }
 }
 
 #[test]
-fn on_the_modules_routes_a_caller_stays_in_its_scope() {
-    let world = World::start();
-    let before = world.protected();
+fn module_routes_enforce_token_scope() {
+    let fixture = Fixture::start();
+    let before = fixture.protected();
     let mut targets = vec![("b.example", "/get/secret".to_owned()), ("b.example", "/put/secret".into())];
     for foreign in [
         "/kv/secret",
@@ -346,15 +359,18 @@ fn on_the_modules_routes_a_caller_stays_in_its_scope() {
         }
         targets.extend([("a.example", foreign.to_owned()), ("a.example", format!("/..{foreign}"))]);
     }
-    for (caller, entrance) in world.callers.iter().flat_map(|caller| Entrance::ALL.map(|entrance| (caller, entrance))) {
+    for (caller, transport) in
+        fixture.callers.iter().flat_map(|caller| Transport::ALL.map(|transport| (caller, transport)))
+    {
         let send = |method: &str, host: &str, target: &str| {
             let call = Call::new(&format!("{method} {target}"), if method == "GET" { "" } else { "changed" });
-            let response = entrance.send(world.client, &call.with("host", host).by(caller.token.as_deref()));
-            caller.check(&response, &format!("{method} {host}{target} by {entrance:?}"));
+            let response =
+                transport.send(fixture.client, &call.with_header("host", host).with_token(caller.token.as_deref()));
+            caller.check(&response, &format!("{method} {host}{target} by {transport:?}"));
             response
         };
         let methods =
-            if matches!(entrance, Entrance::WebSocket | Entrance::Grpc) { &["POST"][..] } else { &["GET", "PUT"] };
+            if matches!(transport, Transport::WebSocket | Transport::Grpc) { &["POST"][..] } else { &["GET", "PUT"] };
         for (method, (host, target)) in
             methods.iter().flat_map(|method| targets.iter().map(move |target| (method, target)))
         {
@@ -362,29 +378,30 @@ fn on_the_modules_routes_a_caller_stays_in_its_scope() {
         }
         // The same entrance works within the scope.
         let own = send(methods[0], "localhost", "/team-a/kv/secret");
-        let is_refused = matches!(own.status, 401 | 403) || matches!(own.header("grpc-status"), Some("7" | "16"));
-        let may = caller.has("/team-a") && (entrance != Entrance::Grpc || caller.role != "read");
-        assert_eq!(!is_refused, may, "{} by {entrance:?}: {own}", caller.name);
+        let is_rejected = matches!(own.status, 401 | 403) || matches!(own.header("grpc-status"), Some("7" | "16"));
+        let is_authorized = caller.has_in_scope("/team-a") && (transport != Transport::Grpc || caller.role != "read");
+        assert_eq!(!is_rejected, is_authorized, "{} by {transport:?}: {own}", caller.name);
     }
-    assert_eq!(world.protected(), before);
+    assert_eq!(fixture.protected(), before);
 }
 
 #[test]
 fn an_invalid_or_revoked_token_grants_no_access() {
-    let world = World::start();
-    let revoked = world.cluster.token("former", "admin", "/");
-    world.cluster.cli(&["token", "revoke", "former"]);
-    world.cluster.wait_applied(&world.operator);
+    let fixture = Fixture::start();
+    let revoked = fixture.cluster.token("former", "admin", "/");
+    fixture.cluster.cli(&["token", "revoke", "former"]);
+    fixture.cluster.wait_applied(&fixture.operator);
     // A wrong token is rejected after a second, and the admin port takes 16 connections at a time.
-    let rows = CLIENT_PORT.iter().map(|row| (world.client, row)).chain(ADMIN_PORT.iter().map(|row| (world.admin, row)));
+    let rows =
+        CLIENT_PORT.iter().map(|row| (fixture.client, row)).chain(ADMIN_PORT.iter().map(|row| (fixture.admin, row)));
     let rows: Vec<_> = rows.zip([&revoked, "raftlet_wrong"].into_iter().cycle()).collect();
     for some in rows.chunks(13) {
         std::thread::scope(|scope| {
             for ((port, (route, rule)), token) in some {
                 scope.spawn(move || {
-                    let response =
-                        Entrance::Http1.send(*port, &Call::new(&route.replace(['{', '}'], ""), "").by(Some(token)));
-                    assert_eq!(response.status, if *rule == Anybody { 200 } else { 401 }, "{route}");
+                    let response = Transport::Http1
+                        .send(*port, &Call::new(&route.replace(['{', '}'], ""), "").with_token(Some(token)));
+                    assert_eq!(response.status, if *rule == Public { 200 } else { 401 }, "{route}");
                 });
             }
         });
@@ -393,20 +410,20 @@ fn an_invalid_or_revoked_token_grants_no_access() {
 
 #[test]
 fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
-    let world = World::start();
-    let cluster = &world.cluster;
-    let tenant = format!("Bearer {}", world.callers[3].token.as_ref().expect("the tenant's"));
+    let fixture = Fixture::start();
+    let cluster = &fixture.cluster;
+    let tenant = format!("Bearer {}", fixture.callers[3].token.as_ref().expect("the tenant's"));
     let kv = std::fs::read(paths::guest("kv")).expect("the module");
     let change = |target: &str, body: &[u8]| {
-        Client::new(world.admin).request("POST", target, &[("authorization", &tenant)], body).expect("a response")
+        Client::new(fixture.admin).request("POST", target, &[("authorization", &tenant)], body).expect("a response")
     };
     let limit = |response: Response| response.json()["module"]["limits"]["store_bytes_max"].clone();
-    for (route, body) in [("/_/modules", &kv), ("/_/modules/restore", &world.backup)] {
-        let beside = change(&format!("{route}?at=/team-a/new"), body);
-        assert!(beside.status == 409 && beside.to_string().contains("cluster's operators"), "{beside}");
-        let said = cluster.cli(&["module", "remove", "--at", "/team-a"]);
-        assert!(said.contains("retained") && said.contains("reader, tenant, writer"), "{said}");
-        cluster.wait_applied(&world.operator);
+    for (route, body) in [("/_/modules", &kv), ("/_/modules/restore", &fixture.backup)] {
+        let at_new_path = change(&format!("{route}?at=/team-a/new"), body);
+        assert!(at_new_path.status == 409 && at_new_path.to_string().contains("cluster's operators"), "{at_new_path}");
+        let output = cluster.cli(&["module", "remove", "--at", "/team-a"]);
+        assert!(output.contains("retained") && output.contains("reader, tenant, writer"), "{output}");
+        cluster.wait_applied(&fixture.operator);
         assert_eq!(limit(change(&format!("{route}?at=/team-a"), body)), 100_000, "{route}");
     }
 
@@ -414,23 +431,26 @@ fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
     std::thread::scope(|scope| {
         let operator = scope.spawn(|| {
             for bytes in (90_000..90_010).rev() {
-                let lowered =
-                    world.operate(world.admin, &format!("POST /_/modules?at=/team-a&store_bytes_max={bytes}"), "");
+                let lowered = fixture.send_as_operator(
+                    fixture.admin,
+                    &format!("POST /_/modules?at=/team-a&store_bytes_max={bytes}"),
+                    "",
+                );
                 assert!(lowered.is_success(), "{lowered}");
                 assert_eq!(limit(change("/_/modules?at=/team-a", &[])), bytes);
             }
         });
         for turn in (0..).take_while(|_| !operator.is_finished()) {
             let headers = [("authorization", &*tenant), ("raftlet-settings", &format!("{{\"TURN\":\"{turn}\"}}"))];
-            Client::new(world.admin).request("POST", "/_/modules?at=/team-a", &headers, &[]).expect("a response");
+            Client::new(fixture.admin).request("POST", "/_/modules?at=/team-a", &headers, &[]).expect("a response");
         }
     });
 
     cluster.cli(&["module", "remove", "--at", "/team-a/sub"]);
-    let said = cluster.cli(&["module", "remove", "--at", "/team-a", "--revoke-tokens"]);
-    assert!(said.contains("revoked tokens: reader, tenant, writer") && !said.contains("give access"), "{said}");
-    let said = cluster.cli(&["module", "deploy", "kv", "--at", "/team-c"]);
-    assert!(said.contains("give access to this module: lodger"), "{said}");
+    let output = cluster.cli(&["module", "remove", "--at", "/team-a", "--revoke-tokens"]);
+    assert!(output.contains("revoked tokens: reader, tenant, writer") && !output.contains("give access"), "{output}");
+    let output = cluster.cli(&["module", "deploy", "kv", "--at", "/team-c"]);
+    assert!(output.contains("give access to this module: lodger"), "{output}");
     cluster.cli(&["module", "remove", "--at", "/team-c"]);
     assert!(
         cluster
@@ -459,7 +479,7 @@ fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
         // A custom section, so that it is another version.
         etcd.extend([0, 2, 1, b'x']);
         let authorization = format!("Bearer {other}");
-        let mut client = Client::new(world.admin).answer_within(wait::LONG);
+        let mut client = Client::new(fixture.admin).response_timeout(wait::LONG);
         client
             .request("POST", "/_/modules?at=/team-d", &[("authorization", &authorization)], &etcd)
             .expect("a response")
@@ -472,7 +492,7 @@ fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
     // The next tenant at a path doesn't get the log lines of the last one.
     let next = cluster.token("next", "admin", "/team-b/");
     let has_marker = || {
-        let lines = Entrance::Http1.send(world.admin, &Call::new("GET /_/modules/logs", "").by(Some(&next)));
+        let lines = Transport::Http1.send(fixture.admin, &Call::new("GET /_/modules/logs", "").with_token(Some(&next)));
         String::from_utf8_lossy(&lines.body).contains(MARKER)
     };
     assert!(has_marker());
@@ -482,7 +502,7 @@ fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
     assert!(!has_marker());
 
     // The retained limits are in snapshots.
-    let World { mut cluster, .. } = world;
+    let Fixture { mut cluster, .. } = fixture;
     cluster.cli(&["snapshot", "save", cluster.directory().join("all.snapshot").to_str().expect("text")]);
     cluster.terminate(1);
     cluster.restart(1);

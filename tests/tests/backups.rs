@@ -3,14 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
-use raftlet_tests::cluster::{Options, START_WITHIN};
+use raftlet_tests::cluster::{Options, START_TIMEOUT};
 use raftlet_tests::process::{Process, Signal, assert_no_panic, run};
 use raftlet_tests::proxy::Flow;
 use raftlet_tests::store::{BUCKET, Store};
 use raftlet_tests::{Cluster, clocks, wait};
 use serde_json::Value;
 
-const WITHIN: Duration = START_WITHIN;
+const TIMEOUT: Duration = START_TIMEOUT;
 /// So that a backup is sent in two parts. They are random, and can't be compressed.
 const VALUES: u64 = 22;
 const VALUE_BYTES: usize = 900_000;
@@ -27,7 +27,7 @@ fn value(number: u64) -> Vec<u8> {
 }
 
 fn start() -> Cluster {
-    let args = ["--admin-listen=127.0.0.1:0".into()].into_iter().chain(Options::calm().args).collect();
+    let args = ["--admin-listen=127.0.0.1:0".into()].into_iter().chain(Options::long_timeouts().args).collect();
     Cluster::start_with(1, Options { args, ..Options::default() })
 }
 
@@ -39,12 +39,12 @@ fn write(cluster: &Cluster) {
     }
 }
 
-fn place(directory: &str) -> String {
+fn destination(directory: &str) -> String {
     format!("s3://{BUCKET}/{directory}")
 }
 
 /// `raftlet snapshot ARGS`, which finds the cluster by its directory.
-fn begin(cluster: &Cluster, args: &[&str], environment: &[(String, String)]) -> Process {
+fn spawn_snapshot_command(cluster: &Cluster, args: &[&str], environment: &[(String, String)]) -> Process {
     static NUMBER: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
     let name = format!("command-{}", NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
     let args = ["snapshot"].iter().chain(args).map(Into::into).collect::<Vec<_>>();
@@ -54,68 +54,75 @@ fn begin(cluster: &Cluster, args: &[&str], environment: &[(String, String)]) -> 
 }
 
 #[track_caller]
-fn done(cluster: &Cluster, args: &[&str], environment: &[(String, String)]) -> String {
-    let mut process = begin(cluster, args, environment);
-    let status = process.wait(WITHIN);
+fn assert_succeeds(cluster: &Cluster, args: &[&str], environment: &[(String, String)]) -> String {
+    let mut process = spawn_snapshot_command(cluster, args, environment);
+    let status = process.wait(TIMEOUT);
     assert!(status.success(), "{args:?}: {status} {}", process.stderr());
     process.stdout()
 }
 
 #[track_caller]
-fn refused(cluster: &Cluster, args: &[&str], environment: &[(String, String)], words: &[&str]) {
-    let mut process = begin(cluster, args, environment);
-    let (status, said) = (process.wait(WITHIN), process.stderr());
-    assert_no_panic("raftlet", &said);
-    assert_eq!(status.code(), Some(1), "{args:?}: {said}");
-    assert!(words.iter().all(|word| said.contains(word)), "{args:?}: no {words:?} in {said}");
+fn assert_fails(cluster: &Cluster, args: &[&str], environment: &[(String, String)], expected: &[&str]) {
+    let mut process = spawn_snapshot_command(cluster, args, environment);
+    let (status, stderr) = (process.wait(TIMEOUT), process.stderr());
+    assert_no_panic("raftlet", &stderr);
+    assert_eq!(status.code(), Some(1), "{args:?}: {stderr}");
+    assert!(expected.iter().all(|word| stderr.contains(word)), "{args:?}: no {expected:?} in {stderr}");
 }
 
 /// Waits until a part of a backup has been sent.
 #[track_caller]
-fn half_way(store: &Store, before: u64) {
-    wait::until("a backup is half way", WITHIN, || (store.line().carried() > before + (1 << 20)).then_some(()));
+fn wait_for_partial_transfer(store: &Store, before: u64) {
+    wait::until("a backup is half way", TIMEOUT, || {
+        (store.network().bytes_delivered() > before + (1 << 20)).then_some(())
+    });
 }
 
 #[test]
-fn the_newest_backup_of_a_store_becomes_a_new_cluster() {
+fn new_cluster_is_restored_from_newest_backup_in_object_store() {
     let (store, cluster) = (Store::start(), start());
     let environment = store.environment();
-    let place = place("one");
+    let destination = destination("one");
     cluster.client(1).put("/kv/k0", b"older").expect("an answer");
-    done(&cluster, &["save", &place], &environment);
+    assert_succeeds(&cluster, &["save", &destination], &environment);
     write(&cluster);
-    let saved = done(&cluster, &["save", &place, "--recipient", RECIPIENT], &environment);
+    let saved = assert_succeeds(&cluster, &["save", &destination, "--recipient", RECIPIENT], &environment);
     let names = store.names("one");
     assert!(names.len() == 2 && saved.contains(&names[1]) && names[1].ends_with(".snapshot.age"), "{names:?} {saved}");
-    let listed = done(&cluster, &["list", &place], &environment);
+    let listed = assert_succeeds(&cluster, &["list", &destination], &environment);
     assert!(listed.find(&names[1]) < listed.find(&names[0]), "{listed}");
-    assert_eq!(store.unfinished(), 0);
+    assert_eq!(store.unfinished_uploads(), 0);
 
     let identity = cluster.directory().join("key.txt");
     fs::write(&identity, IDENTITY).expect("it can be written");
     let identity = identity.to_str().expect("text");
-    refused(&cluster, &["verify", &format!("{place}/{}", names[1])], &environment, &["encrypted", "--identity"]);
-    let one = format!("{place}/{}", names[0]);
-    let older = done(&cluster, &["verify", &one, "--json"], &environment);
+    assert_fails(
+        &cluster,
+        &["verify", &format!("{destination}/{}", names[1])],
+        &environment,
+        &["encrypted", "--identity"],
+    );
+    let one = format!("{destination}/{}", names[0]);
+    let older = assert_succeeds(&cluster, &["verify", &one, "--json"], &environment);
     let older: Value = serde_json::from_str(&older).expect("JSON");
     assert!(older["bytes"].as_u64().expect("a number") < 1_000, "{older}");
 
     let mut new = Cluster::prepare(1, Options::default(), None);
     let mut args = new.arguments(1, true);
-    args.extend(["--restore", &place, "--identity", identity].map(Into::into));
+    args.extend(["--restore", &destination, "--identity", identity].map(Into::into));
     let start = |new: &mut Cluster, environment: &[(String, String)]| {
-        environment.iter().for_each(|(name, value)| new.set_variable(1, name, value));
-        new.restart_as(1, &args);
+        environment.iter().for_each(|(name, value)| new.set_env(1, name, value));
+        new.restart_with_args(1, &args);
     };
     // If it is killed during the download, it starts again.
     for signal in [Signal::KILL, Signal::TERM] {
-        store.line().set_one_way(2, 1, SLOW);
-        let before = store.line().carried();
+        store.network().set_one_way(2, 1, SLOW);
+        let before = store.network().bytes_delivered();
         start(&mut new, &environment);
-        half_way(&store, before);
+        wait_for_partial_transfer(&store, before);
         new.signal(1, signal);
         assert!(!new.wait_exit(1).success());
-        store.line().heal();
+        store.network().heal();
     }
     // The second start finds the directory, and needs no backup.
     for environment in [&*environment, &[]] {
@@ -138,22 +145,30 @@ fn the_newest_backup_of_a_store_becomes_a_new_cluster() {
 #[test]
 fn a_module_is_restored_from_its_own_newest_backup_in_a_store() {
     let (store, cluster) = (Store::start(), start());
-    let (mut environment, place) = (store.environment(), place("modules"));
+    let (mut environment, destination) = (store.environment(), destination("modules"));
     cluster.cli(&["module", "deploy", "kv", "--at", "/a"]);
     for value in [b"1", b"2", b"3"] {
         assert!(cluster.client(1).put("/a/kv/k", value).expect("an answer").is_success());
-        done(&cluster, &["save", &place, "--at=/a", "--keep=2", "--recipient", RECIPIENT], &environment);
+        assert_succeeds(
+            &cluster,
+            &["save", &destination, "--at=/a", "--keep=2", "--recipient", RECIPIENT],
+            &environment,
+        );
     }
     cluster.client(1).put("/a/kv/k", b"lost").expect("an answer");
-    done(&cluster, &["save", &place, "--keep=1"], &environment);
-    assert_eq!(done(&cluster, &["list", &place, "--at=/a"], &environment).matches(".snapshot.age").count(), 2);
+    assert_succeeds(&cluster, &["save", &destination, "--keep=1"], &environment);
+    assert_eq!(
+        assert_succeeds(&cluster, &["list", &destination, "--at=/a"], &environment).matches(".snapshot.age").count(),
+        2
+    );
 
     let identity = cluster.directory().join("key.txt");
     fs::write(&identity, IDENTITY).expect("it can be written");
     environment.push(("RAFTLET_DIR".into(), cluster.data(1).display().to_string()));
-    let args = ["module", "restore", &place, "--at=/a", "--identity", identity.to_str().expect("text")].map(Into::into);
+    let args =
+        ["module", "restore", &destination, "--at=/a", "--identity", identity.to_str().expect("text")].map(Into::into);
     let mut restore = Process::start_in("restore", cluster.directory(), &args, &environment, Signal::KILL);
-    assert!(restore.wait(WITHIN).success(), "{}", restore.stderr());
+    assert!(restore.wait(TIMEOUT).success(), "{}", restore.stderr());
     assert_eq!(cluster.client(1).get("/a/kv/k").expect("an answer").body, b"3");
 }
 
@@ -161,107 +176,113 @@ fn a_module_is_restored_from_its_own_newest_backup_in_a_store() {
 fn an_interrupted_upload_leaves_no_partial_backup_and_the_next_one_succeeds() {
     let (mut store, cluster) = (Store::start(), start());
     let environment = store.environment();
-    let place = place("two");
-    done(&cluster, &["save", &place], &environment);
+    let destination = destination("two");
+    assert_succeeds(&cluster, &["save", &destination], &environment);
     let first = store.names("two");
     write(&cluster);
 
-    store.line().set_one_way(1, 2, SLOW);
-    let before = store.line().carried();
-    let mut saving = begin(&cluster, &["save", &place, "--every", "1s", "--keep", "1"], &environment);
-    half_way(&store, before);
+    store.network().set_one_way(1, 2, SLOW);
+    let before = store.network().bytes_delivered();
+    let mut saving =
+        spawn_snapshot_command(&cluster, &["save", &destination, "--every", "1s", "--keep", "1"], &environment);
+    wait_for_partial_transfer(&store, before);
     store.kill();
-    store.line().heal();
-    wait::until("the failure is told", WITHIN, || saving.stderr().contains("retrying in").then_some(()));
+    store.network().heal();
+    wait::until("the failure is told", TIMEOUT, || saving.stderr().contains("retrying in").then_some(()));
     assert_eq!(store.names("two"), first, "there is no half backup, and the old one is still there");
     store.restart();
-    wait::until("the next attempt succeeds", WITHIN, || saving.stdout().contains("1 older deleted").then_some(()));
+    wait::until("the next attempt succeeds", TIMEOUT, || saving.stdout().contains("1 older deleted").then_some(()));
     saving.signal(Signal::TERM);
-    assert!(saving.wait(WITHIN).success(), "{}", saving.stderr());
+    assert!(saving.wait(TIMEOUT).success(), "{}", saving.stderr());
     let names = store.names("two");
     assert!(names.len() == 1 && names != first, "{names:?}");
-    assert_eq!(store.unfinished(), 0, "what the store had of the first attempt is deleted");
+    assert_eq!(store.unfinished_uploads(), 0, "what the store had of the first attempt is deleted");
 
     // A broken connection is retried.
-    store.line().set_one_way(1, 2, SLOW);
-    let before = store.line().carried();
-    let mut saving = begin(&cluster, &["save", &place], &environment);
-    half_way(&store, before);
-    store.line().reset(1, 2);
-    store.line().heal();
-    assert!(saving.wait(WITHIN).success(), "{}", saving.stderr());
-    done(&cluster, &["verify", &format!("{place}/{}", store.names("two")[1])], &environment);
+    store.network().set_one_way(1, 2, SLOW);
+    let before = store.network().bytes_delivered();
+    let mut saving = spawn_snapshot_command(&cluster, &["save", &destination], &environment);
+    wait_for_partial_transfer(&store, before);
+    store.network().reset(1, 2);
+    store.network().heal();
+    assert!(saving.wait(TIMEOUT).success(), "{}", saving.stderr());
+    assert_succeeds(&cluster, &["verify", &format!("{destination}/{}", store.names("two")[1])], &environment);
 
     // A command that is stopped gracefully leaves nothing behind.
-    store.line().set_one_way(1, 2, SLOW);
-    let before = store.line().carried();
-    let mut saving = begin(&cluster, &["save", &place], &environment);
-    half_way(&store, before);
+    store.network().set_one_way(1, 2, SLOW);
+    let before = store.network().bytes_delivered();
+    let mut saving = spawn_snapshot_command(&cluster, &["save", &destination], &environment);
+    wait_for_partial_transfer(&store, before);
     saving.signal(Signal::INT);
-    store.line().heal();
-    assert!(!saving.wait(WITHIN).success());
-    assert_eq!((store.names("two").len(), store.unfinished()), (2, 0));
+    store.network().heal();
+    assert!(!saving.wait(TIMEOUT).success());
+    assert_eq!((store.names("two").len(), store.unfinished_uploads()), (2, 0));
 
     // A command that is killed leaves no state on this machine.
-    store.line().set_one_way(1, 2, SLOW);
-    let before = store.line().carried();
-    let mut saving = begin(&cluster, &["save", &place, "--recipient", RECIPIENT], &environment);
-    half_way(&store, before);
+    store.network().set_one_way(1, 2, SLOW);
+    let before = store.network().bytes_delivered();
+    let mut saving = spawn_snapshot_command(&cluster, &["save", &destination, "--recipient", RECIPIENT], &environment);
+    wait_for_partial_transfer(&store, before);
     saving.signal(Signal::KILL);
-    saving.wait(WITHIN);
-    let left = fs::read_dir(cluster.directory()).expect("a directory").map(|entry| entry.expect("a file").file_name());
-    let left: Vec<_> = left.filter(|name| name.to_string_lossy().ends_with(".partial")).collect();
-    assert!(left.is_empty(), "{left:?}");
+    saving.wait(TIMEOUT);
+    let partial_files =
+        fs::read_dir(cluster.directory()).expect("a directory").map(|entry| entry.expect("a file").file_name());
+    let partial_files: Vec<_> = partial_files.filter(|name| name.to_string_lossy().ends_with(".partial")).collect();
+    assert!(partial_files.is_empty(), "{partial_files:?}");
 }
 
 #[test]
 fn a_failed_backup_names_its_cause() {
     let (store, cluster) = (Store::start(), start());
-    let place = place("three");
-    let with = |name: &str, value: &str| {
+    let destination = destination("three");
+    let environment_with = |name: &str, value: &str| {
         let mut environment = store.environment();
         environment.iter_mut().filter(|(known, _)| known == name).for_each(|(_, known)| *known = value.to_owned());
         environment
     };
-    let nobody = raftlet_tests::ports::Reserved::any().expect("a free port");
-    let nobody = format!("http://{}", nobody.address());
-    for (environment, words) in [
-        (with("AWS_SECRET_ACCESS_KEY", "wrong"), ["SignatureDoesNotMatch", "AWS_SECRET_ACCESS_KEY"]),
-        (with("AWS_ACCESS_KEY_ID", "wrong"), ["InvalidAccessKeyId", "AWS_ACCESS_KEY_ID"]),
-        (with("AWS_ACCESS_KEY_ID", ""), ["AWS_ACCESS_KEY_ID", "must be set"]),
-        (with("AWS_ENDPOINT_URL", &nobody), ["can't connect", &nobody]),
+    let closed_port = raftlet_tests::ports::Reserved::any().expect("a free port");
+    let closed_port = format!("http://{}", closed_port.address());
+    for (environment, expected) in [
+        (environment_with("AWS_SECRET_ACCESS_KEY", "wrong"), ["SignatureDoesNotMatch", "AWS_SECRET_ACCESS_KEY"]),
+        (environment_with("AWS_ACCESS_KEY_ID", "wrong"), ["InvalidAccessKeyId", "AWS_ACCESS_KEY_ID"]),
+        (environment_with("AWS_ACCESS_KEY_ID", ""), ["AWS_ACCESS_KEY_ID", "must be set"]),
+        (environment_with("AWS_ENDPOINT_URL", &closed_port), ["can't connect", &closed_port]),
     ] {
-        refused(&cluster, &["save", &place], &environment, &words);
+        assert_fails(&cluster, &["save", &destination], &environment, &expected);
     }
     // A short outage of the store doesn't delay the backup by a whole interval.
-    let saving = begin(&cluster, &["save", &place, "--every", "1h"], &with("AWS_ENDPOINT_URL", &nobody));
-    wait::until("it says when it tries again", WITHIN, || saving.stderr().contains("retrying in 1m").then_some(()));
+    let saving = spawn_snapshot_command(
+        &cluster,
+        &["save", &destination, "--every", "1h"],
+        &environment_with("AWS_ENDPOINT_URL", &closed_port),
+    );
+    wait::until("it says when it tries again", TIMEOUT, || saving.stderr().contains("retrying in 1m").then_some(()));
     drop(saving);
-    for (hours, words) in [(3, "ahead of the store's"), (-3, "behind the store's")] {
+    for (hours, expected) in [(3, "ahead of the store's"), (-3, "behind the store's")] {
         clocks::set(cluster.directory(), 2, hours * 3_600_000);
         let environment = [store.environment(), clocks::environment(cluster.directory(), 2).into()].concat();
-        refused(&cluster, &["save", &place], &environment, &["this machine's clock is", words]);
+        assert_fails(&cluster, &["save", &destination], &environment, &["this machine's clock is", expected]);
     }
     let environment = store.environment();
-    refused(&cluster, &["save", &format!("{place}/a.snapshot")], &environment, &["give a directory"]);
-    refused(&cluster, &["save", "s3://nowhere/a"], &environment, &["s3://nowhere/a", "NoSuchBucket"]);
-    refused(&cluster, &["verify", &place], &environment, &["contains no backup"]);
+    assert_fails(&cluster, &["save", &format!("{destination}/a.snapshot")], &environment, &["give a directory"]);
+    assert_fails(&cluster, &["save", "s3://nowhere/a"], &environment, &["s3://nowhere/a", "NoSuchBucket"]);
+    assert_fails(&cluster, &["verify", &destination], &environment, &["contains no backup"]);
 }
 
 #[test]
 fn a_directory_keeps_the_newest_backups() {
     let cluster = start();
     let directory = cluster.directory().join("backups");
-    let place = directory.to_str().expect("text");
-    refused(&cluster, &["save", place, "--keep", "2"], &[], &["the directory doesn't exist"]);
+    let destination = directory.to_str().expect("text");
+    assert_fails(&cluster, &["save", destination, "--keep", "2"], &[], &["the directory doesn't exist"]);
     fs::create_dir(&directory).expect("a directory");
-    let mut saving = begin(&cluster, &["save", place, "--every", "1s", "--keep", "2"], &[]);
-    wait::until("the first is deleted", WITHIN, || saving.stdout().contains("1 older deleted").then_some(()));
+    let mut saving = spawn_snapshot_command(&cluster, &["save", destination, "--every", "1s", "--keep", "2"], &[]);
+    wait::until("the first is deleted", TIMEOUT, || saving.stdout().contains("1 older deleted").then_some(()));
     saving.signal(Signal::TERM);
-    assert!(saving.wait(WITHIN).success(), "{}", saving.stderr());
+    assert!(saving.wait(TIMEOUT).success(), "{}", saving.stderr());
     assert!(saving.stdout().matches("saved ").count() >= 3, "{}", saving.stdout());
-    let listed = done(&cluster, &["list", place], &[]);
+    let listed = assert_succeeds(&cluster, &["list", destination], &[]);
     assert_eq!(listed.lines().count(), 3, "a header and two: {listed}");
-    let verified = run(&["snapshot", "verify", place], WITHIN);
+    let verified = run(&["snapshot", "verify", destination], TIMEOUT);
     assert!(verified.status.success(), "{verified:?}");
 }

@@ -15,18 +15,18 @@ use raftlet_tests::ports::{self, Reserved};
 use raftlet_tests::process::{Finished, Signal, run, send};
 use raftlet_tests::{Client, Cluster, Process, Response, paths, slots, wait};
 
-const REFUSED_WITHIN: Duration = wait::LONG;
+const REJECTION_TIMEOUT: Duration = wait::LONG;
 const BODY_BYTES_MAX: usize = 2 << 20;
 
 /// Runs a command that must fail with these words on stderr.
 #[track_caller]
-fn refused<A: Into<OsString> + Clone>(args: &[A], words: &[&str]) -> Finished {
-    let finished = run(args, REFUSED_WITHIN);
+fn assert_fails<A: Into<OsString> + Clone>(args: &[A], expected: &[&str]) -> Finished {
+    let finished = run(args, REJECTION_TIMEOUT);
     let code = finished.status.code();
     assert!(code.is_some_and(|c| c != 0), "{} {}", finished.status, finished.stderr);
-    let said = finished.stderr.to_lowercase();
-    for word in words {
-        assert!(said.contains(&word.to_lowercase()), "no {word:?} in: {}", finished.stderr);
+    let stderr = finished.stderr.to_lowercase();
+    for word in expected {
+        assert!(stderr.contains(&word.to_lowercase()), "no {word:?} in: {}", finished.stderr);
     }
     finished
 }
@@ -42,72 +42,76 @@ fn with_module(bytes: &[u8]) -> (Cluster, Vec<OsString>) {
 
 #[test]
 fn unknown_arguments_are_rejected() {
-    refused(&["--no-such-flag"], &["--no-such-flag"]);
-    refused(&["node", "start", "--no-such-flag"], &["--no-such-flag"]);
-    refused(&["cluster", "start", "--nodes", "many"], &["many"]);
-    refused(&["dance"], &["dance"]);
-    let known = run(&["--help"], REFUSED_WITHIN);
+    assert_fails(&["--no-such-flag"], &["--no-such-flag"]);
+    assert_fails(&["node", "start", "--no-such-flag"], &["--no-such-flag"]);
+    assert_fails(&["cluster", "start", "--nodes", "many"], &["many"]);
+    assert_fails(&["dance"], &["dance"]);
+    let known = run(&["--help"], REJECTION_TIMEOUT);
     assert!(known.status.success() && known.stdout.contains("cluster"), "{known:?}");
 }
 
 #[test]
-fn a_missing_module_file_is_named() {
+fn error_names_missing_module_file() {
     let cluster = Cluster::prepare(1, Options::default(), None);
     let missing: OsString = "/nowhere/missing.wasm".into();
     let args = [cluster.arguments(1, true), vec!["--module".into(), missing.clone()]].concat();
-    refused(&args, &["missing.wasm"]);
+    assert_fails(&args, &["missing.wasm"]);
     assert!(!cluster.data(1).join("pid").exists());
     let dir = cluster.directory().join("data").into_os_string();
-    refused(&["cluster".into(), "start".into(), "--dir".into(), dir, "--module".into(), missing.clone()], &["missing"]);
-    refused(&["module".into(), "check".into(), missing], &["missing.wasm"]);
+    assert_fails(
+        &["cluster".into(), "start".into(), "--dir".into(), dir, "--module".into(), missing.clone()],
+        &["missing"],
+    );
+    assert_fails(&["module".into(), "check".into(), missing], &["missing.wasm"]);
 }
 
 #[test]
-fn a_module_that_cannot_be_hosted_is_refused_with_the_reason() {
+fn unhostable_module_is_rejected_with_reason() {
     let core = wat::parse_str(r#"(module (import "env" "launch_missiles" (func)) (memory (export "memory") 1))"#)
         .expect("valid text");
-    let whole = wat::parse_str(r#"(component (import "wasi:cli/environment@0.2.0" (instance)))"#).expect("valid text");
+    let component =
+        wat::parse_str(r#"(component (import "wasi:cli/environment@0.2.0" (instance)))"#).expect("valid text");
     let empty = wat::parse_str("(component)").expect("valid text");
     let cases: [(&str, &[u8], &[&str]); 5] = [
         ("random bytes", b"this is not WebAssembly at all", &[]),
-        ("a cut file", &whole[..whole.len() - 7], &[]),
+        ("a cut file", &component[..component.len() - 7], &[]),
         ("a core module with a foreign import", &core, &["imports", "env"]),
-        ("a component with a foreign import", &whole, &["wasi:cli/environment"]),
+        ("a component with a foreign import", &component, &["wasi:cli/environment"]),
         ("a component without the exports", &empty, &[]),
     ];
-    for (what, bytes, words) in cases {
+    for (what, bytes, expected) in cases {
         println!("{what}");
         let (cluster, args) = with_module(bytes);
-        refused(&args, words);
+        assert_fails(&args, expected);
         let file = cluster.directory().join("module.wasm").into_os_string();
-        refused(&["module".into(), "check".into(), file], words);
+        assert_fails(&["module".into(), "check".into(), file], expected);
     }
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn error_names_port_in_use() {
     let cluster = Cluster::prepare(1, Options::default(), None);
     let taken = TcpListener::bind(cluster.address(1)).expect("the port is ours");
     let port = cluster.address(1).port().to_string();
-    refused(&cluster.arguments(1, true), &[&port]);
+    assert_fails(&cluster.arguments(1, true), &[&port]);
     drop(taken);
 
     let (base, _held) = ports::for_launcher(3);
     let _taken = TcpListener::bind(("127.0.0.1", base + 1)).expect("the port is ours");
     let dir = cluster.directory().join("data").into_os_string();
     let start = ["cluster".into(), "start".into(), "--dir".into(), dir, "--port".into(), base.to_string().into()];
-    refused(&start, &[&(base + 1).to_string()]);
+    assert_fails(&start, &[&(base + 1).to_string()]);
     assert!(!cluster.directory().join("data").exists(), "it left a directory behind");
 }
 
 #[test]
-fn a_directory_of_another_node_is_refused_and_stays_as_it_is() {
+fn directory_of_another_node_is_rejected_and_unchanged() {
     let mut cluster = Cluster::start(3);
     let put = cluster.client(1).put("/kv/kept", b"here").expect("an answer");
     assert!(put.is_success(), "{put}");
     assert!(cluster.terminate(2).success() && cluster.terminate(3).success());
     let swapped: Vec<OsString> = cluster.arguments(3, false).iter().map(|a| replace(a, &cluster, 3, 2)).collect();
-    refused(&swapped, &["node"]);
+    assert_fails(&swapped, &["node"]);
     cluster.restart_all();
     cluster.wait_converged();
     assert_eq!(cluster.client(2).get("/kv/kept").expect("an answer").body, b"here");
@@ -118,7 +122,7 @@ fn replace(arg: &OsString, cluster: &Cluster, directory_of: u64, by: u64) -> OsS
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn directory_in_use_is_rejected() {
     let cluster = Cluster::start(1);
     let mut args = cluster.arguments(1, false);
     // Other ports, so that the directory is the only reason.
@@ -127,12 +131,12 @@ fn a_directory_in_use_is_refused() {
         let at = args.iter().position(|a| a == flag).expect("the flag is given");
         args[at + 1] = address.to_string().into();
     }
-    refused(&args, &["node-1"]);
+    assert_fails(&args, &["node-1"]);
     assert!(cluster.client(1).put("/kv/a", b"1").expect("an answer").is_success());
 }
 
 #[test]
-fn a_body_over_the_limit_is_refused_and_one_at_the_limit_is_stored() {
+fn body_over_limit_is_rejected_and_body_at_limit_is_stored() {
     let cluster = Cluster::start(3);
     let full: Vec<u8> = (0..BODY_BYTES_MAX).map(|i| (i * 31 % 251) as u8).collect();
     let over = [full.as_slice(), b"!"].concat();
@@ -140,7 +144,7 @@ fn a_body_over_the_limit_is_refused_and_one_at_the_limit_is_stored() {
         let mut client = cluster.client(node);
         let put = client.put("/kv/full", &full).expect("an answer");
         assert!(put.is_success(), "{put}");
-        too_large(client.put("/kv/over", &over).expect("an answer"));
+        assert_too_large(client.put("/kv/over", &over).expect("an answer"));
 
         // RFC 9110 §10.1.1: the final status comes before the body is sent.
         let mut client = cluster.client(node);
@@ -149,7 +153,7 @@ fn a_body_over_the_limit_is_refused_and_one_at_the_limit_is_stored() {
             over.len()
         );
         client.send(head.as_bytes()).expect("sent");
-        too_large(client.receive(false).expect("an answer"));
+        assert_too_large(client.receive(false).expect("an answer"));
 
         // Nobody knows the length of a chunked body before its end.
         let mut client = cluster.client(node);
@@ -159,7 +163,7 @@ fn a_body_over_the_limit_is_refused_and_one_at_the_limit_is_stored() {
         );
         // The node may close before it has read all.
         let _ = client.send(&[head.as_bytes(), &over, b"\r\n0\r\n\r\n"].concat());
-        too_large(client.receive(false).expect("an answer"));
+        assert_too_large(client.receive(false).expect("an answer"));
     }
     for node in cluster.ids() {
         let mut client = cluster.client(node);
@@ -170,8 +174,8 @@ fn a_body_over_the_limit_is_refused_and_one_at_the_limit_is_stored() {
 }
 
 #[track_caller]
-fn too_large(reply: Response) {
-    assert_eq!((reply.status, reply.refusal()), (413, Some(Outcome::Rejected)), "{reply}");
+fn assert_too_large(reply: Response) {
+    assert_eq!((reply.status, reply.problem_outcome()), (413, Some(Outcome::Rejected)), "{reply}");
 }
 
 #[test]
@@ -192,9 +196,9 @@ fn malformed_requests_get_a_client_error() {
         let mut client = cluster.client(1);
         // The node may respond and close before it has read everything.
         let _ = client.send(&bytes);
-        let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
-        let reply = client.receive(false).unwrap_or_else(|e| panic!("{shown:?}: {e:?}"));
-        assert!((400..500).contains(&reply.status), "{shown:?}: {reply}");
+        let preview = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
+        let reply = client.receive(false).unwrap_or_else(|e| panic!("{preview:?}: {e:?}"));
+        assert!((400..500).contains(&reply.status), "{preview:?}: {reply}");
     }
     assert_eq!(cluster.client(1).get("/kv/a").expect("an answer").status, 404, "nothing was stored");
 }
@@ -203,7 +207,7 @@ fn malformed_requests_get_a_client_error() {
 fn a_client_that_sends_its_headers_too_slowly_is_disconnected() {
     let options = Options { args: vec!["--idle-timeout=1s".into()], ..Options::default() };
     let cluster = Cluster::start_with(1, options);
-    let mut slow: Vec<Client> = (0..20).map(|_| cluster.client(1).answer_within(REFUSED_WITHIN)).collect();
+    let mut slow: Vec<Client> = (0..20).map(|_| cluster.client(1).response_timeout(REJECTION_TIMEOUT)).collect();
     for client in &mut slow {
         client.send(b"GET /kv/a HTTP/1.1\r\nHos").expect("sent");
     }
@@ -213,13 +217,13 @@ fn a_client_that_sends_its_headers_too_slowly_is_disconnected() {
 }
 
 #[test]
-fn a_cluster_in_use_is_refused_and_a_missing_one_is_named() {
+fn cluster_in_use_is_rejected_and_missing_cluster_is_reported() {
     let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a directory");
     let dir = directory.path().join("data").into_os_string();
-    let status = refused(&["cluster", "status", "--url", &format!("http://{}", unused())], &["127.0.0.1"]);
+    let status = assert_fails(&["cluster", "status", "--url", &format!("http://{}", unused())], &["127.0.0.1"]);
     assert!(status.stdout.is_empty(), "{status:?}");
-    let stop = run(&["cluster".into(), "stop".into(), "--dir".into(), dir.clone()], REFUSED_WITHIN);
+    let stop = run(&["cluster".into(), "stop".into(), "--dir".into(), dir.clone()], REJECTION_TIMEOUT);
     println!("stop without a cluster: {stop:?}");
 
     let (base, _held) = ports::for_launcher(1);
@@ -229,13 +233,13 @@ fn a_cluster_in_use_is_refused_and_a_missing_one_is_named() {
     };
     let mut first = Process::start("first", directory.path(), &start(base), Signal::TERM);
     let mut client = Client::new(([127, 0, 0, 1], base).into());
-    raftlet_tests::wait::until("the cluster is ready", REFUSED_WITHIN, || {
+    raftlet_tests::wait::until("the cluster is ready", REJECTION_TIMEOUT, || {
         client.get("/_/ready").ok().filter(|r| r.status == 200)
     });
     let (other, _also) = ports::for_launcher(1);
-    refused(&start(other), &["data"]);
+    assert_fails(&start(other), &["data"]);
     first.signal(Signal::TERM);
-    assert!(first.wait(REFUSED_WITHIN).success());
+    assert!(first.wait(REJECTION_TIMEOUT).success());
 }
 
 fn unused() -> String {
@@ -256,13 +260,13 @@ fn a_blocked_stderr_neither_stalls_a_node_nor_delays_its_exit() {
         let lines = metrics.lines().find_map(|line| line.strip_prefix("raftlet_log_lines_dropped "))?;
         lines.parse::<u64>().ok().filter(|lines| *lines > 0)
     };
-    let outcome = wait::poll(REFUSED_WITHIN, || {
+    let outcome = wait::poll(REJECTION_TIMEOUT, || {
         let _ = client.put("/kv/a", b"1");
         dropped()
     });
     let written = client.put("/kv/b", b"2").map(|reply| reply.status);
     send(node.id(), Signal::TERM).expect("it runs");
-    let ended = wait::poll(REFUSED_WITHIN, || node.try_wait().expect("it is ours"));
+    let ended = wait::poll(REJECTION_TIMEOUT, || node.try_wait().expect("it is ours"));
     if ended.is_none() {
         let _ = node.kill();
     }

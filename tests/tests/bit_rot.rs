@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::process::tail;
-use raftlet_tests::{Cluster, Fate, Ledger, Load, poison, rot, seed, settings, slots, wait};
+use raftlet_tests::{Cluster, Ledger, Load, WriteOutcome, poison, rot, seed, settings, slots, wait};
 
 const ROTS_DEFAULT: u64 = 1;
 /// sled's file is most of a node's data and has many kinds of places.
@@ -30,13 +30,13 @@ const CORRUPT: &str = "apply.corrupt-write=return";
 const CORRUPTING: &[u8] = b"failpoint:corrupt-write";
 const WRITERS: usize = 8;
 const WRITES: u64 = 250;
-const PROGRESS_WITHIN: Duration = wait::LONG;
+const PROGRESS_TIMEOUT: Duration = wait::LONG;
 /// The time that a node has to repair damage that it has reported.
-const REPAIRED_WITHIN: Duration = Duration::from_secs(40);
-const ASK_WITHIN: Duration = Duration::from_secs(2);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(40);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
-fn flipped_bytes_are_refused_or_repaired_and_never_served() {
+fn corrupted_files_are_detected_or_repaired_and_never_served() {
     let mut rng = seed::rng("bit_rot");
     let args = settings::frequent_snapshots("128KiB");
     let mut cluster = Cluster::prepare(3, Options { args, ..Options::default() }, Some(slots::take()));
@@ -45,10 +45,10 @@ fn flipped_bytes_are_refused_or_repaired_and_never_served() {
     }
     cluster.restart_all();
     let load = Load::start(&cluster, WRITERS, &mut rng);
-    load.wait_for_more(WRITES, PROGRESS_WITHIN);
+    load.wait_for_more(WRITES, PROGRESS_TIMEOUT);
     for id in cluster.ids() {
         let has_snapshot = || rot::kinds(&cluster.data(id)).contains_key(SNAPSHOT).then_some(());
-        wait::until("each node has a snapshot", PROGRESS_WITHIN, has_snapshot);
+        wait::until("each node has a snapshot", PROGRESS_TIMEOUT, has_snapshot);
     }
     let (leader, follower) = cluster.leader_and_follower();
     // As a machine that lost power would: the leader has seen no orderly end.
@@ -56,14 +56,14 @@ fn flipped_bytes_are_refused_or_repaired_and_never_served() {
     for id in cluster.ids().filter(|id| *id != leader) {
         assert!(cluster.terminate(id).success(), "node {id} ends in good order");
     }
-    let mut bench = Bench { ledger: load.stop(), cluster, served: 0, refused: 0 };
-    bench.keep();
+    let mut fixture = Fixture { ledger: load.stop(), cluster, served: 0, not_served: 0 };
+    fixture.back_up();
 
     let only = std::env::var("RAFTLET_ROT_KIND").ok();
     let times = settings::number("RAFTLET_ROTS", ROTS_DEFAULT);
     for node in [follower, leader] {
-        bench.restore();
-        let kinds = rot::kinds(&bench.cluster.data(node));
+        fixture.restore();
+        let kinds = rot::kinds(&fixture.cluster.data(node));
         let skips = if cfg!(debug_assertions) { &[SKIPS][..] } else { &[] };
         let expected = KINDS.iter().chain(&[DB]).chain(skips);
         assert!(expected.clone().all(|kind| kinds.contains_key(*kind)), "{kinds:?}");
@@ -72,23 +72,23 @@ fn flipped_bytes_are_refused_or_repaired_and_never_served() {
             let times = if kind == DB { times * DB_TIMES } else { times };
             for _ in 0..times {
                 let file = rng.choice(&files).expect("a kind has a file");
-                bench.try_one(node, &kind, file, &mut rng);
+                fixture.damage_and_check(node, &kind, file, &mut rng);
             }
         }
     }
-    bench.restore();
-    bench.cluster.restart_all();
+    fixture.restore();
+    fixture.cluster.restart_all();
     if cfg!(debug_assertions) && only.is_none_or(|kind| kind == QUARANTINE) {
-        bench.quarantine(follower);
-        let file = bench.cluster.data(follower).join(QUARANTINE);
-        (0..times * QUARANTINE_TIMES).for_each(|_| bench.try_one(follower, QUARANTINE, &file, &mut rng));
+        fixture.quarantine(follower);
+        let file = fixture.cluster.data(follower).join(QUARANTINE);
+        (0..times * QUARANTINE_TIMES).for_each(|_| fixture.damage_and_check(follower, QUARANTINE, &file, &mut rng));
     }
-    println!("{} refused, {} served right data", bench.refused, bench.served);
+    println!("{} refused, {} served right data", fixture.not_served, fixture.served);
 }
 
 /// All nodes have an entry that they skip, and a file that says so.
 fn skip_one(cluster: &mut Cluster) {
-    let skip = poison::hold_everywhere(cluster);
+    let skip = poison::hold_on_all_nodes(cluster);
     for id in cluster.ids() {
         cluster.kill(id);
         poison::start_skipping(cluster, id, &skip, poison::FAILPOINT);
@@ -96,125 +96,128 @@ fn skip_one(cluster: &mut Cluster) {
     cluster.ids().for_each(|id| cluster.wait_ready(id));
 }
 
-struct Bench {
+struct Fixture {
     cluster: Cluster,
     ledger: Ledger,
     served: usize,
-    refused: usize,
+    not_served: usize,
 }
 
 /// What a node with a damaged file does.
 #[derive(Debug, PartialEq, Eq)]
-enum Conduct {
-    Ended,
+enum Reaction {
+    Exited,
     /// The node runs but serves no requests, and its log or `/_/ready` names the damage.
-    Abstains,
+    NotServing,
     Serves,
 }
 
-impl Bench {
-    fn kept(&self, id: u64) -> PathBuf {
+impl Fixture {
+    fn backup_dir(&self, id: u64) -> PathBuf {
         self.cluster.directory().join(format!("kept-{id}"))
     }
 
-    fn keep(&self) {
+    fn back_up(&self) {
         for id in self.cluster.ids() {
-            rot::copy(&self.cluster.data(id), &self.kept(id)).expect("the directory can be copied");
+            rot::copy(&self.cluster.data(id), &self.backup_dir(id)).expect("the directory can be copied");
         }
     }
 
     fn restore(&self) {
         for id in self.cluster.ids() {
-            rot::copy(&self.kept(id), &self.cluster.data(id)).expect("the directory can be copied");
+            rot::copy(&self.backup_dir(id), &self.cluster.data(id)).expect("the directory can be copied");
         }
     }
 
     /// The node has a file that says that it is in quarantine; all are stopped.
     fn quarantine(&mut self, node: u64) {
         self.cluster.kill(node);
-        self.cluster.set_variable(node, "FAILPOINTS", CORRUPT);
+        self.cluster.set_env(node, "FAILPOINTS", CORRUPT);
         self.cluster.restart(node);
         self.cluster.wait_ready(node);
-        let sound = self.cluster.ids().find(|id| *id != node).expect("there are others");
-        let _ = self.cluster.client(sound).answer_within(ASK_WITHIN).put("/kv/call", CORRUPTING);
+        let healthy = self.cluster.ids().find(|id| *id != node).expect("there are others");
+        let _ = self.cluster.client(healthy).response_timeout(RESPONSE_TIMEOUT).put("/kv/call", CORRUPTING);
         let file = self.cluster.data(node).join(QUARANTINE);
-        wait::until("the node is in quarantine", PROGRESS_WITHIN, || file.exists().then_some(()));
+        wait::until("the node is in quarantine", PROGRESS_TIMEOUT, || file.exists().then_some(()));
         self.cluster.kill_all();
-        self.keep();
+        self.back_up();
     }
 
-    fn try_one(&mut self, node: u64, kind: &str, file: &Path, rng: &mut Rng) {
+    fn damage_and_check(&mut self, node: u64, kind: &str, file: &Path, rng: &mut Rng) {
         self.restore();
-        let how = rot::damage(file, rng).expect("the file can be damaged");
-        let what = format!("node {node}, {kind}: {how}");
-        println!("{what}");
+        let damage = rot::damage(file, rng).expect("the file can be damaged");
+        let context = format!("node {node}, {kind}: {damage}");
+        println!("{context}");
         let others: Vec<u64> = self.cluster.ids().filter(|id| *id != node).collect();
         // In half of the cases, start it with only one other node first, so that it can be elected.
         let first = if rng.bool() { vec![node, others[0]] } else { vec![others[0], others[1]] };
         first.iter().for_each(|id| self.cluster.restart(*id));
         self.cluster.ids().filter(|id| !first.contains(id)).for_each(|id| self.cluster.restart(id));
         others.iter().for_each(|id| self.cluster.wait_ready(*id));
-        let conduct = self.conduct(node, file, &what);
-        println!("    {conduct:?}");
-        if conduct == Conduct::Ended {
+        let reaction = self.reaction(node, file, &context);
+        println!("    {reaction:?}");
+        if reaction == Reaction::Exited {
             self.cluster.wait_exit(node);
         }
-        if conduct == Conduct::Serves {
-            assert_ne!(kind, QUARANTINE, "{what}: a wrong state is served");
+        if reaction == Reaction::Serves {
+            assert_ne!(kind, QUARANTINE, "{context}: a wrong state is served");
             self.served += 1;
             self.cluster.wait_converged();
             self.ledger.verify_on(&self.cluster, &[node]);
-            self.stale_reads(node, &what);
+            self.stale_reads(node, &context);
         } else {
-            self.refused += 1;
+            self.not_served += 1;
             self.ledger.verify_on(&self.cluster, &others[..1]);
         }
         self.cluster.kill_all();
-        self.check_panics(node, &what);
+        self.check_panics(node, &context);
     }
 
-    fn conduct(&mut self, node: u64, file: &Path, what: &str) -> Conduct {
-        let began = Instant::now();
-        wait::until(&format!("node {node} ends, serves, or says what is damaged ({what})"), wait::LONG, || {
+    fn reaction(&mut self, node: u64, file: &Path, context: &str) -> Reaction {
+        let started = Instant::now();
+        wait::until(&format!("node {node} ends, serves, or says what is damaged ({context})"), wait::LONG, || {
             if let Some(status) = self.cluster.exited(node) {
-                let said = self.cluster.log(node);
-                assert!(status.code().is_some_and(|c| c != 0), "{what}: it ended with {status}\n{}", tail(&said, 30));
-                assert!(names(&said, file), "{what}: it doesn't name what is damaged\n{}", tail(&said, 30));
-                println!("    {}", tail(&said, 1));
-                return Some(Conduct::Ended);
+                let log = self.cluster.log(node);
+                assert!(status.code().is_some_and(|c| c != 0), "{context}: it ended with {status}\n{}", tail(&log, 30));
+                assert!(names_damage(&log, file), "{context}: it doesn't name what is damaged\n{}", tail(&log, 30));
+                println!("    {}", tail(&log, 1));
+                return Some(Reaction::Exited);
             }
-            let ready = self.cluster.client(node).answer_within(ASK_WITHIN).get("/_/ready").ok()?;
+            let ready = self.cluster.client(node).response_timeout(RESPONSE_TIMEOUT).get("/_/ready").ok()?;
             if ready.status == 200 {
-                return Some(Conduct::Serves);
+                return Some(Reaction::Serves);
             }
             let ready = format!("HTTP {ready}");
-            let said =
-                || names(&self.cluster.log(node), file) || names(&ready, file) || ready.contains("in quarantine");
-            (began.elapsed() > REPAIRED_WITHIN && said()).then(|| {
+            let log = || {
+                names_damage(&self.cluster.log(node), file)
+                    || names_damage(&ready, file)
+                    || ready.contains("in quarantine")
+            };
+            (started.elapsed() > REPAIR_TIMEOUT && log()).then(|| {
                 println!("    {ready}");
-                Conduct::Abstains
+                Reaction::NotServing
             })
         })
     }
 
     /// A stale read shows the node's own data.
-    fn stale_reads(&self, node: u64, what: &str) {
+    fn stale_reads(&self, node: u64, context: &str) {
         let mut client = self.cluster.client(node);
-        for write in self.ledger.writes.iter().filter(|w| w.fate == Fate::Acknowledged) {
+        for write in self.ledger.writes.iter().filter(|w| w.outcome == WriteOutcome::Acknowledged) {
             let read = client.get(&format!("{}?consistency=stale", write.path)).expect("an answer");
-            let right = read.status == 200 && read.body == write.value;
-            assert!(right, "{what}: wrong data for {}: {read}", write.path);
+            let is_correct = read.status == 200 && read.body == write.value;
+            assert!(is_correct, "{context}: wrong data for {}: {read}", write.path);
         }
     }
 
     /// The undamaged nodes must not panic. The damaged one may, if it reports the damaged file. Then the logs are set
     /// aside.
-    fn check_panics(&self, node: u64, what: &str) {
+    fn check_panics(&self, node: u64, context: &str) {
         for id in self.cluster.ids() {
             let log = self.cluster.log(id);
             if let Some((_, after)) = log.rsplit_once("panicked") {
                 let explained = id == node && after.contains("damaged");
-                assert!(explained, "{what}: node {id} panicked\n{}", tail(&log, 40));
+                assert!(explained, "{context}: node {id} panicked\n{}", tail(&log, 40));
             }
             let path = self.cluster.directory().join(format!("node-{id}.err"));
             fs::remove_file(path).expect("the log can be removed");
@@ -223,10 +226,12 @@ impl Bench {
 }
 
 /// A warning or an error names the file, a directory it is in (below the node's), or a log entry.
-fn names(text: &str, file: &Path) -> bool {
-    let told = |line: &&str| line.contains("rror") || line.contains("WARN") || line.contains("HTTP");
+fn names_damage(text: &str, file: &Path) -> bool {
+    let is_diagnostic = |line: &&str| line.contains("rror") || line.contains("WARN") || line.contains("HTTP");
     let below = |path: &&Path| path.file_name().is_some_and(|name| !name.to_string_lossy().starts_with("node-"));
     let paths: Vec<String> = file.ancestors().take_while(below).map(|path| path.display().to_string()).collect();
     let numbered = |line: &str| line.split("entry ").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
-    text.lines().filter(told).any(|line| numbered(line) || paths.iter().any(|path| line.contains(path.as_str())))
+    text.lines()
+        .filter(is_diagnostic)
+        .any(|line| numbered(line) || paths.iter().any(|path| line.contains(path.as_str())))
 }

@@ -14,7 +14,7 @@ const ARCHIVE: &str = "application/vnd.raftlet.batch";
 const REPLIES: &str = "application/vnd.raftlet.replies";
 const LINES: &str = "application/x-ndjson";
 /// Through an election.
-const INSIST: Duration = wait::LONG;
+const RETRY_TIMEOUT: Duration = wait::LONG;
 const MIB: usize = 1 << 20;
 
 fn request(method: Method, path: &str, body: &[u8]) -> Request {
@@ -35,30 +35,30 @@ fn post(client: &mut Client, query: &str, form: &str, body: &[u8]) -> Response {
 }
 
 #[track_caller]
-fn taken_apart(response: &Response) -> Vec<Reply> {
+fn parse_replies(response: &Response) -> Vec<Reply> {
     assert_eq!((response.status, response.header("content-type")), (200, Some(REPLIES)), "{response}");
     Replies::from_bytes(&response.body).expect("an archive of replies").replies
 }
 
 #[track_caller]
-fn ask(client: &mut Client, commands: &[Request]) -> Vec<Reply> {
-    taken_apart(&post(client, "", ARCHIVE, &Batch { commands: commands.to_vec() }.to_bytes()))
+fn send_batch(client: &mut Client, commands: &[Request]) -> Vec<Reply> {
+    parse_replies(&post(client, "", ARCHIVE, &Batch { commands: commands.to_vec() }.to_bytes()))
 }
 
 /// Sends a batch to each node in turn until one responds. All commands must have idempotency keys.
 #[track_caller]
-fn insist(cluster: &Cluster, commands: &[Request]) -> Vec<Reply> {
+fn retry_batch(cluster: &Cluster, commands: &[Request]) -> Vec<Reply> {
     let archive = Batch { commands: commands.to_vec() }.to_bytes();
     let mut ids = (1..=3).cycle();
-    wait::until("the batch is answered", INSIST, || {
-        let mut client = cluster.client(ids.next()?).answer_within(Duration::from_secs(12));
+    wait::until("the batch is answered", RETRY_TIMEOUT, || {
+        let mut client = cluster.client(ids.next()?).response_timeout(Duration::from_secs(12));
         let response = client.request("POST", "/_/batch", &[("content-type", ARCHIVE)], &archive).ok()?;
-        (response.status == 200).then(|| taken_apart(&response))
+        (response.status == 200).then(|| parse_replies(&response))
     })
 }
 
 #[track_caller]
-fn ask_lines(client: &mut Client, query: &str, lines: &[Value]) -> Vec<Value> {
+fn send_lines(client: &mut Client, query: &str, lines: &[Value]) -> Vec<Value> {
     let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
     let response = post(client, query, LINES, text.as_bytes());
     assert_eq!((response.status, response.header("content-type")), (200, Some(LINES)), "{response}");
@@ -96,13 +96,13 @@ fn a_batch_in_either_format_is_one_entry_and_survives_restarts() {
         let batch: Vec<_> = (0..COMMANDS).map(|n| put(&format!("{id}-{n}"), &format!("value {n}"))).collect();
         let archive = Batch { commands: batch }.to_bytes();
         let response = post(&mut cluster.client(id), "", ARCHIVE, &archive);
-        assert_eq!(statuses(&taken_apart(&response)), vec![201; COMMANDS]);
+        assert_eq!(statuses(&parse_replies(&response)), vec![201; COMMANDS]);
         assert!(response.number("raftlet-term") >= 1);
         assert_eq!(metric(&cluster, id, "raftlet_batches_sealed_total{reason=\"Bulk\"}"), 1);
         assert_eq!(metric(&cluster, id, "raftlet_bulk_commands_total"), COMMANDS as u64);
     }
     let id = cluster.follower();
-    let said = ask_lines(
+    let responses = send_lines(
         &mut cluster.client(id),
         "",
         &[
@@ -112,14 +112,14 @@ fn a_batch_in_either_format_is_one_entry_and_survives_restarts() {
             json!({"method":"PUT","path":"/kv/line2","headers":{"If-None-Match":"*"},"body":"no"}),
         ],
     );
-    let of = |said: &[Value]| said.iter().map(|line| line["status"].as_u64()).collect::<Vec<_>>();
-    assert_eq!(of(&said), [201, 201, 404, 412].map(Some));
-    assert!(said[0]["headers"]["etag"].as_str().is_some_and(|etag| etag.starts_with('"')), "{said:?}");
+    let line_statuses = |responses: &[Value]| responses.iter().map(|line| line["status"].as_u64()).collect::<Vec<_>>();
+    assert_eq!(line_statuses(&responses), [201, 201, 404, 412].map(Some));
+    assert!(responses[0]["headers"]["etag"].as_str().is_some_and(|etag| etag.starts_with('"')), "{responses:?}");
 
     let reads = |cluster: &Cluster| {
         for id in cluster.ids() {
             for query in ["", "?consistency=stale"] {
-                let said = ask_lines(
+                let responses = send_lines(
                     &mut cluster.client(id),
                     query,
                     &[
@@ -129,12 +129,15 @@ fn a_batch_in_either_format_is_one_entry_and_survives_restarts() {
                         json!({"method":"GET","path":"/kv/none"}),
                     ],
                 );
-                assert_eq!(of(&said), [200, 200, 200, 404].map(Some), "{said:?}");
-                assert_eq!((&said[0]["body"], &said[1]["body_base64"]), (&"€".into(), &"AP8=".into()));
-                assert_eq!((&said[2]["body"], &said[2]["headers"]["content-length"]), (&"".into(), &"2".into()));
+                assert_eq!(line_statuses(&responses), [200, 200, 200, 404].map(Some), "{responses:?}");
+                assert_eq!((&responses[0]["body"], &responses[1]["body_base64"]), (&"€".into(), &"AP8=".into()));
+                assert_eq!(
+                    (&responses[2]["body"], &responses[2]["headers"]["content-length"]),
+                    (&"".into(), &"2".into())
+                );
             }
             let gets: Vec<_> = (0..COMMANDS).map(|n| request(Get, &format!("/kv/{id}-{n}"), b"")).collect();
-            let replies = ask(&mut cluster.client(id % 3 + 1), &gets);
+            let replies = send_batch(&mut cluster.client(id % 3 + 1), &gets);
             for (n, reply) in replies.iter().enumerate() {
                 assert_eq!((reply.status, reply.body.as_slice()), (200, format!("value {n}").as_bytes()));
             }
@@ -156,17 +159,21 @@ fn a_batch_of_queries_sees_all_acknowledged_writes() {
     for turn in 0..50 {
         let (writer, reader) = (rng.u64(1..=3), rng.u64(1..=3));
         let value = format!("turn {turn}");
-        assert!(ask(&mut cluster.client(writer), &[put("a", &value), put("b", &value)]).iter().all(|r| r.status < 300));
+        assert!(
+            send_batch(&mut cluster.client(writer), &[put("a", &value), put("b", &value)])
+                .iter()
+                .all(|r| r.status < 300)
+        );
         let archive = Batch { commands: vec![request(Get, "/kv/a", b""), request(Get, "/kv/b", b"")] }.to_bytes();
         let response = post(&mut cluster.client(reader), "", ARCHIVE, &archive);
-        for reply in taken_apart(&response) {
+        for reply in parse_replies(&response) {
             assert_eq!(String::from_utf8_lossy(&reply.body), value, "{writer} wrote, {reader} read");
         }
         assert!(response.number("raftlet-index") > turn);
     }
     // More than are run together; HEAD has no body, and the length that GET would have.
     let many: Vec<_> = (0..9000).map(|n| request(if n % 2 == 0 { Get } else { Head }, "/kv/a", b"")).collect();
-    let replies = ask(&mut cluster.client(2), &many);
+    let replies = send_batch(&mut cluster.client(2), &many);
     assert_eq!(replies.len(), 9000);
     for pair in replies.chunks(2) {
         assert_eq!((pair[0].body.as_slice(), pair[1].body.len()), (&b"turn 49"[..], 0));
@@ -185,7 +192,7 @@ fn idempotency_keys_deduplicate_across_batches_single_requests_and_restarts() {
         keyed("k2", request(Delete, "/kv/none", b"")),
     ];
     let follower = cluster.follower();
-    let replies = ask(&mut cluster.client(follower), &first);
+    let replies = send_batch(&mut cluster.client(follower), &first);
     assert_eq!(statuses(&replies), [201, 201, 201, 422, 404]);
     let replayed = |replies: &[Reply]| -> Vec<bool> {
         replies.iter().map(|reply| header(reply, "idempotent-replayed") == Some("true")).collect()
@@ -196,27 +203,30 @@ fn idempotency_keys_deduplicate_across_batches_single_requests_and_restarts() {
 
     let again =
         [keyed("k2", request(Delete, "/kv/none", b"")), keyed("k1", put("a", "one")), keyed("k3", put("c", "x"))];
-    let replies = ask(&mut cluster.client(cluster.leader()), &again);
+    let replies = send_batch(&mut cluster.client(cluster.leader()), &again);
     assert_eq!((statuses(&replies), replayed(&replies)), (vec![404, 201, 201], vec![true, true, false]));
     let line = json!({"method":"PUT","path":"/kv/a","headers":{"idempotency-key":"k1"},"body":"one"});
-    let said = ask_lines(&mut cluster.client(1), "", &[line]);
-    assert_eq!((&said[0]["status"], &said[0]["headers"]["idempotent-replayed"]), (&201.into(), &"true".into()));
+    let responses = send_lines(&mut cluster.client(1), "", &[line]);
+    assert_eq!(
+        (&responses[0]["status"], &responses[0]["headers"]["idempotent-replayed"]),
+        (&201.into(), &"true".into())
+    );
     let single = cluster.client(3).request("PUT", "/kv/c", &[("idempotency-key", "k3")], b"x").expect("an answer");
     assert_eq!((single.status, single.header("idempotent-replayed")), (201, Some("true")), "{single}");
 
     let leader = cluster.leader();
     cluster.kill(leader);
     let all_keyed = [first[0].clone(), first[4].clone(), again[2].clone()];
-    let replies = insist(&cluster, &all_keyed);
+    let replies = retry_batch(&cluster, &all_keyed);
     assert_eq!((statuses(&replies), replayed(&replies)), (vec![201, 404, 201], vec![true; 3]));
     cluster.kill_all();
     cluster.restart_all();
-    let replies = insist(&cluster, &all_keyed);
+    let replies = retry_batch(&cluster, &all_keyed);
     assert_eq!((statuses(&replies), replayed(&replies)), (vec![201, 404, 201], vec![true; 3]));
     // All new, all with keys, all run: replies of one archive.
     let fresh: Vec<_> = (0..50).map(|n| keyed(&format!("fresh-{n}"), put(&format!("f{n}"), "v"))).collect();
-    assert_eq!(statuses(&insist(&cluster, &fresh)), vec![201; 50]);
-    let replies = insist(&cluster, &fresh);
+    assert_eq!(statuses(&retry_batch(&cluster, &fresh)), vec![201; 50]);
+    let replies = retry_batch(&cluster, &fresh);
     assert_eq!((statuses(&replies), replayed(&replies)), (vec![201; 50], vec![true; 50]));
     cluster.wait_converged();
 }
@@ -229,29 +239,30 @@ fn a_failed_command_does_not_affect_the_rest_of_its_batch() {
     let cluster = Cluster::start_with(3, Options { module, args, ..Options::default() });
     let of = |path: &str| request(Put, path, b"v");
     for id in cluster.ids() {
-        let own = |key: &str| format!("/put/{id}{key}");
+        let key_path = |key: &str| format!("/put/{id}{key}");
         let batch = [
-            of(&own("a")),
+            of(&key_path("a")),
             of("/trap"),
-            of(&own("b")),
+            of(&key_path("b")),
             of("/loop"),
             of("/status/99"),
             of("/big-reply/70000000"),
-            of(&own("c")),
+            of(&key_path("c")),
         ];
-        let replies = ask(&mut cluster.client(id), &batch);
+        let replies = send_batch(&mut cluster.client(id), &batch);
         assert_eq!(statuses(&replies), [204, 500, 204, 500, 500, 500, 204]);
         assert_eq!(problem(&replies[1]), "module-trap");
         assert_eq!(problem(&replies[3]), "out-of-fuel");
         assert_eq!(problem(&replies[4]), "invalid-reply");
         let queries = ["a", "b", "c"].map(|key| request(Get, &format!("/get/{id}{key}"), b""));
-        let replies = ask(&mut cluster.client(id % 3 + 1), &[&queries[..], &[request(Get, "/trap", b"")]].concat());
+        let replies =
+            send_batch(&mut cluster.client(id % 3 + 1), &[&queries[..], &[request(Get, "/trap", b"")]].concat());
         assert_eq!(statuses(&replies), [200, 200, 200, 500]);
         assert_eq!(problem(&replies[3]), "module-trap");
     }
     // The responses are limited in size, and the remaining reads can be retried.
     let large = vec![request(Get, "/big-reply/20000000", b""); 8];
-    let replies = ask(&mut cluster.client(1), &large);
+    let replies = send_batch(&mut cluster.client(1), &large);
     let read = replies.iter().filter(|reply| reply.status == 200).count();
     assert!(read <= 3, "{:?}", statuses(&replies));
     let rest: Vec<_> = replies[read..].iter().map(|reply| (reply.status, problem(reply))).collect();
@@ -262,7 +273,7 @@ fn a_failed_command_does_not_affect_the_rest_of_its_batch() {
 }
 
 #[test]
-fn the_largest_batch_is_an_entry_like_any_other() {
+fn largest_batch_is_replicated_and_survives_restarts() {
     // It takes seconds on a slow machine.
     let args = vec!["--request-timeout=5m".into()];
     let mut cluster = Cluster::start_with(3, Options { args, ..Options::default() });
@@ -279,14 +290,14 @@ fn the_largest_batch_is_an_entry_like_any_other() {
     };
     assert_eq!((exact(0).len(), exact(1).len()), (8 * MIB, 8 * MIB + 1));
     for id in [cluster.leader(), cluster.follower()] {
-        let replies = taken_apart(&post(&mut cluster.client(id), "", ARCHIVE, &exact(0)));
+        let replies = parse_replies(&post(&mut cluster.client(id), "", ARCHIVE, &exact(0)));
         assert!(replies.iter().all(|reply| reply.status < 300), "{:?}", statuses(&replies));
         let over = post(&mut cluster.client(id), "", ARCHIVE, &exact(1));
-        assert_eq!((over.status, over.refusal()), (413, Some(Outcome::Rejected)), "{over}");
+        assert_eq!((over.status, over.problem_outcome()), (413, Some(Outcome::Rejected)), "{over}");
     }
     // The most commands that there may be.
     let most = Batch { commands: (0..65_536).map(|n| put(&format!("k{n}"), "v")).collect() }.to_bytes();
-    let replies = taken_apart(&post(&mut cluster.client(cluster.follower()), "", ARCHIVE, &most));
+    let replies = parse_replies(&post(&mut cluster.client(cluster.follower()), "", ARCHIVE, &most));
     let done = replies.iter().filter(|reply| reply.status == 201).count();
     assert_eq!((replies.len(), done), (65_536, 65_536));
     cluster.wait_converged();
@@ -327,19 +338,19 @@ fn the_nodes_limits_apply_to_batches() {
     others.iter().for_each(|id| cluster.pause(*id));
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| post(&mut cluster.client(leader), "", ARCHIVE, &of(&[30 << 10, 30 << 10])));
-        wait::until("the first one waits", INSIST, || {
+        wait::until("the first one waits", RETRY_TIMEOUT, || {
             (metric(&cluster, leader, "raftlet_queue_bytes") > 60 << 10).then_some(())
         });
-        let refused = post(&mut cluster.client(leader), "", ARCHIVE, &of(&[30 << 10, 30 << 10]));
-        assert_eq!((refused.status, refused.refusal()), (503, Some(Outcome::Rejected)), "{refused}");
-        assert!(String::from_utf8_lossy(&refused.body).contains("overloaded"), "{refused}");
+        let rejected = post(&mut cluster.client(leader), "", ARCHIVE, &of(&[30 << 10, 30 << 10]));
+        assert_eq!((rejected.status, rejected.problem_outcome()), (503, Some(Outcome::Rejected)), "{rejected}");
+        assert!(String::from_utf8_lossy(&rejected.body).contains("overloaded"), "{rejected}");
         let late = waiting.join().expect("an answer");
-        assert!(matches!(late.status, 503 | 504) && late.refusal().is_some(), "{late}");
+        assert!(matches!(late.status, 503 | 504) && late.problem_outcome().is_some(), "{late}");
     });
     others.iter().for_each(|id| cluster.resume(*id));
-    let done = wait::until("batches are taken again", INSIST, || {
+    let done = wait::until("batches are taken again", RETRY_TIMEOUT, || {
         let response = post(&mut cluster.client(leader), "", ARCHIVE, &of(&[30 << 10]));
         (response.status == 200).then_some(response)
     });
-    assert!(taken_apart(&done)[0].status < 300);
+    assert!(parse_replies(&done)[0].status < 300);
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fastrand::Rng;
-use raftlet_tests::cluster::{CALM, Options};
-use raftlet_tests::entrances::{Call, Entrance};
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
+use raftlet_tests::entrances::{Call, Transport};
 use raftlet_tests::http::Response;
 use raftlet_tests::process::run;
 use raftlet_tests::{Cluster, paths, seed, wait};
@@ -41,15 +41,16 @@ impl Canaries {
     /// Sends the call through every entrance, on random nodes, without and with an idempotency key. Returns the responses over HTTP/1.
     fn send(&mut self, call: &Call) -> Vec<Response> {
         let mut responses = Vec::new();
-        for (entrance, has_key) in Entrance::ALL.into_iter().flat_map(|entrance| [(entrance, false), (entrance, true)])
+        for (transport, has_key) in
+            Transport::ALL.into_iter().flat_map(|transport| [(transport, false), (transport, true)])
         {
-            let mut call = call.clone().with("content-type", "application/json");
+            let mut call = call.clone().with_header("content-type", "application/json");
             if has_key {
-                call = call.with("idempotency-key", self.marker());
+                call = call.with_header("idempotency-key", self.marker());
             }
-            let response = entrance.send(self.cluster.address(self.random.u64(1..=3)), &call);
-            self.watch_issued(&format!("{} by {entrance:?}", call.target), &response);
-            responses.extend((entrance == Entrance::Http1).then_some(response));
+            let response = transport.send(self.cluster.address(self.random.u64(1..=3)), &call);
+            self.watch_issued(&format!("{} by {transport:?}", call.target), &response);
+            responses.extend((transport == Transport::Http1).then_some(response));
         }
         responses
     }
@@ -71,7 +72,7 @@ impl Canaries {
         let password = self.marker();
         self.watch("a password", &password);
         let account = json!({ "name": "ann", "password": password });
-        let post = |path: &str| Call::new(&format!("POST {module}{path}"), &account).by(Some(operator));
+        let post = |path: &str| Call::new(&format!("POST {module}{path}"), &account).with_token(Some(operator));
         assert_eq!(self.send(&post("/signup"))[0].status, 201);
         let cookie = cookie(&self.send(&post("/login"))[1]).expect("a session").to_owned();
         let bearer = self.send(&post("/token"))[1].json()["access_token"].as_str().expect("a token").to_owned();
@@ -84,7 +85,7 @@ impl Canaries {
             "PUT /login",
             "POST /me/login",
         ] {
-            let call = Call::new(&line.replacen(' ', &format!(" {module}"), 1), &account).by(Some(operator));
+            let call = Call::new(&line.replacen(' ', &format!(" {module}"), 1), &account).with_token(Some(operator));
             assert!(self.send(&call).iter().all(|response| matches!(response.status, 404 | 405)), "{line}");
         }
 
@@ -98,7 +99,9 @@ impl Canaries {
             ("authorization", format!("Bearer {bearer}"), true),
             ("authorization", bearer.clone(), false),
         ] {
-            let me = |path: &str| Call::new(&format!("POST {path}"), "{}").with(name, &value).by(Some(operator));
+            let me = |path: &str| {
+                Call::new(&format!("POST {path}"), "{}").with_header(name, &value).with_token(Some(operator))
+            };
             for response in self.send(&me(&format!("{module}/me"))) {
                 assert_eq!(response.status, if is_valid { 200 } else { 401 }, "{value}: {response}");
             }
@@ -106,33 +109,35 @@ impl Canaries {
             self.send(&me("/other/me"));
         }
 
-        let own = Call::new(&format!("POST {module}/api/echo/1"), "{}").with("authorization", format!("Bearer {JWT}"));
-        assert_eq!(self.send(&own.by(Some(operator)))[0].json()["user"], "ann");
+        let own =
+            Call::new(&format!("POST {module}/api/echo/1"), "{}").with_header("authorization", format!("Bearer {JWT}"));
+        assert_eq!(self.send(&own.with_token(Some(operator)))[0].json()["user"], "ann");
         self.watch("a JWT that a hook has replaced", JWT);
     }
 
     fn etcd(&mut self, operator: &str) {
         let wrong = format!("raftlet_{}{}", self.marker(), self.marker());
-        let put = || Call::new("POST /etcd/v3/kv/put", json!({ "key": "YQ==", "value": "Yg==" })).by(Some(operator));
+        let put =
+            || Call::new("POST /etcd/v3/kv/put", json!({ "key": "YQ==", "value": "Yg==" })).with_token(Some(operator));
         for token in [operator, &wrong] {
             let basic = STANDARD.encode(format!("anybody:{token}"));
             self.watch("a cluster token", token);
             self.watch("a cluster token as a password", &basic);
             for value in [format!("Bearer {token}"), format!("Basic {basic}"), token.into()] {
-                assert_eq!(self.send(&put().with("authorization", value))[0].status, 200);
+                assert_eq!(self.send(&put().with_header("authorization", value))[0].status, 200);
             }
             for name in ["token", "if-match", "if-none-match", "accept"] {
-                self.send(&put().with(name, token));
+                self.send(&put().with_header(name, token));
             }
-            for entrance in Entrance::ALL {
-                entrance.send(self.cluster.address(1), &put().with("idempotency-key", format!("{token}-1")));
+            for transport in Transport::ALL {
+                transport.send(self.cluster.address(1), &put().with_header("idempotency-key", format!("{token}-1")));
             }
         }
         let password = self.marker();
         self.watch("an etcd password", &password);
         let user = json!({ "name": "root", "password": password });
         for path in ["/v3/auth/user/add", "/v3/auth/user/add/", "/v3/auth/user/changepw", "/v3/auth/authenticate"] {
-            self.send(&Call::new(&format!("POST /etcd{path}"), &user).by(Some(operator)));
+            self.send(&Call::new(&format!("POST /etcd{path}"), &user).with_token(Some(operator)));
         }
     }
 
@@ -193,14 +198,14 @@ fn content(path: &Path) -> Vec<u8> {
 
 #[test]
 fn no_credential_is_in_any_file() {
-    let args = [&["--tokens", "--admin-listen", "127.0.0.1:0"][..], &CALM].concat();
+    let args = [&["--tokens", "--admin-listen", "127.0.0.1:0"][..], &LONG_TIMEOUTS].concat();
     let mut cluster = Cluster::prepare(
         3,
         Options { args: args.into_iter().map(Into::into).collect(), ..Options::default() },
         Some(raftlet_tests::slots::take()),
     );
     for id in cluster.ids() {
-        cluster.set_variable(id, "RAFTLET_LOG", "raftlet=debug,module=debug");
+        cluster.set_env(id, "RAFTLET_LOG", "raftlet=debug,module=debug");
     }
     cluster.restart_all();
     let mut canaries = Canaries { cluster, random: seed::rng("canary"), secrets: Vec::new() };
@@ -220,15 +225,15 @@ fn no_credential_is_in_any_file() {
     canaries.sessions("/shop", &operator);
     canaries.etcd(&operator);
     canaries.admin("/library");
-    canaries.send(&Call::new("PUT /kv/control", &control).by(Some(&operator)));
+    canaries.send(&Call::new("PUT /kv/control", &control).with_token(Some(&operator)));
 
     let Canaries { mut cluster, secrets, .. } = canaries;
     for (name, at) in modules.iter().map(|(_, at)| (&at[1..], *at)).chain([("root", "/")]) {
         cluster.cli(&["snapshot", "save", cluster.directory().join(name).to_str().expect("text"), "--at", at]);
     }
     for id in cluster.ids() {
-        let backup = Entrance::Http1
-            .send(cluster.admin_address(id, &operator), &Call::new("GET /_/snapshot", "").by(Some(&operator)));
+        let backup = Transport::Http1
+            .send(cluster.admin_address(id, &operator), &Call::new("GET /_/snapshot", "").with_token(Some(&operator)));
         fs::write(cluster.directory().join(format!("backup-{id}")), backup.body).expect("it is written");
     }
     cluster.kill_all();

@@ -26,7 +26,7 @@ struct Kubernetes<'p> {
 
 impl Kubernetes<'_> {
     fn start(pki: &Pki) -> Kubernetes<'_> {
-        let (store, port) = (etcd::start(1, Options::calm()), Reserved::any().expect("a free port"));
+        let (store, port) = (etcd::start(1, Options::long_timeouts()), Reserved::any().expect("a free port"));
         pki.issue("admin", "admin/O=system:masters", "ca", EC);
         let [ca, certificate, key] = ["ca.pem", "node.pem", "node.key"].map(|file| pki.path(file));
         let flags = format!(
@@ -38,8 +38,8 @@ impl Kubernetes<'_> {
             port.address().port()
         );
         let args: Vec<OsString> = flags.split(' ').map(Into::into).collect();
-        let program = needs::program(needs::KUBERNETES, "kube-apiserver");
-        let mut server = Process::start_program(&program, "apiserver", pki.0.path(), &args, &[], Signal::KILL);
+        let binary = needs::binary(needs::KUBERNETES, "kube-apiserver");
+        let mut server = Process::start_binary(&binary, "apiserver", pki.0.path(), &args, &[], Signal::KILL);
         wait::until("the API server is ready", wait::LONG, || {
             assert!(server.exited().is_none(), "{}", server.stderr());
             kubectl(pki, &port, "get --raw /readyz").status.success().then_some(())
@@ -48,7 +48,7 @@ impl Kubernetes<'_> {
     }
 
     #[track_caller]
-    fn must(&self, command: &str) -> String {
+    fn run_ok(&self, command: &str) -> String {
         let done = kubectl(self.pki, &self.port, command);
         assert!(done.status.success(), "{command}: {}", text(&done));
         String::from_utf8(done.stdout).expect("text")
@@ -72,13 +72,13 @@ impl Kubernetes<'_> {
     /// The specification of a workload's pods.
     fn pod(&self, object: &str) -> Value {
         let mut object: Value =
-            serde_json::from_str(&self.must(&format!("get --namespace etcds {object} --output json"))).expect("JSON");
+            serde_json::from_str(&self.run_ok(&format!("get --namespace etcds {object} --output json"))).expect("JSON");
         object["spec"]["template"]["spec"].take()
     }
 }
 
 fn kubectl(pki: &Pki, port: &Reserved, command: &str) -> Output {
-    let mut kubectl = pki.command(needs::program(needs::KUBERNETES, "kubectl").to_str().expect("a plain path"));
+    let mut kubectl = pki.command(needs::binary(needs::KUBERNETES, "kubectl").to_str().expect("a plain path"));
     kubectl
         .env("KUBECONFIG", "/dev/null")
         .env("HOME", pki.0.path())
@@ -89,7 +89,7 @@ fn kubectl(pki: &Pki, port: &Reserved, command: &str) -> Output {
 
 fn render(pki: &Pki, values: &Value) -> Output {
     fs::write(pki.path("values.json"), values.to_string()).expect("written");
-    let mut helm = Command::new(needs::program(needs::HELM, "helm"));
+    let mut helm = Command::new(needs::binary(needs::HELM, "helm"));
     helm.args(["template", "raftlet", &format!("{DEPLOY}/helm"), "--namespace=etcds", "--kube-version=1.31.0"]);
     helm.env("KUBECONFIG", "/dev/null").args(["--values", &pki.path("values.json")]).output().expect("helm starts")
 }
@@ -181,7 +181,7 @@ impl Pods<'_> {
     }
 
     #[track_caller]
-    fn must(&self, pod: usize, command: &str) -> String {
+    fn run_ok(&self, pod: usize, command: &str) -> String {
         let done = self.exec(pod, command);
         assert!(done.status.success(), "{command}: {done:?}");
         done.stdout
@@ -212,7 +212,7 @@ impl Pods<'_> {
     #[track_caller]
     fn assert_members(&self, ids: [u64; 3]) {
         (1..=3).for_each(|pod| self.wait(pod, 200, "ready"));
-        let members: Value = serde_json::from_str(&self.must(1, "node list --json")).expect("JSON");
+        let members: Value = serde_json::from_str(&self.run_ok(1, "node list --json")).expect("JSON");
         let member = |pod| list(&members).iter().find(|member| member["address"] == self.address(pod, 1).to_string());
         assert!(
             list(&members).len() == 3 && (1..=3).all(|pod| member(pod).is_some_and(|own| own["id"] == ids[pod - 1])),
@@ -249,16 +249,21 @@ fn list(value: &Value) -> &[Value] {
 }
 
 fn finish(mut process: Process) -> Finished {
-    Finished { status: process.wait(wait::LONG), stdout: process.stdout(), stderr: process.stderr(), left: Vec::new() }
+    Finished {
+        status: process.wait(wait::LONG),
+        stdout: process.stdout(),
+        stderr: process.stderr(),
+        leftover_files: Vec::new(),
+    }
 }
 
 /// Returns the pods of the StatefulSet, of the job for tenants, and of the job that recovers pod 3.
 fn validate(pki: &Pki, backups: &Path) -> [Value; 3] {
     let kubernetes = Kubernetes::start(pki);
     for namespace in ["etcds", "plain"] {
-        kubernetes.must(&format!("create namespace {namespace}"));
+        kubernetes.run_ok(&format!("create namespace {namespace}"));
         let labels = ["enforce", "warn"].map(|mode| format!("pod-security.kubernetes.io/{mode}=restricted")).join(" ");
-        kubernetes.must(&format!("label namespace {namespace} {labels}"));
+        kubernetes.run_ok(&format!("label namespace {namespace} {labels}"));
     }
     let kinds = [
         ("monitoring.coreos.com", "ServiceMonitor"),
@@ -268,7 +273,7 @@ fn validate(pki: &Pki, backups: &Path) -> [Value; 3] {
     let definitions =
         json!({ "apiVersion": "v1", "kind": "List", "items": kinds.map(|(group, kind)| definition(group, kind)) });
     assert!(kubernetes.apply("etcds", definitions.to_string().as_bytes()).status.success());
-    kubernetes.must("wait --for condition=established --all customresourcedefinitions --timeout 5m");
+    kubernetes.run_ok("wait --for condition=established --all customresourcedefinitions --timeout 5m");
 
     let plain = fs::read_to_string(format!("{DEPLOY}/kubernetes.yaml")).expect("a file");
     let applied = kubernetes.apply("plain", plain.as_bytes());
@@ -301,7 +306,7 @@ fn validate(pki: &Pki, backups: &Path) -> [Value; 3] {
         "extraArgs": ["--election-min=1s", "--election-max=2s", "--request-timeout=1m"],
     });
     kubernetes.install(&values);
-    assert!(kubernetes.must("get --namespace etcds prometheusrule raftlet --output json").contains("RaftletNoQuota"));
+    assert!(kubernetes.run_ok("get --namespace etcds prometheusrule raftlet --output json").contains("RaftletNoQuota"));
     let (nodes, tenants) = (kubernetes.pod("statefulset raftlet"), kubernetes.pod("job raftlet-tenants"));
     values["recover"] = json!({ "pod": 3 });
     kubernetes.install(&values);
@@ -330,7 +335,7 @@ fn the_chart_is_valid_and_its_cluster_survives_lost_volumes() {
     {
         let args: Vec<&str> = list(&step["args"]).iter().filter_map(Value::as_str).collect();
         assert_eq!(args[..4], ["exec", "raftlet-1", "--", "raftlet"]);
-        pods.must(1, &args[4..].join(" "));
+        pods.run_ok(1, &args[4..].join(" "));
     }
     assert!(
         pods.etcd(1, "team-a", "put").contains("revision")
@@ -357,7 +362,7 @@ fn the_chart_is_valid_and_its_cluster_survives_lost_volumes() {
         pods.lose_volume(pod);
         pods.start(pod);
         pods.wait(pod, 503, "a cluster exists");
-        pods.must(2, &format!("node replace raftlet-{pod}.raftlet-nodes:9080 --send"));
+        pods.run_ok(2, &format!("node replace raftlet-{pod}.raftlet-nodes:9080 --send"));
         pods.assert_members(ids);
     }
 
@@ -382,7 +387,7 @@ fn the_chart_is_valid_and_its_cluster_survives_lost_volumes() {
     pods.wait(3, 200, "ready");
     for pod in [1, 2] {
         pods.wait(pod, 503, "a cluster exists");
-        pods.must(3, &format!("node invite --send raftlet-{pod}.raftlet-nodes:9080"));
+        pods.run_ok(3, &format!("node invite --send raftlet-{pod}.raftlet-nodes:9080"));
     }
     pods.assert_members([7, 8, 5]);
 }

@@ -7,21 +7,21 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use raftlet_tests::cluster::{Options, START_WITHIN, STOP_WITHIN};
+use raftlet_tests::cluster::{Options, START_TIMEOUT, STOP_TIMEOUT};
 use raftlet_tests::process::{self, Finished, Process, Signal, is_alive, run};
 use raftlet_tests::{Client, Cluster, Launcher, needs, paths, ports, slots, wait};
 use serde_json::Value;
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 /// The memory of a node after the benchmark.
 const RESIDENT_BYTES_MAX: u64 = 250 << 20;
-const BENCH_WITHIN: Duration = wait::LONG;
+const BENCH_TIMEOUT: Duration = wait::LONG;
 
 #[test]
 fn cluster_start_restarts_nodes_stops_and_keeps_its_data() {
     let mut launcher = Launcher::new(3);
     launcher.start(&[]);
-    shows_urls_and_commands(&launcher);
+    assert_shows_urls_and_commands(&launcher);
     let put = launcher.client(1).put("/kv/a", b"hello").expect("an answer");
     assert!(put.is_success(), "{put}");
     assert_eq!(launcher.client(3).get("/kv/a").expect("an answer").body, b"hello");
@@ -29,23 +29,23 @@ fn cluster_start_restarts_nodes_stops_and_keeps_its_data() {
     let before = launcher.pids();
     kill_and_wait_for_restart(&mut launcher, 2, before[&2]);
     assert_eq!(launcher.client(2).get("/kv/a").expect("an answer").body, b"hello");
-    let status = launcher.end_by(|process| process.signal(Signal::TERM));
+    let status = launcher.stop_with(|process| process.signal(Signal::TERM));
     assert_eq!(status.code(), Some(0), "SIGTERM: {status}");
 
     launcher.start(&[]);
     assert_eq!(launcher.client(2).get("/kv/a").expect("an answer").body, b"hello", "the same directory, the same data");
-    shows_status(&launcher);
+    assert_shows_status(&launcher);
     let dir = launcher.dir();
-    let status = launcher.end_by(|_| {
-        let stop = run(&["cluster".into(), "stop".into(), "--dir".into(), dir.into_os_string()], WITHIN);
+    let status = launcher.stop_with(|_| {
+        let stop = run(&["cluster".into(), "stop".into(), "--dir".into(), dir.into_os_string()], TIMEOUT);
         assert!(stop.status.success(), "{stop:?}");
     });
     assert_eq!(status.code(), Some(0), "cluster stop: {status}");
 
     launcher.start(&["--no-restart"]);
-    stays_dead(&mut launcher, 3);
+    assert_not_restarted(&mut launcher, 3);
     // What Ctrl-C sends.
-    let status = launcher.end_by(|process| process.signal(Signal::INT));
+    let status = launcher.stop_with(|process| process.signal(Signal::INT));
     assert_eq!(status.code(), Some(0), "SIGINT: {status}");
 }
 
@@ -56,8 +56,8 @@ fn no_command_writes_a_core_dump() {
     // Nobody writes into the pipe, so the command runs until it is killed.
     let line = "mkfifo module && ulimit -S -c $(ulimit -H -c) && exec \"$0\" module check module";
     let args = ["-ec".into(), format!("cd '{}'; {line}", directory.path().display()).into(), paths::raftlet().into()];
-    let shell = Process::start_program(Path::new("/bin/sh"), "check", directory.path(), &args, &[], Signal::KILL);
-    wait::until("the command runs, and may not dump core", WITHIN, || {
+    let shell = Process::start_binary(Path::new("/bin/sh"), "check", directory.path(), &args, &[], Signal::KILL);
+    wait::until("the command runs, and may not dump core", TIMEOUT, || {
         let process = Path::new("/proc").join(shell.pid().to_string());
         let (name, limits) =
             (fs::read_to_string(process.join("comm")).ok()?, fs::read_to_string(process.join("limits")).ok()?);
@@ -66,48 +66,50 @@ fn no_command_writes_a_core_dump() {
     });
 }
 
-fn shows_urls_and_commands(launcher: &Launcher) {
-    let shown = |stdout: &str| {
+fn assert_shows_urls_and_commands(launcher: &Launcher) {
+    let is_complete = |stdout: &str| {
         let urls = launcher.ids().all(|id| stdout.contains(&format!(":{}", launcher.port() + id as u16 - 1)));
         urls && stdout.lines().filter(|l| l.trim_start().trim_start_matches("$ ").starts_with("curl ")).count() >= 3
     };
-    wait::until("the table and three curl lines are shown", WITHIN, || shown(&launcher.stdout()).then_some(()));
+    wait::until("the table and three curl lines are shown", TIMEOUT, || is_complete(&launcher.stdout()).then_some(()));
 }
 
 fn kill_and_wait_for_restart(launcher: &mut Launcher, id: u64, pid: u32) {
-    let said = launcher.stdout().len();
+    let stdout_len = launcher.stdout().len();
     process::send(pid, Signal::KILL).expect("the node runs");
-    wait::until("the node runs again", WITHIN, || launcher.pid(id).filter(|new| *new != pid && is_alive(*new)));
+    wait::until("the node runs again", TIMEOUT, || launcher.pid(id).filter(|new| *new != pid && is_alive(*new)));
     launcher.wait_ready(id);
     for what in ["it was lost", "it is back"] {
-        wait::until(&format!("an event line says that {what}"), WITHIN, || {
-            let lines = launcher.stdout()[said..].lines().filter(|l| l.contains(&format!("node {id}"))).count();
+        wait::until(&format!("an event line says that {what}"), TIMEOUT, || {
+            let lines = launcher.stdout()[stdout_len..].lines().filter(|l| l.contains(&format!("node {id}"))).count();
             (lines >= if what == "it was lost" { 1 } else { 2 }).then_some(())
         });
     }
 }
 
-fn stays_dead(launcher: &mut Launcher, id: u64) {
-    const OBSERVED: Duration = Duration::from_secs(3);
-    let said = launcher.stdout().len();
+fn assert_not_restarted(launcher: &mut Launcher, id: u64) {
+    const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
+    let stdout_len = launcher.stdout().len();
     let pid = launcher.pids()[&id];
     process::send(pid, Signal::KILL).expect("the node runs");
-    wait::until("an event line says that the node was lost", WITHIN, || {
-        launcher.stdout()[said..].contains(&format!("node {id}")).then_some(())
+    wait::until("an event line says that the node was lost", TIMEOUT, || {
+        launcher.stdout()[stdout_len..].contains(&format!("node {id}")).then_some(())
     });
-    wait::never("a restart", OBSERVED, || launcher.pid(id).filter(|p| is_alive(*p)).map(|p| format!("pid {p}")));
+    wait::never("a restart", OBSERVATION_PERIOD, || {
+        launcher.pid(id).filter(|p| is_alive(*p)).map(|p| format!("pid {p}"))
+    });
     let put = launcher.client(1).put("/kv/b", b"two of three").expect("an answer");
-    assert!(put.is_success() || put.refusal().is_some(), "{put}");
+    assert!(put.is_success() || put.problem_outcome().is_some(), "{put}");
 }
 
-fn shows_status(launcher: &Launcher) {
+fn assert_shows_status(launcher: &Launcher) {
     let url = format!("http://127.0.0.1:{}", launcher.port() + 1);
-    let status = run(&["cluster", "status", "--url", &url, "--json"], WITHIN);
+    let status = run(&["cluster", "status", "--url", &url, "--json"], TIMEOUT);
     assert!(status.status.success(), "{status:?}");
     let json: Value = serde_json::from_str(&status.stdout).unwrap_or_else(|e| panic!("{e}: {status:?}"));
     assert!(json.is_object() || json.is_array(), "{json}");
     assert!(status.stdout.contains("leader"), "{json}");
-    let table = run(&["cluster", "status", "--url", &url], WITHIN);
+    let table = run(&["cluster", "status", "--url", &url], TIMEOUT);
     assert!(table.status.success() && table.stdout.contains("leader"), "{table:?}");
 }
 
@@ -118,7 +120,7 @@ fn bench_verifies_every_write_in_a_temporary_cluster() {
         let _slot = slots::take();
         let args = ["bench", "--ops", "500", "--clients", "10", "--verify", "--json", "--batching", batching];
         let args = args.into_iter().chain(["--client", client]).collect::<Vec<_>>();
-        let finished = run(&args, BENCH_WITHIN);
+        let finished = run(&args, BENCH_TIMEOUT);
         let result = bench_result(&finished);
         assert_eq!((&result["client"], &result["target"]), (&client.into(), &"raftlet".into()), "{result}");
         assert_eq!(result["ops"], 500, "{result}");
@@ -128,7 +130,7 @@ fn bench_verifies_every_write_in_a_temporary_cluster() {
             "off" => assert!((mean_batch - 1.0).abs() < 1e-9, "a batch each, not {mean_batch}"),
             _ => assert!(mean_batch >= 1.0, "{mean_batch}"),
         }
-        assert!(finished.left.is_empty(), "the temporary cluster left {:?}", finished.left);
+        assert!(finished.leftover_files.is_empty(), "the temporary cluster left {:?}", finished.leftover_files);
     }
 }
 
@@ -138,7 +140,7 @@ fn bench_measures_a_running_cluster() {
     let urls = cluster.addresses().into_iter().flat_map(|a| ["--url".to_owned(), format!("http://{a}")]);
     let args = ["bench", "--ops", "5000", "--clients", "50", "--value-bytes", "500", "--read-percent", "30", "--json"];
     let args: Vec<OsString> = args.into_iter().map(Into::into).chain(urls.map(Into::into)).collect();
-    let finished = run(&args, BENCH_WITHIN);
+    let finished = run(&args, BENCH_TIMEOUT);
     assert_eq!(bench_result(&finished)["ops"], 5_000);
     cluster.wait_converged();
     for id in cluster.ids() {
@@ -146,8 +148,8 @@ fn bench_measures_a_running_cluster() {
         println!("node {id} holds {} MiB", resident >> 20);
         assert!(resident < RESIDENT_BYTES_MAX, "node {id} holds {resident} bytes");
     }
-    let for_people: Vec<OsString> = args.into_iter().filter(|a| a != "--json").collect();
-    let table = run(&for_people, BENCH_WITHIN);
+    let table_args: Vec<OsString> = args.into_iter().filter(|a| a != "--json").collect();
+    let table = run(&table_args, BENCH_TIMEOUT);
     assert!(table.status.success() && table.stdout.contains("p99"), "{table:?}");
 }
 
@@ -170,28 +172,28 @@ fn bench_result(finished: &Finished) -> Value {
 }
 
 /// Whether the command line of any process has these words.
-fn is_listed(words: &str) -> bool {
+fn is_in_any_cmdline(words: &str) -> bool {
     let processes = fs::read_dir("/proc").expect("a list").map_while(Result::ok);
     let mut lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
     lines.any(|line| String::from_utf8_lossy(&line).contains(words))
 }
 
 #[test]
-fn settings_reach_a_local_clusters_module_and_no_command_line() {
+fn settings_reach_local_cluster_module_without_appearing_in_command_lines() {
     let mut launcher = Launcher::new(1);
     let (module, secret) = (paths::guest("counter2"), launcher.dir().with_extension("secret"));
     let value = format!("precious-{}", std::process::id());
     fs::write(&secret, &value).expect("written");
     let from_file = format!("token={}", secret.display());
     launcher.start(&["--module", module.to_str().expect("a plain path"), "--set-file", &from_file]);
-    let answer = launcher.client(1).get("/setting/token").expect("an answer");
-    assert_eq!(String::from_utf8_lossy(&answer.body).trim(), value);
-    assert!(is_listed("--set-by-parent") && !is_listed(&value));
-    launcher.end_by(|process| process.signal(Signal::TERM));
+    let response = launcher.client(1).get("/setting/token").expect("an answer");
+    assert_eq!(String::from_utf8_lossy(&response.body).trim(), value);
+    assert!(is_in_any_cmdline("--set-by-parent") && !is_in_any_cmdline(&value));
+    launcher.stop_with(|process| process.signal(Signal::TERM));
 }
 
 #[test]
-fn a_project_has_the_settings_of_the_last_start() {
+fn dev_uses_settings_of_latest_start() {
     needs::require(&[needs::NODE]);
     let directory = tempfile::tempdir().expect("a directory");
     let project = directory.path();
@@ -207,22 +209,23 @@ fn a_project_has_the_settings_of_the_last_start() {
         let args =
             ["dev", "--project", project.to_str().expect("a plain path"), "--port", &port.to_string(), "--set", &set];
         let mut dev = Process::start_in("dev", project, &args.map(OsString::from), &[], Signal::TERM);
-        wait::until("the module has the setting", START_WITHIN, || {
+        wait::until("the module has the setting", START_TIMEOUT, || {
             let mut client = Client::new(([127, 0, 0, 1], port).into());
-            let answer = client.get("/setting/colour").ok().filter(|answer| [200, 404].contains(&answer.status))?;
-            let is = |colour: &str| answer.body.trim_ascii() == colour.as_bytes();
-            assert!(colour == "blue" || is("red"), "it has it from the first answer on: {answer}");
+            let response =
+                client.get("/setting/colour").ok().filter(|response| [200, 404].contains(&response.status))?;
+            let is = |colour: &str| response.body.trim_ascii() == colour.as_bytes();
+            assert!(colour == "blue" || is("red"), "it has it from the first answer on: {response}");
             is(colour).then_some(())
         });
         dev.signal(Signal::TERM);
-        dev.wait(STOP_WITHIN);
+        dev.wait(STOP_TIMEOUT);
     }
 }
 
 /// Runs a command line that must fail, and asserts that its error contains each of `expected`. Returns the error.
 #[track_caller]
 fn fails(line: &str, expected: &[&str]) -> String {
-    let finished = run(&line.split(' ').collect::<Vec<_>>(), WITHIN);
+    let finished = run(&line.split(' ').collect::<Vec<_>>(), TIMEOUT);
     assert!(!finished.status.success(), "{line}: {finished:?}");
     for text in expected {
         assert!(finished.stderr.contains(text), "{line}: no {text:?} in: {}", finished.stderr);
@@ -233,7 +236,7 @@ fn fails(line: &str, expected: &[&str]) -> String {
 /// Runs a command line that must succeed, and returns its output.
 #[track_caller]
 fn succeeds(line: &str) -> String {
-    let finished = run(&line.split(' ').collect::<Vec<_>>(), WITHIN);
+    let finished = run(&line.split(' ').collect::<Vec<_>>(), TIMEOUT);
     assert!(finished.status.success(), "{line}: {finished:?}");
     finished.stdout
 }
@@ -305,7 +308,7 @@ fn mistakes_on_a_running_cluster_are_explained() {
     fails(&deploy, &["add --at", "`raftlet module remove --at /`", "cluster start --module"]);
     succeeds(&format!("module remove --at / --admin {admin}"));
     succeeds(&deploy);
-    launcher.end_by(|process| process.signal(Signal::TERM));
+    launcher.stop_with(|process| process.signal(Signal::TERM));
 }
 
 fn wrong_ports_are_recognized(admin: &str, client: &str, peer: &str, scratch: &str) {
@@ -347,7 +350,7 @@ fn wrong_names_list_the_valid_ones(admin: &str, scratch: &str) {
 }
 
 #[test]
-fn a_node_that_cannot_start_names_the_flag_that_helps() {
+fn startup_errors_suggest_the_relevant_flag() {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let config = scratch.path().join("node.toml");
     fs::write(&config, "batch-max-op = 1").expect("written");
@@ -369,7 +372,7 @@ fn a_node_that_cannot_start_names_the_flag_that_helps() {
 }
 
 #[test]
-fn a_size_takes_a_unit_in_a_flag_a_variable_and_a_file() {
+fn sizes_accept_units_in_flags_environment_and_config() {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let config = scratch.path().join("node.toml");
     fs::write(&config, "queue-bytes-max = \"1MiB\"").expect("written");
@@ -402,8 +405,8 @@ fn a_member_warns_that_it_ignores_restore_and_another_clusters_invitation() {
     let invitation = invitation.split_whitespace().last().expect("an invitation");
     for (flag, value) in [("--restore", "monday.snapshot"), ("--join", invitation)] {
         cluster.kill(1);
-        cluster.restart_as(1, &[cluster.arguments(1, false), vec![flag.into(), value.into()]].concat());
-        cluster.wait_said(1, 0, &format!("ignoring {flag}"));
+        cluster.restart_with_args(1, &[cluster.arguments(1, false), vec![flag.into(), value.into()]].concat());
+        cluster.wait_for_log(1, 0, &format!("ignoring {flag}"));
         cluster.wait_ready(1);
     }
 }

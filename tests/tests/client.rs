@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 const WRITERS: u64 = 100;
 /// Longer than an election on a machine that is busy with other tests.
 const DEADLINE: Duration = wait::LONG;
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 fn urls(cluster: &Cluster) -> Vec<String> {
     cluster.addresses().iter().map(|address| format!("http://{address}")).collect()
@@ -28,46 +28,51 @@ fn runtime() -> Runtime {
 }
 
 /// Runs `write` in this many tasks until it is stopped, and counts the acknowledged writes in `count`.
-fn load<W, F>(runtime: &Runtime, stop: &Arc<AtomicBool>, count: &Arc<AtomicU64>, write: W) -> JoinSet<Vec<(u64, Fate)>>
+fn load<W, F>(
+    runtime: &Runtime,
+    stop: &Arc<AtomicBool>,
+    count: &Arc<AtomicU64>,
+    write: W,
+) -> JoinSet<Vec<(u64, WriteOutcome)>>
 where
     W: Fn(u64) -> F + Clone + Send + 'static,
-    F: Future<Output = Fate> + Send,
+    F: Future<Output = WriteOutcome> + Send,
 {
     let _inside = runtime.enter();
     let mut tasks = JoinSet::new();
     for writer in 0..WRITERS {
         let (stop, count, write) = (stop.clone(), count.clone(), write.clone());
         tasks.spawn(async move {
-            let mut fates = Vec::new();
+            let mut outcomes = Vec::new();
             for number in 0.. {
                 if stop.load(Ordering::Relaxed) {
                     break;
                 }
                 let id = number * WRITERS + writer;
-                let fate = write(id).await;
-                count.fetch_add(u64::from(fate == Fate::Acknowledged), Ordering::Relaxed);
-                fates.push((id, fate));
+                let outcome = write(id).await;
+                count.fetch_add(u64::from(outcome == WriteOutcome::Acknowledged), Ordering::Relaxed);
+                outcomes.push((id, outcome));
             }
-            fates
+            outcomes
         });
     }
     tasks
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum WriteOutcome {
     Acknowledged,
     Rejected,
     Unknown,
 }
 
-impl Fate {
-    fn of(result: Result<raftlet_client::Reply, Error>) -> Fate {
+impl WriteOutcome {
+    fn of(result: Result<raftlet_client::Reply, Error>) -> WriteOutcome {
         match result {
-            Ok(reply) if reply.is_success() => Fate::Acknowledged,
+            Ok(reply) if reply.is_success() => WriteOutcome::Acknowledged,
             Ok(reply) => panic!("the module said {}", reply.status()),
-            Err(Error::Rejected(_)) => Fate::Rejected,
-            Err(Error::Unknown(_)) => Fate::Unknown,
+            Err(Error::Rejected(_)) => WriteOutcome::Rejected,
+            Err(Error::Unknown(_)) => WriteOutcome::Unknown,
             Err(error) => panic!("{error}"),
         }
     }
@@ -75,21 +80,21 @@ impl Fate {
 
 /// Kills the leader twice under load. Writes must be acknowledged again after each kill.
 /// Two, and for at least this long.
-fn kill_leaders(cluster: &mut Cluster, acknowledged: &AtomicU64, long: Duration) {
+fn kill_leaders(cluster: &mut Cluster, acknowledged: &AtomicU64, min_duration: Duration) {
     let started = Instant::now();
     for kills in 0.. {
-        if kills >= 2 && started.elapsed() >= long {
+        if kills >= 2 && started.elapsed() >= min_duration {
             println!("{kills} leaders were killed");
             return;
         }
-        let rises = |what: &str| {
+        let wait_for_progress = |what: &str| {
             let before = acknowledged.load(Ordering::Relaxed);
-            wait::until(what, WITHIN, || (acknowledged.load(Ordering::Relaxed) > before + 2 * WRITERS).then_some(()));
+            wait::until(what, TIMEOUT, || (acknowledged.load(Ordering::Relaxed) > before + 2 * WRITERS).then_some(()));
         };
-        rises("writes are acknowledged");
+        wait_for_progress("writes are acknowledged");
         let leader = cluster.leader();
         cluster.kill(leader);
-        rises("writes are acknowledged without the old leader");
+        wait_for_progress("writes are acknowledged without the old leader");
         cluster.restart(leader);
     }
 }
@@ -103,30 +108,30 @@ fn acknowledged_writes_are_present_and_rejected_ones_absent() {
     let writing = client.clone();
     let tasks = load(&runtime, &stop, &acknowledged, move |id| {
         let client = writing.clone();
-        async move { Fate::of(client.put(&format!("/kv/{id}"), id.to_string()).await) }
+        async move { WriteOutcome::of(client.put(&format!("/kv/{id}"), id.to_string()).await) }
     });
     kill_leaders(&mut cluster, &acknowledged, Duration::ZERO);
     stop.store(true, Ordering::Relaxed);
-    let fates: Vec<(u64, Fate)> = runtime.block_on(tasks.join_all()).into_iter().flatten().collect();
+    let outcomes: Vec<(u64, WriteOutcome)> = runtime.block_on(tasks.join_all()).into_iter().flatten().collect();
     let stats = client.stats();
     println!(
         "{} writes, {} unknown; {stats:?}",
-        fates.len(),
-        fates.iter().filter(|(_, f)| *f == Fate::Unknown).count()
+        outcomes.len(),
+        outcomes.iter().filter(|(_, f)| *f == WriteOutcome::Unknown).count()
     );
     assert!(stats.http_requests < stats.requests / 4, "concurrent requests are batched: {stats:?}");
     runtime.block_on(async {
-        for chunk in fates.chunks(1000) {
+        for chunk in outcomes.chunks(1000) {
             let queries = chunk.iter().map(|(id, _)| request(Method::Get, &format!("/kv/{id}"), "")).collect();
             let replies = client.query_batch(queries, Consistency::Linearizable).await.expect("an answer");
-            for ((id, fate), reply) in chunk.iter().zip(replies.iter()) {
+            for ((id, outcome), reply) in chunk.iter().zip(replies.iter()) {
                 let reply = reply.expect("an answer");
                 let found = reply.status() == 200;
                 assert!(!found || reply.body() == id.to_string(), "{id}: {:?}", reply.body());
-                match fate {
-                    Fate::Acknowledged => assert!(found, "{id} was acknowledged and is lost"),
-                    Fate::Rejected => assert!(!found, "{id} was rejected and happened"),
-                    Fate::Unknown => {}
+                match outcome {
+                    WriteOutcome::Acknowledged => assert!(found, "{id} was acknowledged and is lost"),
+                    WriteOutcome::Rejected => assert!(!found, "{id} was rejected and happened"),
+                    WriteOutcome::Unknown => {}
                 }
             }
         }
@@ -146,12 +151,12 @@ fn with_idempotency_keys_each_command_is_applied_once() {
     let counting = client.clone();
     let tasks = load(&runtime, &stop, &acknowledged, move |_| {
         let client = counting.clone();
-        async move { Fate::of(client.command(request(Method::Post, "/counter/all", "")).await) }
+        async move { WriteOutcome::of(client.command(request(Method::Post, "/counter/all", "")).await) }
     });
     kill_leaders(&mut cluster, &acknowledged, Duration::ZERO);
     stop.store(true, Ordering::Relaxed);
-    let fates: Vec<(u64, Fate)> = runtime.block_on(tasks.join_all()).into_iter().flatten().collect();
-    let lost = fates.iter().filter(|(_, fate)| *fate != Fate::Acknowledged).count();
+    let outcomes: Vec<(u64, WriteOutcome)> = runtime.block_on(tasks.join_all()).into_iter().flatten().collect();
+    let lost = outcomes.iter().filter(|(_, outcome)| *outcome != WriteOutcome::Acknowledged).count();
     assert_eq!(lost, 0, "with a key nothing stays unknown");
     let total = runtime.block_on(client.get("/counter/all")).expect("an answer").body();
     let total: u64 = std::str::from_utf8(&total).expect("text").trim().parse().expect("a number");
@@ -207,7 +212,7 @@ fn responses_are_the_same_with_and_without_batching() {
             assert_eq!((again.status(), again.is_replayed(), again.header("etag")), (201, true, Some(&etag[..])));
             assert!(again.index() > first.index() && again.term() >= first.term() && first.term() > 0);
             let reused = client.command(put("two")).await.unwrap_err();
-            assert!(matches!(&reused, Error::Rejected(why) if why.kind == "idempotency-key-reused"), "{reused}");
+            assert!(matches!(&reused, Error::Rejected(reason) if reason.kind == "idempotency-key-reused"), "{reused}");
             let read = client.get(&path).await.unwrap();
             assert_eq!((read.status(), read.body().as_ref(), read.header("etag")), (200, &b"one"[..], Some(&etag[..])));
             // Any node may serve it, including one that lags.

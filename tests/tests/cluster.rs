@@ -18,12 +18,12 @@ use raftlet_tests::{Client, Cluster, Ledger, Load, seed};
 fn fifty_clients_read_back_any_bytes_from_every_node() {
     const CLIENTS: u64 = 50;
     let mut rng = seed::rng("fifty_clients");
-    let cluster = Cluster::start_with(3, Options::calm());
-    let owners: Vec<Owner> = std::thread::scope(|scope| {
+    let cluster = Cluster::start_with(3, Options::long_timeouts());
+    let owners: Vec<KeyOwner> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..CLIENTS)
             .map(|number| {
                 let (client, rng) = (cluster.client(1 + number % 3), rng.fork());
-                scope.spawn(move || Owner::run(number, client, rng))
+                scope.spawn(move || KeyOwner::run(number, client, rng))
             })
             .collect();
         threads.into_iter().map(|t| t.join().expect("the client did not panic")).collect()
@@ -44,7 +44,7 @@ fn fifty_clients_read_back_any_bytes_from_every_node() {
 }
 
 /// A client with keys of its own, so that it knows what they must hold.
-struct Owner {
+struct KeyOwner {
     keys: BTreeMap<Vec<u8>, Option<Stored>>,
     etags: Vec<u64>,
 }
@@ -54,28 +54,28 @@ struct Stored {
     etag: u64,
 }
 
-impl Owner {
-    fn run(number: u64, mut client: Client, mut rng: Rng) -> Owner {
+impl KeyOwner {
+    fn run(number: u64, mut client: Client, mut rng: Rng) -> KeyOwner {
         const OPERATIONS: usize = 30;
-        let mut own = Owner { keys: BTreeMap::new(), etags: Vec::new() };
+        let mut owner = KeyOwner { keys: BTreeMap::new(), etags: Vec::new() };
         for _ in 0..OPERATIONS {
-            let used = rng.choice(own.keys.keys()).cloned().filter(|_| rng.u8(0..3) == 0);
+            let used = rng.choice(owner.keys.keys()).cloned().filter(|_| rng.u8(0..3) == 0);
             let key = used.unwrap_or_else(|| payload::key(&mut rng, &format!("c{number}/")));
             let path = payload::another_path(&mut rng, &key);
-            if own.keys.get(&key).is_some_and(Option::is_some) && rng.bool() {
+            if owner.keys.get(&key).is_some_and(Option::is_some) && rng.bool() {
                 let reply = client.delete(&path).expect("an answer");
                 assert!(reply.is_success(), "DELETE {path}: {reply}");
-                own.keys.insert(key, None);
+                owner.keys.insert(key, None);
             } else {
                 let value = payload::value(&mut rng);
                 let reply = client.put(&path, &value).expect("an answer");
                 assert!(reply.is_success(), "PUT {path}: {reply}");
                 let etag = reply.number("etag");
-                own.etags.push(etag);
-                own.keys.insert(key, Some(Stored { value, etag }));
+                owner.etags.push(etag);
+                owner.keys.insert(key, Some(Stored { value, etag }));
             }
         }
-        own
+        owner
     }
 
     fn verify(&self, node: u64, mut client: Client, mut rng: Rng) {
@@ -96,7 +96,7 @@ impl Owner {
 
 #[test]
 fn followers_forward_writes_and_serve_reads() {
-    let cluster = Cluster::start_with(3, Options::calm());
+    let cluster = Cluster::start_with(3, Options::long_timeouts());
     let leader = cluster.leader();
     let followers: Vec<u64> = cluster.ids().filter(|id| *id != leader).collect();
     for (writer, reader) in [(followers[0], followers[1]), (followers[1], leader), (leader, followers[0])] {
@@ -127,7 +127,7 @@ fn a_read_after_an_acknowledged_write_sees_it_on_every_node() {
     }
 
     let mut rng = seed::rng("read_after_write");
-    let cluster = Cluster::start_with(3, Options::calm());
+    let cluster = Cluster::start_with(3, Options::long_timeouts());
     let counters: Vec<Counter> = (0..3 * WRITERS_PER_NODE).map(|_| Counter::default()).collect();
     let done = AtomicBool::new(false);
     let write = |number: usize, mut client: Client| {
@@ -178,7 +178,7 @@ fn a_read_after_an_acknowledged_write_sees_it_on_every_node() {
 fn pipelined_responses_arrive_in_order() {
     const PAIRS: usize = 20;
     let mut rng = seed::rng("pipelined_requests");
-    let cluster = Cluster::start_with(3, Options::calm());
+    let cluster = Cluster::start_with(3, Options::long_timeouts());
     for node in cluster.ids() {
         let mut bytes = Vec::new();
         for i in 0..PAIRS {
@@ -206,17 +206,17 @@ fn pipelined_responses_arrive_in_order() {
 #[test]
 fn keep_alive_follows_the_http_specification() {
     let cluster = Cluster::start(1);
-    let mut kept = cluster.client(1);
+    let mut persistent = cluster.client(1);
     for i in 0..100 {
-        let put = kept.put("/kv/kept", format!("value {i}").as_bytes()).expect("an answer");
+        let put = persistent.put("/kv/kept", format!("value {i}").as_bytes()).expect("an answer");
         assert!(put.is_success(), "{put}");
     }
-    let head = kept.request("HEAD", "/kv/kept", &[], b"").expect("an answer");
+    let head = persistent.request("HEAD", "/kv/kept", &[], b"").expect("an answer");
     assert_eq!((head.status, head.number("content-length"), head.body.len()), (200, 8, 0));
-    assert_eq!(kept.get("/kv/kept").expect("an answer").body, b"value 99", "HEAD's answer has no body");
-    assert_eq!(kept.connections(), 1);
+    assert_eq!(persistent.get("/kv/kept").expect("an answer").body, b"value 99", "HEAD's answer has no body");
+    assert_eq!(persistent.connections(), 1);
 
-    let closed = kept.request("GET", "/kv/kept", &[("Connection", "close")], b"").expect("an answer");
+    let closed = persistent.request("GET", "/kv/kept", &[("Connection", "close")], b"").expect("an answer");
     assert_eq!(closed.header("connection"), Some("close"));
 
     let mut old = cluster.client(1);
@@ -250,7 +250,7 @@ fn http_2_works_without_tls() {
 }
 
 #[test]
-fn a_cluster_of_one_node_works_and_keeps_its_data() {
+fn single_node_cluster_keeps_data_across_restart() {
     let mut cluster = Cluster::start(1);
     assert_eq!(cluster.leader(), 1);
     let mut rng = seed::rng("a_cluster_of_one_node");
@@ -268,7 +268,7 @@ fn a_cluster_of_one_node_works_and_keeps_its_data() {
 }
 
 #[test]
-fn five_nodes_work_without_two_of_them() {
+fn five_node_cluster_tolerates_two_failures() {
     let mut rng = seed::rng("five_nodes");
     let mut cluster = Cluster::start(5);
     let mut ledger = Ledger::default();
@@ -290,22 +290,25 @@ fn five_nodes_work_without_two_of_them() {
 
 #[test]
 fn an_idle_cluster_uses_little_cpu() {
-    const OBSERVED: Duration = Duration::from_secs(6);
+    const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
     /// Three times the limit for a release build, because this is a dev build. It still detects polling.
     const CORE_PERCENT_MAX: u32 = 9;
-    let cluster = Cluster::start_with(3, Options::calm());
+    let cluster = Cluster::start_with(3, Options::long_timeouts());
     cluster.wait_converged();
     let used = || cluster.ids().map(|id| cluster.usage(id).cpu).sum::<Duration>();
     let before = used();
-    std::thread::sleep(OBSERVED);
+    std::thread::sleep(OBSERVATION_PERIOD);
     let idle = used() - before;
-    println!("{idle:?} of CPU time in {OBSERVED:?}");
-    assert!(idle < OBSERVED * CORE_PERCENT_MAX / 100, "an idle cluster used {idle:?} in {OBSERVED:?}");
+    println!("{idle:?} of CPU time in {OBSERVATION_PERIOD:?}");
+    assert!(
+        idle < OBSERVATION_PERIOD * CORE_PERCENT_MAX / 100,
+        "an idle cluster used {idle:?} in {OBSERVATION_PERIOD:?}"
+    );
 }
 
 #[test]
 fn status_health_and_metrics_match_their_documentation() {
-    let mut cluster = Cluster::start_with(3, Options::calm());
+    let mut cluster = Cluster::start_with(3, Options::long_timeouts());
     let put = cluster.client(2).put("/kv/a", b"1").expect("an answer");
     cluster.wait_converged();
     let leader = cluster.leader();

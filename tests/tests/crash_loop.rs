@@ -13,9 +13,9 @@ use std::{fmt, fs};
 
 use fastrand::Rng;
 use raftlet_tests::busy::Busy;
-use raftlet_tests::cluster::{Options, START_WITHIN};
+use raftlet_tests::cluster::{Options, START_TIMEOUT};
 use raftlet_tests::process::{assert_no_panic, tail};
-use raftlet_tests::{Cluster, Fate, Ledger, Load, sample, seed, settings, wait};
+use raftlet_tests::{Cluster, Ledger, Load, WriteOutcome, sample, seed, settings, wait};
 
 const KILLS_DEFAULT: u64 = 15;
 /// Then a new cluster starts. A snapshot is due when the log has grown by the size of the state, so snapshots would
@@ -24,11 +24,11 @@ const KILLS_PER_CLUSTER: u64 = 50;
 /// Overwrites of one large value before the kills of a round, at most: the log grows by them and the state does not.
 const OVERWRITES_MAX: usize = 30;
 const OVERWRITTEN_BYTES: usize = 60_000;
-const OVERWRITE_WITHIN: Duration = Duration::from_secs(2);
+const OVERWRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const NODES: u64 = 3;
 const WRITERS: usize = 12;
 /// How long writes may take to be acknowledged again after a fault: an election, and clients whose requests hung.
-const PROGRESS_WITHIN: Duration = wait::LONG;
+const PROGRESS_TIMEOUT: Duration = wait::LONG;
 /// A killed node may be killed again this long after its start: before, during and after the opening of its log.
 const AFTER_START: Duration = Duration::from_millis(1_500);
 /// As long as the longest election timeout.
@@ -37,19 +37,19 @@ const ELECTION: Duration = Duration::from_millis(1_200);
 const OLD_WRITES: usize = 300;
 /// A node at rest has no more descriptors than when it was first seen at rest, but for these: connections between
 /// nodes come and go, and each of the clients' takes a moment to be closed.
-const DESCRIPTORS_MORE: u64 = 12;
+const DESCRIPTORS_SLACK: u64 = 12;
 
 #[test]
 fn killed_nodes_lose_nothing_acknowledged() {
     let kills = settings::number("RAFTLET_KILLS", KILLS_DEFAULT);
     let mut rng = seed::rng("crash_loop");
-    let began = Instant::now();
+    let started = Instant::now();
     let mut total = Stats::default();
     while total.kills < kills {
         let is_busy = rng.bool() || settings::number("RAFTLET_SEVERAL_MODULES", 0) > 0;
         let stats = Run::start(is_busy).until(KILLS_PER_CLUSTER.min(kills - total.kills), &mut rng);
         total.add(&stats);
-        println!("{} s: {total}", began.elapsed().as_secs());
+        println!("{} s: {total}", started.elapsed().as_secs());
     }
     assert!(total.snapshots >= total.rounds / 4 && total.purges > 0, "snapshots and purges were to be among it");
     assert!(total.held <= 1 + total.kills / 100, "kills from outside hit the same entry three times far too often");
@@ -107,7 +107,7 @@ impl fmt::Display for Stats {
 
 /// What happens to the nodes that were killed before all are started again.
 #[derive(Debug, Clone, Copy)]
-enum Moment {
+enum Scenario {
     /// Nothing: they are down for a while.
     Down,
     /// Some other node dies while the rest may be electing a leader.
@@ -127,7 +127,7 @@ struct Run {
     snapshots: BTreeSet<(u64, u64)>,
     purges: BTreeSet<(u64, u64)>,
     /// Descriptors of a process when it was first seen at rest, by pid.
-    at_rest: HashMap<u32, u64>,
+    idle_descriptors: HashMap<u32, u64>,
     /// How much of each node's log was searched for panics.
     log_seen: HashMap<u64, usize>,
 }
@@ -145,7 +145,7 @@ impl Run {
             stats: Stats::default(),
             snapshots: BTreeSet::new(),
             purges: BTreeSet::new(),
-            at_rest: HashMap::new(),
+            idle_descriptors: HashMap::new(),
             log_seen: HashMap::new(),
         }
     }
@@ -158,36 +158,36 @@ impl Run {
         // All of them once more from one node; equal digests vouch for the others, and samples for the digests.
         let all = self.cluster.ids().collect::<Vec<_>>();
         drop(self.busy.take());
-        let whole = rng.choice(&all).copied().expect("there are nodes");
-        self.ledger.verify_on(&self.cluster, &[whole]);
+        let verified_node = rng.choice(&all).copied().expect("there are nodes");
+        self.ledger.verify_on(&self.cluster, &[verified_node]);
         self.ledger.sample(self.ledger.writes.len() / 20 + 1, rng).verify(&self.cluster);
         self.cluster.wait_converged();
         Stats {
             snapshots: self.snapshots.len() as u64,
             purges: self.purges.len() as u64,
-            acknowledged: self.ledger.count(Fate::Acknowledged),
-            rejected: self.ledger.count(Fate::Rejected),
-            unknown: self.ledger.count(Fate::Unknown),
+            acknowledged: self.ledger.count(WriteOutcome::Acknowledged),
+            rejected: self.ledger.count(WriteOutcome::Rejected),
+            unknown: self.ledger.count(WriteOutcome::Unknown),
             ..self.stats
         }
     }
 
     fn round(&mut self, rng: &mut Rng) {
-        let moments = [Moment::Down, Moment::InElection, Moment::AfterStart, Moment::CatchingUp];
-        let moment = *rng.choice(&moments).expect("there are moments");
+        let scenarios = [Scenario::Down, Scenario::InElection, Scenario::AfterStart, Scenario::CatchingUp];
+        let scenario = *rng.choice(&scenarios).expect("there are moments");
         let load = Load::start_small(&self.cluster, WRITERS, rng);
-        load.wait_for_more(rng.u64(5..150), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(5..150), PROGRESS_TIMEOUT);
         self.overwrite(rng);
         let victims = self.victims(rng);
         let Stats { rounds, kills, .. } = self.stats;
-        println!("round {rounds}: {moment:?}, victims {victims:?}, {kills} kills so far");
+        println!("round {rounds}: {scenario:?}, victims {victims:?}, {kills} kills so far");
         victims.iter().for_each(|id| self.kill(*id));
-        self.meanwhile(moment, &victims, &load, rng);
+        self.run_scenario(scenario, &victims, &load, rng);
 
-        let began = Instant::now();
+        let started = Instant::now();
         self.restart_all();
-        self.stats.slowest_recovery = self.stats.slowest_recovery.max(began.elapsed());
-        load.wait_for_more(rng.u64(5..50), PROGRESS_WITHIN);
+        self.stats.slowest_recovery = self.stats.slowest_recovery.max(started.elapsed());
+        load.wait_for_more(rng.u64(5..50), PROGRESS_TIMEOUT);
         let written = load.stop();
         self.cluster.wait_converged();
         written.verify(&self.cluster);
@@ -196,21 +196,21 @@ impl Run {
         }
         self.ledger.extend(written);
         self.check_processes();
-        self.look();
+        self.record_snapshots_and_purges();
     }
 
     /// Makes the log grow, so that the kills meet snapshots and purges.
     fn overwrite(&self, rng: &mut Rng) {
         let value = vec![b'x'; OVERWRITTEN_BYTES];
         for _ in 0..rng.usize(0..=OVERWRITES_MAX) {
-            let mut client = self.cluster.client(rng.u64(1..=NODES)).answer_within(OVERWRITE_WITHIN);
+            let mut client = self.cluster.client(rng.u64(1..=NODES)).response_timeout(OVERWRITE_TIMEOUT);
             // Whatever becomes of it: it isn't compared with anything.
             let _ = client.put("/kv/overwritten", &value);
         }
     }
 
     /// Notes which snapshots and purges there are now.
-    fn look(&mut self) {
+    fn record_snapshots_and_purges(&mut self) {
         for id in self.cluster.ids() {
             let snapshot = self.cluster.status(id).and_then(|s| s.snapshot_index);
             self.snapshots.extend(snapshot.map(|index| (id, index)));
@@ -231,10 +231,10 @@ impl Run {
             }
         }
         for id in ids {
-            let held = wait::until(&format!("node {id} is ready or holds an entry"), START_WITHIN, || {
+            let held = wait::until(&format!("node {id} is ready or holds an entry"), START_TIMEOUT, || {
                 let ended = self.cluster.exited(id);
                 assert!(ended.is_none(), "node {id} ended ({ended:?}):\n{}", tail(&self.cluster.log(id), 30));
-                let client = || self.cluster.client(id).answer_within(OVERWRITE_WITHIN);
+                let client = || self.cluster.client(id).response_timeout(OVERWRITE_TIMEOUT);
                 if client().get("/_/ready").ok()?.status == 200 {
                     return Some(None);
                 }
@@ -270,31 +270,31 @@ impl Run {
         ids
     }
 
-    fn meanwhile(&mut self, moment: Moment, victims: &[u64], load: &Load, rng: &mut Rng) {
+    fn run_scenario(&mut self, scenario: Scenario, victims: &[u64], load: &Load, rng: &mut Rng) {
         let majority = victims.len() <= 1;
-        match moment {
-            Moment::Down if majority => load.wait_for_more(rng.u64(1..100), PROGRESS_WITHIN),
-            Moment::Down => sleep(chance(rng, ELECTION)),
-            Moment::InElection => {
-                sleep(chance(rng, ELECTION));
+        match scenario {
+            Scenario::Down if majority => load.wait_for_more(rng.u64(1..100), PROGRESS_TIMEOUT),
+            Scenario::Down => sleep(random_duration(rng, ELECTION)),
+            Scenario::InElection => {
+                sleep(random_duration(rng, ELECTION));
                 let others: Vec<u64> = self.cluster.ids().filter(|id| !victims.contains(id)).collect();
                 if let Some(id) = rng.choice(&others) {
                     self.kill(*id);
-                    sleep(chance(rng, ELECTION));
+                    sleep(random_duration(rng, ELECTION));
                 }
             }
-            Moment::AfterStart => {
+            Scenario::AfterStart => {
                 victims.iter().for_each(|id| self.cluster.restart(*id));
-                sleep(chance(rng, AFTER_START));
+                sleep(random_duration(rng, AFTER_START));
                 victims.iter().for_each(|id| self.kill(*id));
             }
-            Moment::CatchingUp => {
+            Scenario::CatchingUp => {
                 if majority {
-                    load.wait_for_more(rng.u64(100..500), PROGRESS_WITHIN);
+                    load.wait_for_more(rng.u64(100..500), PROGRESS_TIMEOUT);
                 }
                 victims.iter().for_each(|id| self.cluster.restart(*id));
                 let first = victims[0];
-                wait::until("the node answers", PROGRESS_WITHIN, || {
+                wait::until("the node answers", PROGRESS_TIMEOUT, || {
                     assert_eq!(
                         self.cluster.exited(first),
                         None,
@@ -303,7 +303,7 @@ impl Run {
                     );
                     self.cluster.status(first)
                 });
-                sleep(chance(rng, Duration::from_millis(100)));
+                sleep(random_duration(rng, Duration::from_millis(100)));
                 self.kill(first);
             }
         }
@@ -323,14 +323,14 @@ impl Run {
             assert_no_panic(&format!("node {id}"), log.get(seen..).unwrap_or(&log));
             let pid = self.cluster.pid(id);
             let descriptors = || sample::process(pid).expect("the node runs").descriptors;
-            let limit = *self.at_rest.entry(pid).or_insert_with(descriptors) + DESCRIPTORS_MORE;
-            wait::until(&format!("node {id} is down to {limit} descriptors"), PROGRESS_WITHIN, || {
+            let limit = *self.idle_descriptors.entry(pid).or_insert_with(descriptors) + DESCRIPTORS_SLACK;
+            wait::until(&format!("node {id} is down to {limit} descriptors"), PROGRESS_TIMEOUT, || {
                 (descriptors() <= limit).then_some(())
             });
         }
     }
 }
 
-fn chance(rng: &mut Rng, longest: Duration) -> Duration {
+fn random_duration(rng: &mut Rng, longest: Duration) -> Duration {
     longest.mul_f64(rng.f64())
 }

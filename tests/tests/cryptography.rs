@@ -36,7 +36,7 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn both_sdks_use_the_cryptography_of_the_host() {
     needs::require(&[needs::NODE]);
-    let mut options = Options::calm();
+    let mut options = Options::long_timeouts();
     options.args.extend(["--admin-listen", "127.0.0.1:0"].map(Into::into));
     let cluster = Cluster::start_with(1, options);
     let client = &mut cluster.client(1);
@@ -59,7 +59,7 @@ fn both_sdks_use_the_cryptography_of_the_host() {
 }
 
 fn javascript_runtime(module_url: &str, admin: &str) {
-    let output = Command::new(needs::program(needs::NODE, "node"))
+    let output = Command::new(needs::binary(needs::NODE, "node"))
         .args(["--import", "../register.js", "checks/cluster.js"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../wit/js/sample"))
         .env("MODULE_URL", module_url)
@@ -97,9 +97,9 @@ fn passwords(client: &mut Client, vectors: &Value) {
     }
     for case in cases {
         let (name, hash) = (case["name"].as_str().expect("text"), &case["hash"]);
-        for (list, fits, status) in [("right", true, 200), ("wrong", false, 401)] {
+        for (list, is_match, status) in [("right", true, 200), ("wrong", false, 401)] {
             for password in case[list].as_array().expect("a list") {
-                assert_eq!(post(client, "/rust/fits", &json!([hash, password])).json(), fits, "{name}: {password}");
+                assert_eq!(post(client, "/rust/fits", &json!([hash, password])).json(), is_match, "{name}: {password}");
                 assert_eq!(log_in(client, name, hash, password).status, status, "{name}: {password}");
             }
         }

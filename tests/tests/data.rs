@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
-use raftlet_tests::keyed::insist_json;
+use raftlet_tests::keyed::retry_json;
 use raftlet_tests::{Cluster, failpoints, paths, released, seed, slots, wait};
 use serde_json::{Value, json};
 
@@ -55,7 +55,7 @@ fn import_users(cluster: &Cluster, ids: std::ops::Range<u64>) {
 }
 
 /// Waits for the end of the maintenance at `/`, and returns its status.
-fn maintained(cluster: &Cluster) -> Value {
+fn wait_for_maintenance(cluster: &Cluster) -> Value {
     wait::until("the indexes are up to date", wait::LONG, || {
         let status = cluster.client(1).get("/_/status").ok()?.json()["modules"][0]["maintenance"].take();
         assert!(status["failed"].is_null(), "{status}");
@@ -64,15 +64,15 @@ fn maintained(cluster: &Cluster) -> Value {
 }
 
 #[track_caller]
-fn says(text: &str, parts: &[&str]) {
+fn assert_contains(text: &str, parts: &[&str]) {
     parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
 }
 
 #[track_caller]
-fn fails(cluster: &Cluster, command: &[&str], parts: &[&str]) {
+fn assert_fails(cluster: &Cluster, command: &[&str], parts: &[&str]) {
     let failed = cluster.try_cli(command);
     assert!(!failed.status.success(), "{failed:?}");
-    says(&failed.stderr, parts);
+    assert_contains(&failed.stderr, parts);
 }
 
 /// An export without its header, which has the command number.
@@ -88,19 +88,19 @@ fn indexes_change_while_clients_read_and_write_and_the_leader_fails() {
     post(&cluster, "/users", &json!([{ "id": USERS, "email": "twin", "name": "user 7" }]));
     let changes =
         [r#"index "name" of table "users": add 12001 entries"#, "1 record with a duplicate value (key 12000 as 7)"];
-    says(&deploy(&cluster, 1, &["--dry-run"]), &changes);
+    assert_contains(&deploy(&cluster, 1, &["--dry-run"]), &changes);
     let (nodes, stop, added) = (cluster.addresses(), AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let _stop = wait::Stop(&stop);
         scope.spawn(|| {
             for id in (USERS + 1..).take_while(|_| !stop.load(Relaxed)) {
                 let saved =
-                    insist_json(&nodes, id as usize, "POST", "/users", &format!("user-{id}"), &json!([user(id)]));
+                    retry_json(&nodes, id as usize, "POST", "/users", &format!("user-{id}"), &json!([user(id)]));
                 assert_eq!(saved.status, 200, "{saved}");
                 added.fetch_add(1, Relaxed);
             }
         });
-        says(&deploy(&cluster, 1, &[]), &[r#""name" of table "users": add 12"#, changes[1]]);
+        assert_contains(&deploy(&cluster, 1, &[]), &[r#""name" of table "users": add 12"#, changes[1]]);
         let leader = cluster.leader();
         cluster.kill(leader);
         cluster.restart(leader);
@@ -114,22 +114,25 @@ fn indexes_change_while_clients_read_and_write_and_the_leader_fails() {
         });
     });
     let count = USERS + 1 + added.load(Relaxed);
-    maintained(&cluster);
+    wait_for_maintenance(&cluster);
     assert_eq!(get(&cluster, "/by/name/0").json()[0], count);
     assert_eq!(post(&cluster, "/users", &json!([{ "id": 1 << 20, "email": "new", "name": "user 8" }])).status, 409);
-    says(&cluster.cli(&["module", "list"]), &["warning for /: unique index \"name\""]);
+    assert_contains(&cluster.cli(&["module", "list"]), &["warning for /: unique index \"name\""]);
     cluster.cli(&["data", "delete", "--table", "users", &USERS.to_string()]);
-    assert_eq!(maintained(&cluster), Value::Null, "the warning is gone");
+    assert_eq!(wait_for_maintenance(&cluster), Value::Null, "the warning is gone");
 
-    says(&deploy(&cluster, 2, &[]), &[r#""name" of table "users": drop it"#, r#""email" of table "users": add "#]);
-    maintained(&cluster);
+    assert_contains(
+        &deploy(&cluster, 2, &[]),
+        &[r#""name" of table "users": drop it"#, r#""email" of table "users": add "#],
+    );
+    wait_for_maintenance(&cluster);
     assert_eq!(get(&cluster, "/by/name/0").json(), json!([0, []]));
     assert_eq!(
         post(&cluster, "/users", &json!([{ "id": 1 << 20, "email": "USER9@example.com", "name": "" }])).status,
         409
     );
     cluster.cli(&["module", "rollback"]);
-    maintained(&cluster);
+    wait_for_maintenance(&cluster);
     let counts = ["name", "email"].map(|index| get(&cluster, &format!("/by/{index}/0")).json()[0].clone());
     assert_eq!(counts, [count - 1; 2].map(Value::from));
     assert_eq!(get(&cluster, "/by/parity/5000").json()[1], json!([10_000, 10_002, 10_004]));
@@ -137,7 +140,7 @@ fn indexes_change_while_clients_read_and_write_and_the_leader_fails() {
 }
 
 #[test]
-fn an_index_that_differs_only_for_a_write_during_the_rehearsal_is_not_used_too_early() {
+fn index_is_not_used_early_when_only_a_write_during_rehearsal_differs() {
     const USERS: u64 = 10_000;
     let cluster = start(1, Options::with_admin());
     let lines = (0..USERS).map(|id| format!("{}\n", user(id)).to_lowercase()).collect::<String>();
@@ -152,7 +155,7 @@ fn an_index_that_differs_only_for_a_write_during_the_rehearsal_is_not_used_too_e
         wait::until("writes are tracked", wait::LONG, || (keys() > before || has_ended.load(Relaxed)).then_some(()));
         // It is the first in the old index, and the last in the new one.
         let late = json!([{ "id": USERS, "email": "Zed", "name": "" }]);
-        assert_eq!(insist_json(&cluster.addresses(), 0, "POST", "/users", "late", &late).status, 200);
+        assert_eq!(retry_json(&cluster.addresses(), 0, "POST", "/users", "late", &late).status, 200);
     });
     wait::until("the index is ready", wait::LONG, || {
         assert_eq!(get(&cluster, "/by/parity/0").json()[0], USERS + 1);
@@ -160,7 +163,7 @@ fn an_index_that_differs_only_for_a_write_during_the_rehearsal_is_not_used_too_e
         assert_eq!(last.json(), json!([USERS + 1, [USERS]]));
         Some(())
     });
-    let status = maintained(&cluster);
+    let status = wait_for_maintenance(&cluster);
     assert_eq!(keys(), before + 3 + u64::from(!status.is_null()), "no tracked key is left");
 }
 
@@ -174,7 +177,7 @@ fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
     let cause = ["record 9 of table \"users\"", "its entry in the index \"name\" has 80"];
     cluster.cli(&["module", "rollback"]);
     let stopped = || Some(cluster.cli(&["module", "list"])).filter(|list| list.contains("has stopped"));
-    says(&wait::until("maintenance has stopped", wait::LONG, stopped), &cause);
+    assert_contains(&wait::until("maintenance has stopped", wait::LONG, stopped), &cause);
 
     let tally =
         || cluster.client(1).request("POST", "/tally", &[("idempotency-key", "once")], b"").expect("a response");
@@ -194,7 +197,7 @@ fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
     wait::until("the scheduled request is postponed", wait::LONG, || (due() != first).then_some(()));
     assert_eq!(get(&cluster, "/tally").body, b"");
 
-    fails(&cluster, &["data", "delete", "--table", "users", "9", "9"], &["partly applied: the keys before 9"]);
+    assert_fails(&cluster, &["data", "delete", "--table", "users", "9", "9"], &["partly applied: the keys before 9"]);
     wait::until("the scheduled request has run", wait::LONG, || (get(&cluster, "/tally").body == b"x").then_some(()));
     assert_eq!(tally().body, b"2 3");
 
@@ -202,8 +205,8 @@ fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
     deploy(&cluster, 0, &[]);
     deploy(&cluster, 2, &[]);
     post(&cluster, "/users", &json!([{ "id": 9, "email": "", "name": "long" }]));
-    says(&deploy(&cluster, 3, &["--dry-run"]), &cause);
-    fails(
+    assert_contains(&deploy(&cluster, 3, &["--dry-run"]), &cause);
+    assert_fails(
         &cluster,
         &["module", "deploy", &users(cluster.directory(), 3)],
         &[&cause[..], &["Nothing has changed"]].concat(),
@@ -211,7 +214,7 @@ fn requests_wait_for_an_index_that_is_stuck_and_none_is_lost() {
 }
 
 #[test]
-fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
+fn restore_builds_current_indexes_and_new_index_must_fit_quota() {
     let cluster = start(1, Options::with_admin());
     import_users(&cluster, 0..3_000);
     let backup = file(&cluster, "backup.snapshot", "");
@@ -219,16 +222,16 @@ fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
     cluster.cli(&["snapshot", "save", &backup, "--at", "/"]);
     let bytes = get(&cluster, "/_/status").json()["modules"][0]["bytes"].to_string();
     let full = ["--limit", &format!("store_bytes_max={bytes}")];
-    fails(
+    assert_fails(
         &cluster,
         &[&["module", "deploy", &users(cluster.directory(), 1)], &full[..]].concat(),
         &["raise store_bytes_max"],
     );
     // A full store doesn't keep other versions from being deployed and checked.
     deploy(&cluster, 4, &full);
-    maintained(&cluster);
+    wait_for_maintenance(&cluster);
     let lines = file(&cluster, "more.ndjson", user(5_000).to_string());
-    fails(
+    assert_fails(
         &cluster,
         &["data", "import", &lines, "--table", "users"],
         &["exceed its quota", "none of these lines was imported"],
@@ -237,7 +240,7 @@ fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
     // A rollback goes ahead although the quota stops it early. It knows all the same which indexes it has to change.
     deploy(&cluster, 1, &["--limit", "store_bytes_max=0"]);
     deploy(&cluster, 2, &[]);
-    maintained(&cluster);
+    wait_for_maintenance(&cluster);
     cluster.cli(&[&["module", "deploy", &users(cluster.directory(), 1)], &full[..]].concat());
     wait::until("the quota stops it", wait::LONG, || {
         cluster.cli(&["module", "list"]).contains("has stopped").then_some(())
@@ -248,11 +251,14 @@ fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
     );
 
     deploy(&cluster, 1, &["--limit", "store_bytes_max=0", "--limit", "key_bytes_max=8KiB"]);
-    maintained(&cluster);
+    wait_for_maintenance(&cluster);
     let long = |bytes| post(&cluster, "/users", &json!([{ "id": 1, "email": "x".repeat(bytes), "name": "" }])).status;
     assert_eq!([long(5_000), long(9_000)], [200, 422]);
-    says(&cluster.cli(&["module", "restore", &backup]), &[r#"index "name" of table "users": add 3000 entries"#]);
-    maintained(&cluster);
+    assert_contains(
+        &cluster.cli(&["module", "restore", &backup]),
+        &[r#"index "name" of table "users": add 3000 entries"#],
+    );
+    wait_for_maintenance(&cluster);
     assert_eq!(get(&cluster, "/by/name/2999").json(), json!([3_000, [999]]));
 }
 
@@ -260,19 +266,19 @@ fn a_restore_gets_the_present_indexes_and_a_new_index_must_fit_the_quota() {
 fn the_upgrade_to_level_4_repairs_the_indexes() {
     let options = Options { module: Some(paths::guest("users")), ..Options::with_admin() };
     let mut cluster = Cluster::prepare(1, options, Some(slots::take()));
-    cluster.set_variable(1, "FAILPOINTS", failpoints::LEVEL_3);
+    cluster.set_env(1, "FAILPOINTS", failpoints::LEVEL_3);
     cluster.restart_all();
     post(&cluster, "/users", &json!([user(1), user(2)]));
-    says(&deploy(&cluster, 1, &["--dry-run"]), &["below feature level 4"]);
+    assert_contains(&deploy(&cluster, 1, &["--dry-run"]), &["below feature level 4"]);
     deploy(&cluster, 1, &[]);
     assert_eq!(get(&cluster, "/by/name/0").json()[0], 0, "release 0.3.0 would compute the same");
     assert_eq!(
         serde_json::from_str::<Value>(&cluster.cli(&["data", "get", "--table", "users", "2"])).expect("JSON"),
         user(2)
     );
-    fails(&cluster, &["data", "delete", "--table", "users", "2"], &["raftlet cluster upgrade"]);
+    assert_fails(&cluster, &["data", "delete", "--table", "users", "2"], &["raftlet cluster upgrade"]);
     cluster.cli(&["cluster", "upgrade"]);
-    maintained(&cluster);
+    wait_for_maintenance(&cluster);
     assert_eq!(get(&cluster, "/by/name/0").json(), json!([2, [1, 2]]));
 }
 
@@ -308,13 +314,16 @@ fn an_export_imports_into_an_empty_module_with_the_same_result() {
         };
         lines += &(line + "\n");
     }
-    says(&cluster.cli(&["data", "import", &file(&cluster, "first.ndjson", lines)]), &["imported 1500 items"]);
+    assert_contains(
+        &cluster.cli(&["data", "import", &file(&cluster, "first.ndjson", lines)]),
+        &["imported 1500 items"],
+    );
     post(&cluster, "/users", &json!([user(1)]));
     let number = |at: &str| post(&cluster, &format!("{at}/tally/86400000"), &Value::Null).json().as_u64();
     let (last_number, export) = (number(""), file(&cluster, "export.ndjson", ""));
     cluster.cli(&["data", "export", &export]);
     let text = fs::read_to_string(&export).expect("it was written");
-    says(
+    assert_contains(
         &text,
         &[r#"{"table":"users","key":1,"record":{"id":1,"#, r#""scheduled":"POST /tally""#, "18446744073709551617"],
     );
@@ -342,16 +351,16 @@ fn an_export_imports_into_an_empty_module_with_the_same_result() {
         let key = line.split_once("\"key\":").and_then(|(_, rest)| rest.split_once(",\"record\"")).expect("a key").0;
         assert_eq!(cluster.cli(&["data", "get", "--table", "prices", key, "--json"]), line);
     }
-    says(
+    assert_contains(
         &cluster.cli(&["data", "list", "--table", "users", "--limit", "1"]),
         &["users", r#" 1 "#, "User1@example.com"],
     );
     let first =
         file(&cluster, "listed.ndjson", cluster.cli(&["data", "list", "--table", "users", "--prefix", "1", "--json"]));
-    says(&cluster.cli(&["data", "import", &first, "--table", "users"]), &["imported 1 item"]);
-    fails(&cluster, &["data", "get", "--table", "user", "1"], &["has no table \"user\"; its tables: ", "users"]);
-    fails(&cluster, &["data", "get", "--table", "users", "ann"], &["an integer (u64)"]);
-    fails(&cluster, &["data", "list", "--at", "/nowhere"], &["/same"]);
+    assert_contains(&cluster.cli(&["data", "import", &first, "--table", "users"]), &["imported 1 item"]);
+    assert_fails(&cluster, &["data", "get", "--table", "user", "1"], &["has no table \"user\"; its tables: ", "users"]);
+    assert_fails(&cluster, &["data", "get", "--table", "users", "ann"], &["an integer (u64)"]);
+    assert_fails(&cluster, &["data", "list", "--at", "/nowhere"], &["/same"]);
 }
 
 #[test]
@@ -396,15 +405,15 @@ fn an_import_with_bad_lines_names_them_and_changes_nothing() {
     let good: String = (2..2_002).map(|id| record(user(id)) + "\n").collect();
     let lines = good + &bad.iter().map(|(line, _)| format!("{line}\n")).collect::<String>();
     let failed = cluster.try_cli(&["data", "import", &file(&cluster, "bad.ndjson", lines)]);
-    let said: Vec<&str> = failed.stderr.lines().collect();
-    for (at, (_, why)) in bad.iter().enumerate() {
-        says(said[at], &[&format!("line {}: ", 2_001 + at), why]);
+    let errors: Vec<&str> = failed.stderr.lines().collect();
+    for (at, (_, reason)) in bad.iter().enumerate() {
+        assert_contains(errors[at], &[&format!("line {}: ", 2_001 + at), reason]);
     }
-    says(said[bad.len()], &["none of these lines was imported"]);
-    let whole = cluster.cli(&["data", "export"]);
-    let cut = file(&cluster, "cut.ndjson", whole.rsplit_once('\n').expect("lines").0);
-    fails(&cluster, &["data", "import", &cut], &["incomplete"]);
-    says(
+    assert_contains(errors[bad.len()], &["none of these lines was imported"]);
+    let export = cluster.cli(&["data", "export"]);
+    let cut = file(&cluster, "cut.ndjson", export.rsplit_once('\n').expect("lines").0);
+    assert_fails(&cluster, &["data", "import", &cut], &["incomplete"]);
+    assert_contains(
         &cluster.cli(&["data", "import", &file(&cluster, "new.ndjson", record(user(7))), "--dry-run"]),
         &["1 item would be"],
     );
@@ -416,8 +425,11 @@ fn the_records_of_a_module_built_with_a_released_sdk_can_be_read_copied_and_dele
     let cluster = Cluster::start_with(1, Options::with_admin());
     let backup = released::directory("0.3.0").join("module.snapshot");
     cluster.cli(&["module", "restore", backup.to_str().expect("text"), "--at", "/old"]);
-    says(&cluster.cli(&["data", "get", "--at", "/old", "--table", "orders", "2"]), &["teapot"]);
-    says(&cluster.cli(&["data", "list", "--at", "/old", "--table", "customers", "--prefix", "an"]), &[" ann "]);
+    assert_contains(&cluster.cli(&["data", "get", "--at", "/old", "--table", "orders", "2"]), &["teapot"]);
+    assert_contains(
+        &cluster.cli(&["data", "list", "--at", "/old", "--table", "customers", "--prefix", "an"]),
+        &[" ann "],
+    );
     cluster.cli(&["data", "delete", "--at", "/old", "--table", "orders", "1"]);
     let teas = get(&cluster, "/old/items/tea").json();
     assert_eq!(
@@ -426,8 +438,8 @@ fn the_records_of_a_module_built_with_a_released_sdk_can_be_read_copied_and_dele
     );
     let text = cluster.cli(&["data", "export", "--at", "/old"]);
     let edited = file(&cluster, "edited.ndjson", text.replace("\"item\":\"teapot\"", "\"item\":\"cup\""));
-    fails(&cluster, &["data", "import", &edited, "--at", "/old"], &["whose indexes the module can't update"]);
-    fails(
+    assert_fails(&cluster, &["data", "import", &edited, "--at", "/old"], &["whose indexes the module can't update"]);
+    assert_fails(
         &cluster,
         &["data", "import", &file(&cluster, "kv.ndjson", r#"{"key":"kb","value":""}"#)],
         &["internal format"],
@@ -438,5 +450,5 @@ fn the_records_of_a_module_built_with_a_released_sdk_can_be_read_copied_and_dele
     cluster.cli(&["data", "import", &export, "--at", "/new"]);
     assert_eq!(get(&cluster, "/new/items/tea").json(), teas);
     let export = file(&cluster, "new.ndjson", cluster.cli(&["data", "export", "--at", "/new"]));
-    fails(&cluster, &["data", "import", &export, "--at", "/old"], &["Rust SDK 0.4.0"]);
+    assert_fails(&cluster, &["data", "import", &export, "--at", "/old"], &["Rust SDK 0.4.0"]);
 }

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use raftlet_tests::cluster::{ELECT_WITHIN, Options};
+use raftlet_tests::cluster::{ELECTION_TIMEOUT, Options};
 use raftlet_tests::{Cluster, Response, seed, wait};
 
-const OBSERVED: Duration = Duration::from_secs(3);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
 /// Until what was going on when the node died has failed.
-const SETTLED: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The leader has three links to it and tries each up to ten times per second; the other node tries occasionally.
 const DIALS_PER_SECOND_MAX: f64 = 40.0;
 /// Percent of one core for both survivors together, in a dev build. A busy loop would take a whole core.
@@ -22,51 +22,53 @@ const LINES_PER_SECOND_MAX: f64 = 2.0;
 /// A write every so often while it is watched under load.
 const PACE: Duration = Duration::from_millis(50);
 /// The time from a restarted node's first response until it has caught up.
-const CAUGHT_UP_WITHIN: Duration = wait::LONG;
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = wait::LONG;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
-fn a_node_that_is_down_costs_little_and_is_caught_up_when_it_is_back() {
+fn dead_peer_costs_little_and_catches_up_after_restart() {
     let mut rng = seed::rng("dead_peer");
-    let mut cluster = Cluster::start_with(3, Options::calm());
+    let mut cluster = Cluster::start_with(3, Options::long_timeouts());
     for _ in 0..2 {
         let down = rng.u64(1..=3);
         let role = if cluster.leader() == down { "leader" } else { "follower" };
         cluster.kill(down);
         let leader = cluster.leader();
         println!("node {down}, a {role}, is down; node {leader} leads");
-        sleep(SETTLED);
-        watch(&cluster, leader, down, None, "nobody listens there");
-        let door = Door::open(cluster.peer_address(down));
-        watch(&cluster, leader, down, Some(&door), "connections end at once");
-        drop(door);
-        come_back(&mut cluster, leader, down);
+        sleep(SETTLE_TIME);
+        assert_low_overhead(&cluster, leader, down, None, "nobody listens there");
+        let fake_peer = FakePeer::open(cluster.peer_address(down));
+        assert_low_overhead(&cluster, leader, down, Some(&fake_peer), "connections end at once");
+        drop(fake_peer);
+        restart_and_catch_up(&mut cluster, leader, down);
     }
 }
 
 /// The survivors for a while, at rest and with writes.
-fn watch(cluster: &Cluster, leader: u64, down: u64, door: Option<&Door>, what: &str) {
+fn assert_low_overhead(cluster: &Cluster, leader: u64, down: u64, fake_peer: Option<&FakePeer>, what: &str) {
     for writes in [false, true] {
         let survivors = || cluster.ids().filter(|id| *id != down);
         let cpu = || survivors().map(|id| cluster.usage(id).cpu).sum::<Duration>();
         let lines = || survivors().map(|id| cluster.log(id).lines().count()).sum::<usize>();
-        let dials = || door.map_or(0, |door| door.came.load(Ordering::Relaxed));
-        let (cpu_before, lines_before, dials_before, began) = (cpu(), lines(), dials(), Instant::now());
-        while began.elapsed() < OBSERVED {
+        let dials = || fake_peer.map_or(0, |fake_peer| fake_peer.connections.load(Ordering::Relaxed));
+        let (cpu_before, lines_before, dials_before, started) = (cpu(), lines(), dials(), Instant::now());
+        while started.elapsed() < OBSERVATION_PERIOD {
             if writes {
                 write(cluster, leader);
             }
             sleep(PACE);
         }
-        let observed = began.elapsed();
+        let observed = started.elapsed();
         let seconds = observed.as_secs_f64();
-        let (used, said, came) = (cpu() - cpu_before, lines() - lines_before, dials() - dials_before);
-        println!("    {what}, writes: {writes}: {used:?} of CPU, {said} lines, {came} dials in {seconds:.1} s");
+        let (used, log_lines, connections) = (cpu() - cpu_before, lines() - lines_before, dials() - dials_before);
+        println!(
+            "    {what}, writes: {writes}: {used:?} of CPU, {log_lines} lines, {connections} dials in {seconds:.1} s"
+        );
         assert!(used < observed * CORE_PERCENT_MAX / 100, "two nodes used {used:?} in {seconds:.1} s");
-        assert!((said as f64) < LINES_PER_SECOND_MAX * seconds, "{said} lines in {seconds:.1} s");
-        assert!((came as f64) < DIALS_PER_SECOND_MAX * seconds, "{came} dials in {seconds:.1} s");
-        if door.is_some() {
-            assert!(came > 0, "nobody tries to reach it any more");
+        assert!((log_lines as f64) < LINES_PER_SECOND_MAX * seconds, "{log_lines} lines in {seconds:.1} s");
+        assert!((connections as f64) < DIALS_PER_SECOND_MAX * seconds, "{connections} dials in {seconds:.1} s");
+        if fake_peer.is_some() {
+            assert!(connections > 0, "nobody tries to reach it any more");
         }
     }
 }
@@ -76,11 +78,11 @@ fn write(cluster: &Cluster, leader: u64) {
     assert!(reply.as_ref().is_ok_and(Response::is_success), "two of three acknowledge: {reply:?}");
 }
 
-fn come_back(cluster: &mut Cluster, leader: u64, down: u64) {
+fn restart_and_catch_up(cluster: &mut Cluster, leader: u64, down: u64) {
     cluster.restart(down);
-    let first = wait::until("the node answers", ELECT_WITHIN, || cluster.status(down).map(|_| Instant::now()));
+    let first = wait::until("the node answers", ELECTION_TIMEOUT, || cluster.status(down).map(|_| Instant::now()));
     let goal = cluster.status(leader).and_then(|s| s.applied_index).expect("the leader has applied something");
-    wait::until("the node has what it missed", CAUGHT_UP_WITHIN, || {
+    wait::until("the node has what it missed", CATCH_UP_TIMEOUT, || {
         (cluster.status(down)?.applied_index? >= goal).then_some(())
     });
     println!("    caught up {:?} after its first answer", first.elapsed());
@@ -88,19 +90,19 @@ fn come_back(cluster: &mut Cluster, leader: u64, down: u64) {
 }
 
 /// Takes connections at the address of a node that is down, and closes each when the first bytes have come.
-struct Door {
-    came: Arc<AtomicU64>,
-    shut: Arc<AtomicBool>,
+struct FakePeer {
+    connections: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Door {
-    fn open(address: SocketAddr) -> Door {
-        const LOOKED_AT_EVERY: Duration = Duration::from_millis(1);
+impl FakePeer {
+    fn open(address: SocketAddr) -> FakePeer {
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
         let listener = TcpListener::bind(address).expect("the node is down");
         listener.set_nonblocking(true).expect("a listener that is polled");
-        let (came, shut) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, end) = (came.clone(), shut.clone());
+        let (connections, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+        let (count, end) = (connections.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
             while !end.load(Ordering::Relaxed) {
                 match listener.accept() {
@@ -108,20 +110,20 @@ impl Door {
                         count.fetch_add(1, Ordering::Relaxed);
                         // Read first, so that closing doesn't send a reset. The content is irrelevant.
                         let _ = stream.set_nonblocking(false);
-                        let _ = stream.set_read_timeout(Some(ANSWER_WITHIN));
+                        let _ = stream.set_read_timeout(Some(RESPONSE_TIMEOUT));
                         let _ = stream.read(&mut [0; 1024]);
                     }
-                    Err(_) => sleep(LOOKED_AT_EVERY),
+                    Err(_) => sleep(POLL_INTERVAL),
                 }
             }
         });
-        Door { came, shut, thread: Some(thread) }
+        FakePeer { connections, stop, thread: Some(thread) }
     }
 }
 
-impl Drop for Door {
+impl Drop for FakePeer {
     fn drop(&mut self) {
-        self.shut.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

@@ -11,9 +11,9 @@ use raftlet_tests::process::{Finished, run};
 use raftlet_tests::{Cluster, paths, seed, settings, slots, wait};
 use serde_json::Value;
 
-const COMMAND_WITHIN: Duration = wait::LONG;
+const COMMAND_TIMEOUT: Duration = wait::LONG;
 const ADMIN: [&str; 2] = ["--admin-listen", "127.0.0.1:0"];
-const PROGRESS_WITHIN: Duration = wait::LONG;
+const PROGRESS_TIMEOUT: Duration = wait::LONG;
 
 fn counters(nodes: u64, more: &[&str]) -> Cluster {
     let args: Vec<OsString> = ADMIN.iter().chain(more).map(Into::into).collect();
@@ -23,7 +23,7 @@ fn counters(nodes: u64, more: &[&str]) -> Cluster {
 fn module(cluster: &Cluster, node: u64, command: &[&str]) -> Finished {
     let status: Value = cluster.client(node).get("/_/status").expect("a status").json();
     let admin = status["admin_address"].as_str().expect("an admin listener").to_owned();
-    run(&[&["module"], command, &["--admin", &admin]].concat(), COMMAND_WITHIN)
+    run(&[&["module"], command, &["--admin", &admin]].concat(), COMMAND_TIMEOUT)
 }
 
 fn deploy(cluster: &Cluster, node: u64, name: &str, more: &[&str]) -> Finished {
@@ -31,14 +31,14 @@ fn deploy(cluster: &Cluster, node: u64, name: &str, more: &[&str]) -> Finished {
 }
 
 #[track_caller]
-fn done(finished: &Finished) -> &str {
+fn assert_success(finished: &Finished) -> &str {
     assert!(finished.status.success(), "{}", finished.stderr);
     &finished.stdout
 }
 
 #[track_caller]
-fn refused(finished: &Finished, why: &str) {
-    assert!(!finished.status.success() && finished.stderr.contains(why), "{why}: {finished:?}");
+fn assert_fails(finished: &Finished, reason: &str) {
+    assert!(!finished.status.success() && finished.stderr.contains(reason), "{reason}: {finished:?}");
 }
 
 #[track_caller]
@@ -54,7 +54,7 @@ fn version(cluster: &Cluster, node: u64) -> String {
 }
 
 fn wait_migrated(cluster: &Cluster, node: u64) {
-    wait::until("the data is migrated", PROGRESS_WITHIN, || {
+    wait::until("the data is migrated", PROGRESS_TIMEOUT, || {
         let status: Value = cluster.client(node).get("/_/status").ok()?.json();
         status["modules"][0]["migration"].is_null().then_some(())
     });
@@ -90,9 +90,9 @@ fn a_new_module_takes_over_the_data_while_clients_write() {
         let deployed = deploy(&cluster, follower, "counter2", &[]);
         wait_migrated(&cluster, follower);
         stop.store(true, Relaxed);
-        let said = done(&deployed);
+        let output = assert_success(&deployed);
         // The migration may be finished when the node responds.
-        assert!(said.contains("counter 2.0.0") && said.contains("its migration "), "{said}");
+        assert!(output.contains("counter 2.0.0") && output.contains("its migration "), "{output}");
     });
     cluster.wait_converged();
     for node in cluster.ids() {
@@ -104,11 +104,11 @@ fn a_new_module_takes_over_the_data_while_clients_write() {
     cluster.kill_all();
     cluster.restart_all();
     assert_eq!(add(&cluster, 2, "c7", 1), 8);
-    assert!(done(&deploy(&cluster, 1, "counter2", &[])).contains("nothing has changed"));
+    assert!(assert_success(&deploy(&cluster, 1, "counter2", &[])).contains("nothing has changed"));
     // The old version reports that it can't read the new data.
     let rollback = module(&cluster, follower, &["rollback"]);
-    refused(&rollback, "the previous version's migration from schema 2 failed");
-    refused(&rollback, "no migration from schema 2 to 1. Nothing has changed at /; deploy a build");
+    assert_fails(&rollback, "the previous version's migration from schema 2 failed");
+    assert_fails(&rollback, "no migration from schema 2 to 1. Nothing has changed at /; deploy a build");
     assert_eq!(add(&cluster, 2, "c7", 1), 9);
 }
 
@@ -119,8 +119,8 @@ fn a_module_can_be_deployed_during_the_bootstrap() {
         Options { module: Some(paths::guest("counter")), args: ADMIN.map(Into::into).into(), ..Options::default() };
     let mut cluster = Cluster::prepare(1, options, Some(slots::take()));
     cluster.restart(1);
-    wait::until("the node listens", PROGRESS_WITHIN, || cluster.client(1).get("/_/status").ok());
-    done(&deploy(&cluster, 1, "counter", &[]));
+    wait::until("the node listens", PROGRESS_TIMEOUT, || cluster.client(1).get("/_/status").ok());
+    assert_success(&deploy(&cluster, 1, "counter", &[]));
     cluster.wait_ready(1);
     assert_eq!(add(&cluster, 1, "a", 1), 1);
 }
@@ -129,16 +129,16 @@ fn a_module_can_be_deployed_during_the_bootstrap() {
 fn a_migration_that_fails_changes_nothing() {
     let cluster = counters(3, &[]);
     // Each comes earlier in the order of names than the one before it.
-    for (name, why) in [("refuse", "called refuse"), ("panic", "trap"), ("forever", "fuel")] {
+    for (name, reason) in [("refuse", "called refuse"), ("panic", "trap"), ("forever", "fuel")] {
         add(&cluster, 1, name, 7);
         let failed = deploy(&cluster, 2, "counter2", &[]);
-        for text in [why, "the new version's migration", "Nothing has changed at /; correct"] {
-            refused(&failed, text);
+        for text in [reason, "the new version's migration", "Nothing has changed at /; correct"] {
+            assert_fails(&failed, text);
         }
         assert_eq!((add(&cluster, 1, name, 1), version(&cluster, 3)), (8, env!("CARGO_PKG_VERSION").to_owned()));
         cluster.wait_converged();
     }
-    refused(&deploy(&cluster, 2, "kv", &[]), "the data at / belongs to the module \"counter\"");
+    assert_fails(&deploy(&cluster, 2, "kv", &[]), "the data at / belongs to the module \"counter\"");
     // The name is checked first: this module's code is invalid, and only its custom section can be read.
     let named = cluster.directory().join("named.wasm");
     fs::write(
@@ -146,7 +146,7 @@ fn a_migration_that_fails_changes_nothing() {
         wat::parse_str(r#"(module (func i32.add) (@custom "raftlet:module" "\01\00\00\00other"))"#).unwrap(),
     )
     .unwrap();
-    refused(&module(&cluster, 2, &["deploy", named.to_str().unwrap()]), "so \"other\" can't be deployed there");
+    assert_fails(&module(&cluster, 2, &["deploy", named.to_str().unwrap()]), "so \"other\" can't be deployed there");
 }
 
 #[test]
@@ -159,11 +159,11 @@ fn a_stuck_migration_resumes_when_its_cause_is_deleted() {
         .client(1)
         .request("POST", "/_/batch", &[("content-type", "application/x-ndjson")], lines.as_bytes())
         .unwrap();
-    done(&deploy(&cluster, 1, "counter2", &[]));
+    assert_success(&deploy(&cluster, 1, "counter2", &[]));
     let is_stuck = || cluster.cli(&["module", "list"]).contains("is stuck").then_some(());
-    wait::until("the migration is stuck", PROGRESS_WITHIN, is_stuck);
-    assert!(!done(&deploy(&cluster, 1, "counter2", &[])).contains("nothing has changed"));
-    wait::until("it is stuck again", PROGRESS_WITHIN, is_stuck);
+    wait::until("the migration is stuck", PROGRESS_TIMEOUT, is_stuck);
+    assert!(!assert_success(&deploy(&cluster, 1, "counter2", &[])).contains("nothing has changed"));
+    wait::until("it is stuck again", PROGRESS_TIMEOUT, is_stuck);
     cluster.cli(&["data", "delete", "refuse"]);
     wait_migrated(&cluster, 1);
 }
@@ -172,37 +172,37 @@ fn a_stuck_migration_resumes_when_its_cause_is_deleted() {
 fn a_backup_from_the_middle_of_a_migration_is_not_resumed_under_another_schema() {
     let cluster = counters(1, &[]);
     add(&cluster, 1, "endless", 1);
-    done(&deploy(&cluster, 1, "counter", &["--at", "/first"]));
-    done(&deploy(&cluster, 1, "counter2", &[]));
+    assert_success(&deploy(&cluster, 1, "counter", &["--at", "/first"]));
+    assert_success(&deploy(&cluster, 1, "counter2", &[]));
     let backup = cluster.directory().join("migrating.snapshot");
     let backup = backup.to_str().unwrap();
     cluster.cli(&["snapshot", "save", backup, "--at", "/"]);
-    refused(&cluster.try_cli(&["data", "export"]), "is being migrated from schema 1 to 2");
-    refused(
+    assert_fails(&cluster.try_cli(&["data", "export"]), "is being migrated from schema 1 to 2");
+    assert_fails(
         &module(&cluster, 1, &["restore", backup, "--at", "/first"]),
         "taken during the migration from schema 1 to 2",
     );
-    done(&module(&cluster, 1, &["restore", backup, "--at", "/unused"]));
+    assert_success(&module(&cluster, 1, &["restore", backup, "--at", "/unused"]));
 }
 
 #[test]
 fn nodes_that_were_down_get_the_same_modules() {
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     add(&cluster, 1, "a", 5);
-    let away = cluster.follower();
-    cluster.kill(away);
+    let down = cluster.follower();
+    cluster.kill(down);
     let leader = cluster.leader();
-    done(&deploy(&cluster, leader, "counter2", &[]));
-    done(&deploy(&cluster, leader, "kv", &["--at", "/store"]));
+    assert_success(&deploy(&cluster, leader, "counter2", &[]));
+    assert_success(&deploy(&cluster, leader, "kv", &["--at", "/store"]));
     let put = cluster.client(leader).put("/store/kv/a", &[7; 300_000]).expect("an answer");
     assert!(put.is_success(), "{put}");
-    cluster.restart(away);
-    cluster.wait_ready(away);
-    wait::until("it has the new modules", PROGRESS_WITHIN, || {
-        (cluster.status(away)?.modules.len() == 2 && version(&cluster, away) == "2.0.0").then_some(())
+    cluster.restart(down);
+    cluster.wait_ready(down);
+    wait::until("it has the new modules", PROGRESS_TIMEOUT, || {
+        (cluster.status(down)?.modules.len() == 2 && version(&cluster, down) == "2.0.0").then_some(())
     });
-    assert_eq!(add(&cluster, away, "a", 1), 6);
-    assert_eq!(cluster.client(away).get("/store/kv/a").expect("an answer").body, [7; 300_000]);
+    assert_eq!(add(&cluster, down, "a", 1), 6);
+    assert_eq!(cluster.client(down).get("/store/kv/a").expect("an answer").body, [7; 300_000]);
     cluster.wait_converged();
 }
 
@@ -211,10 +211,10 @@ fn modules_at_different_paths_are_isolated() {
     let mut cluster = counters(3, &[]);
     add(&cluster, 1, "a", 5);
     for path in ["/store", "/other"] {
-        assert!(done(&deploy(&cluster, 2, "kv", &["--at", path])).contains(path));
+        assert!(assert_success(&deploy(&cluster, 2, "kv", &["--at", path])).contains(path));
     }
-    refused(&deploy(&cluster, 2, "kv", &["--at", "/_/x"]), "is reserved for built-in endpoints");
-    refused(&deploy(&cluster, 2, "kv", &["--at", "/store", "--limit", "fuel=1"]), "no limit \"fuel\"");
+    assert_fails(&deploy(&cluster, 2, "kv", &["--at", "/_/x"]), "is reserved for built-in endpoints");
+    assert_fails(&deploy(&cluster, 2, "kv", &["--at", "/store", "--limit", "fuel=1"]), "no limit \"fuel\"");
     let get = |cluster: &Cluster, path: &str| {
         let reply = cluster.client(3).get(path).expect("an answer");
         (reply.status, String::from_utf8_lossy(&reply.body).trim().to_owned())
@@ -240,24 +240,24 @@ fn modules_at_different_paths_are_isolated() {
     assert_eq!(get(&cluster, "/kv/a").0, 404, "the counter's answer");
 
     let list = module(&cluster, 3, &["list"]);
-    assert!(["/store", "/other", "counter"].iter().all(|text| done(&list).contains(text)), "{}", list.stdout);
+    assert!(["/store", "/other", "counter"].iter().all(|text| assert_success(&list).contains(text)), "{}", list.stdout);
     let limited = deploy(&cluster, 2, "kv", &["--at", "/store", "--limit", "value_bytes_max=100"]);
-    done(&limited);
+    assert_success(&limited);
     let too_long = cluster.client(1).put("/store/kv/c", &[b'x'; 200]).expect("an answer");
     assert_eq!(too_long.status, 500, "{too_long}");
     // The client's error and the nodes' logs have the same id.
     let id = too_long.json()["id"].as_str().expect("an id").to_owned();
     let logged =
         |node| cluster.log(node).lines().any(|l| l.contains(&id) && l.contains("PUT /kv/c") && l.contains("100 are"));
-    wait::until("every node says why", PROGRESS_WITHIN, || cluster.ids().all(logged).then_some(()));
-    assert!(done(&module(&cluster, 3, &["logs"])).contains(&id));
+    wait::until("every node says why", PROGRESS_TIMEOUT, || cluster.ids().all(logged).then_some(()));
+    assert!(assert_success(&module(&cluster, 3, &["logs"])).contains(&id));
     assert!(cluster.client(1).put("/other/kv/c", &[b'x'; 200]).expect("an answer").is_success());
     // Three values, and for each a place in the order of changes.
-    assert!(done(&module(&cluster, 1, &["remove", "--at", "/other"])).contains("and its 6 keys"));
-    refused(&module(&cluster, 1, &["remove", "--at", "/other"]), "no module is deployed at /other");
+    assert!(assert_success(&module(&cluster, 1, &["remove", "--at", "/other"])).contains("and its 6 keys"));
+    assert_fails(&module(&cluster, 1, &["remove", "--at", "/other"]), "no module is deployed at /other");
     assert_eq!(get(&cluster, "/other/kv/a").0, 404);
     // Without a module at /, the host responds to paths outside of all modules.
-    done(&module(&cluster, 1, &["remove", "--at", "/"]));
+    assert_success(&module(&cluster, 1, &["remove", "--at", "/"]));
     let reply = cluster.client(3).get("/counter/a").expect("an answer");
     assert!(reply.status == 404 && reply.json()["type"].to_string().contains("no-module"), "{reply}");
     cluster.kill_all();
@@ -272,10 +272,10 @@ fn modules_at_different_paths_are_isolated() {
 }
 
 #[test]
-fn a_module_has_host_names_of_its_own() {
+fn module_is_routed_by_its_host_names() {
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     let names = ["--at", "/store", "--host", "Store.example", "--host", "store2.example"];
-    done(&deploy(&cluster, 2, "kv", &names));
+    assert_success(&deploy(&cluster, 2, "kv", &names));
     let value = vec![b'x'; 100_000];
     let put = cluster.client(1).put("http://store.example:80/kv/a", &value).expect("an answer");
     assert_eq!(put.status, 201, "{put}");
@@ -289,14 +289,14 @@ fn a_module_has_host_names_of_its_own() {
     cluster.wait_converged();
     is_same(&cluster);
     assert_eq!(cluster.client(1).get("http://store3.example/kv/a").expect("an answer").status, 403);
-    refused(
+    assert_fails(
         &deploy(&cluster, 1, "kv", &["--at", "/other", "--host", "store.example"]),
         "already used by the module at /store",
     );
-    refused(&deploy(&cluster, 1, "kv", &["--at", "/other", "--host", "localhost"]), "invalid host name");
+    assert_fails(&deploy(&cluster, 1, "kv", &["--at", "/other", "--host", "localhost"]), "invalid host name");
     // They stay with another version, in snapshots too.
-    done(&deploy(&cluster, 1, "kv", &["--at", "/store", "--limit", "keys_per_command_max=1000"]));
-    wait::until("there is a snapshot", PROGRESS_WITHIN, || {
+    assert_success(&deploy(&cluster, 1, "kv", &["--at", "/store", "--limit", "keys_per_command_max=1000"]));
+    wait::until("there is a snapshot", PROGRESS_TIMEOUT, || {
         let put = cluster.client(1).put("/store/kv/b", &value).expect("an answer");
         assert!(put.is_success(), "{put}");
         let status: Value = cluster.client(1).get("/_/status").ok()?.json();
@@ -305,10 +305,10 @@ fn a_module_has_host_names_of_its_own() {
     cluster.kill_all();
     cluster.restart_all();
     is_same(&cluster);
-    assert!(done(&module(&cluster, 3, &["list"])).contains("store.example, store2.example"));
-    done(&deploy(&cluster, 1, "kv", &["--at", "/store", "--host="]));
+    assert!(assert_success(&module(&cluster, 3, &["list"])).contains("store.example, store2.example"));
+    assert_success(&deploy(&cluster, 1, "kv", &["--at", "/store", "--host="]));
     assert_eq!(cluster.client(1).get("http://store.example/kv/a").expect("an answer").status, 403);
-    done(&deploy(&cluster, 1, "kv", &["--at", "/other", "--host", "store.example"]));
+    assert_success(&deploy(&cluster, 1, "kv", &["--at", "/other", "--host", "store.example"]));
     assert_eq!(cluster.client(1).get("http://store.example/kv/a").expect("an answer").status, 404);
     cluster.wait_converged();
 }
@@ -327,7 +327,7 @@ fn only_the_module_can_read_its_settings() {
     const SECRET: &str = "correct-horse-battery";
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     let token = format!("token={SECRET}");
-    done(&deploy(&cluster, 2, "counter2", &["--set", &token, "--set", "colour=green"]));
+    assert_success(&deploy(&cluster, 2, "counter2", &["--set", &token, "--set", "colour=green"]));
     let setting = |cluster: &Cluster, node, name: &str| {
         let reply = cluster.client(node).get(&format!("/setting/{name}")).expect("an answer");
         (reply.status == 200).then(|| String::from_utf8_lossy(&reply.body).trim().to_owned())
@@ -337,13 +337,13 @@ fn only_the_module_can_read_its_settings() {
         assert_eq!(setting(&cluster, node, "token").as_deref(), Some(SECRET));
     }
     // Settings that aren't named keep their values.
-    assert!(done(&deploy(&cluster, 1, "counter2", &["--set", "colour="])).contains("active"));
+    assert!(assert_success(&deploy(&cluster, 1, "counter2", &["--set", "colour="])).contains("active"));
     cluster.kill_all();
     cluster.restart_all();
     assert_eq!((setting(&cluster, 3, "token").as_deref(), setting(&cluster, 3, "colour")), (Some(SECRET), None));
     let status: Value = cluster.client(1).get("/_/status").expect("a status").json();
     let listed = module(&cluster, 1, &["list", "--json"]);
-    assert!(!status.to_string().contains(SECRET) && !done(&listed).contains(SECRET));
+    assert!(!status.to_string().contains(SECRET) && !assert_success(&listed).contains(SECRET));
     assert!(cluster.ids().all(|node| !cluster.log(node).contains(SECRET) && !is_on_disk(&cluster.data(node), SECRET)));
 }
 
@@ -356,8 +356,8 @@ fn a_dry_run_reports_the_effects_and_changes_nothing() {
     // The new version responds differently to an empty body.
     let odd = cluster.client(1).request("POST", "/counter/odd", &[], b"").expect("an answer");
     assert_eq!(odd.status, 200);
-    let foreseen = deploy(&cluster, 2, "counter2", &["--dry-run"]);
-    let text = done(&foreseen);
+    let dry_run = deploy(&cluster, 2, "counter2", &["--dry-run"]);
+    let text = assert_success(&dry_run);
     assert!(text.contains("nothing was changed") && text.contains("ms"), "{text}");
     assert!(text.contains("1 of the last 31 commands would have received"), "{text}");
     // Of the present state, whenever the last one was written.
@@ -367,14 +367,14 @@ fn a_dry_run_reports_the_effects_and_changes_nothing() {
     assert_ne!(version(&cluster, 1), "2.0.0");
     add(&cluster, 1, "refuse", 1);
     cluster.wait_converged();
-    refused(&deploy(&cluster, 2, "counter2", &["--dry-run"]), "there is a counter called refuse");
-    refused(&deploy(&cluster, 2, "kv", &["--dry-run"]), "the data at / belongs to");
+    assert_fails(&deploy(&cluster, 2, "counter2", &["--dry-run"]), "there is a counter called refuse");
+    assert_fails(&deploy(&cluster, 2, "kv", &["--dry-run"]), "the data at / belongs to");
 }
 
 #[test]
 fn a_module_that_exhausts_its_fuel_does_not_block_others() {
     let cluster = counters(3, &[]);
-    done(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
+    assert_success(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = wait::Stop(&stop);
@@ -384,9 +384,9 @@ fn a_module_that_exhausts_its_fuel_does_not_block_others() {
                 // The second takes 100 times as long for the same fuel.
                 let path = ["/h/loop", "/h/chase/4"][client as usize % 2];
                 while !stop.load(Relaxed) {
-                    let burnt = cluster.client(1 + client % 3).request("POST", path, &[], b"").expect("an answer");
+                    let response = cluster.client(1 + client % 3).request("POST", path, &[], b"").expect("an answer");
                     // Out of fuel, or the module was busy with other commands the whole time.
-                    assert!([500, 503, 504].contains(&burnt.status), "{burnt}");
+                    assert!([500, 503, 504].contains(&response.status), "{response}");
                 }
             });
         }
@@ -410,9 +410,9 @@ fn a_module_that_exhausts_its_fuel_does_not_block_others() {
 /// Leaders are killed and modules are deployed and removed while one module is slow. The others are unaffected, and all
 /// nodes converge.
 #[test]
-fn leader_failures_with_a_slow_module_leave_all_nodes_equal() {
+fn nodes_converge_after_leader_failures_with_slow_module() {
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
-    done(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
+    assert_success(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
     let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
     let addresses = cluster.addresses();
     let client = |node: u64| raftlet_tests::Client::new(addresses[node as usize % 3]);
@@ -431,7 +431,7 @@ fn leader_failures_with_a_slow_module_leave_all_nodes_equal() {
         }
         for round in 0..4 {
             for count in 0..10 {
-                wait::until("another module answers", PROGRESS_WITHIN, || {
+                wait::until("another module answers", PROGRESS_TIMEOUT, || {
                     let key = [("idempotency-key", &*format!("\"{round}-{count}\""))];
                     let reply = client(round + count).request("POST", "/counter/a", &key, b"1").ok()?;
                     (reply.status == 200).then_some(())
@@ -440,9 +440,9 @@ fn leader_failures_with_a_slow_module_leave_all_nodes_equal() {
             }
             let at = ["--at", "/come"];
             if round % 2 == 0 {
-                done(&deploy(&cluster, 1 + round % 3, "kv", &at));
+                assert_success(&deploy(&cluster, 1 + round % 3, "kv", &at));
             } else {
-                done(&module(&cluster, 1 + round % 3, &["remove", "--at", "/come"]));
+                assert_success(&module(&cluster, 1 + round % 3, &["remove", "--at", "/come"]));
             }
             let leader = cluster.leader();
             cluster.kill(leader);
@@ -457,11 +457,11 @@ fn leader_failures_with_a_slow_module_leave_all_nodes_equal() {
 #[test]
 fn a_node_stops_and_starts_promptly_despite_a_modules_backlog() {
     let mut cluster = counters(1, &[]);
-    done(&deploy(&cluster, 1, "hostile", &["--at", "/h", "--limit", "fuel_per_batch=100000000000"]));
+    assert_success(&deploy(&cluster, 1, "hostile", &["--at", "/h", "--limit", "fuel_per_batch=100000000000"]));
     // One entry that takes the module a minute or more. The client doesn't wait for the response.
     let chases = "{\"method\":\"POST\",\"path\":\"/h/chase/4\"}\n".repeat(200);
     let lines = [("content-type", "application/x-ndjson")];
-    let mut impatient = cluster.client(1).answer_within(Duration::from_secs(1));
+    let mut impatient = cluster.client(1).response_timeout(Duration::from_secs(1));
     impatient.request("POST", "/_/batch", &lines, chases.as_bytes()).expect_err("no answer yet");
     let started = Instant::now();
     assert!(cluster.terminate(1).success());
@@ -481,10 +481,13 @@ fn a_backup_is_restored_with_a_newer_module() {
     let (file, dir, newer) = (path("one.snapshot"), path("restored"), paths::guest("counter2"));
     let data = cluster.data(1);
     // The node is found by its directory.
-    done(&run(&["snapshot", "save", &file, "--dir", data.to_str().expect("text")], COMMAND_WITHIN));
+    assert_success(&run(&["snapshot", "save", &file, "--dir", data.to_str().expect("text")], COMMAND_TIMEOUT));
     let restore = ["snapshot", "restore", &file, "--id", "1", "--dir", &dir, "--module"];
-    refused(&run(&[&restore[..], &[paths::guest("kv").to_str().expect("text")]].concat(), COMMAND_WITHIN), "counter");
-    done(&run(&[&restore[..], &[newer.to_str().expect("text")]].concat(), COMMAND_WITHIN));
+    assert_fails(
+        &run(&[&restore[..], &[paths::guest("kv").to_str().expect("text")]].concat(), COMMAND_TIMEOUT),
+        "counter",
+    );
+    assert_success(&run(&[&restore[..], &[newer.to_str().expect("text")]].concat(), COMMAND_TIMEOUT));
     let mut restored = Cluster::start_beside(&cluster, 1);
     restored.kill_all();
     fs::remove_dir_all(restored.data(1)).expect("its directory");
@@ -500,16 +503,16 @@ fn nodes_that_are_killed_during_deployments_end_with_the_same_modules() {
     let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
     add(&cluster, 1, "a", 1);
     for round in 0..6_u64 {
-        let (asked, killed) = (1 + round % 3, 1 + (round + rng.u64(1..3)) % 3);
+        let (via, killed) = (1 + round % 3, 1 + (round + rng.u64(1..3)) % 3);
         let at = format!("/m{}", round % 2);
-        let status: Value = cluster.client(asked).get("/_/status").expect("a status").json();
+        let status: Value = cluster.client(via).get("/_/status").expect("a status").json();
         let admin = status["admin_address"].as_str().expect("an admin listener").to_owned();
         let file = paths::guest("kv").to_str().expect("text").to_owned();
         let limit = format!("fuel_per_command={}", 100_000_000 + round);
         let command = ["module", "deploy", &file, "--at", &at, "--limit", &limit, "--admin", &admin];
         let wait = Duration::from_millis(rng.u64(0..400));
         std::thread::scope(|scope| {
-            let deploying = scope.spawn(|| run(&command, COMMAND_WITHIN));
+            let deploying = scope.spawn(|| run(&command, COMMAND_TIMEOUT));
             std::thread::sleep(wait);
             cluster.kill(killed);
             let deployed = deploying.join().expect("no panic");
@@ -526,7 +529,7 @@ fn nodes_that_are_killed_during_deployments_end_with_the_same_modules() {
 
 /// `RAFTLET_DEPLOY_SECONDS`: for how long; then there are 50 clients.
 #[test]
-fn clients_notice_no_deployment() {
+fn deployments_are_transparent_to_clients() {
     let long = Duration::from_secs(settings::number("RAFTLET_DEPLOY_SECONDS", 0));
     let clients = if long.is_zero() { 20 } else { 50 };
     let cluster = counters(3, &[]);
@@ -567,7 +570,8 @@ fn clients_notice_no_deployment() {
         all.push(module(&cluster, 2, &["rollback"]));
         all.push(module(&cluster, 2, &["remove", "--at", "/store"]));
         stop.store(true, Relaxed);
-        all.iter().for_each(|finished| assert!(done(finished).contains("(log entry "), "{}", finished.stdout));
+        all.iter()
+            .for_each(|finished| assert!(assert_success(finished).contains("(log entry "), "{}", finished.stdout));
     });
     println!("the longest pair of write and read took {} ms", longest.load(Relaxed));
     cluster.wait_converged();
@@ -580,20 +584,20 @@ fn a_rolling_restart_changes_the_engine_by_failpoint() {
     for node in cluster.ids() {
         let others: Vec<u64> = cluster.ids().filter(|other| *other != node).collect();
         assert!(cluster.terminate(node).success());
-        cluster.set_variable(node, "FAILPOINTS", "engine.other=return");
+        cluster.set_env(node, "FAILPOINTS", "engine.other=return");
         for other in &others {
             total = add(&cluster, *other, "a", 1);
         }
         cluster.restart(node);
         cluster.wait_ready(node);
-        cluster.wait_said(node, 0, "this node has another engine");
+        cluster.wait_for_log(node, 0, "this node has another engine");
         assert_eq!(add(&cluster, node, "a", 0), total);
     }
     assert_eq!(total, 6);
     cluster.wait_converged();
     // The same module again, for the new engine.
-    assert!(done(&deploy(&cluster, 2, "counter", &[])).contains("(log entry "));
-    assert!(done(&deploy(&cluster, 2, "counter", &[])).contains("nothing has changed"));
+    assert!(assert_success(&deploy(&cluster, 2, "counter", &[])).contains("(log entry "));
+    assert!(assert_success(&deploy(&cluster, 2, "counter", &[])).contains("nothing has changed"));
     for node in cluster.ids() {
         let status: Value = cluster.client(node).get("/_/status").expect("a status").json();
         assert!(status["quarantine"].is_null() && status["hold"].is_null(), "{status}");

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use raftlet_tests::cluster::{CALM, ELECT_WITHIN, Options, START_WITHIN, STOP_WITHIN};
+use raftlet_tests::cluster::{ELECTION_TIMEOUT, LONG_TIMEOUTS, Options, START_TIMEOUT, STOP_TIMEOUT};
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::run;
 use raftlet_tests::{Client, Cluster, Response, needs, paths, slots, snapshots, wait};
 
 /// How long a node may take to look at its disk.
-const SEEN_WITHIN: Duration = wait::LONG;
+const DETECTION_TIMEOUT: Duration = wait::LONG;
 const QUOTA: u64 = 64 << 20;
 
 fn with_quota() -> Options {
@@ -29,7 +29,7 @@ fn ballast(cluster: &Cluster, id: u64) -> PathBuf {
 
 #[track_caller]
 fn wait_low(cluster: &Cluster, id: u64, low: bool) {
-    wait::until(&format!("node {id} says low: {low}"), SEEN_WITHIN, || {
+    wait::until(&format!("node {id} says low: {low}"), DETECTION_TIMEOUT, || {
         let status = cluster.client(id).get("/_/status").ok()?.json();
         (status["disk"]["low"] == low).then_some(())
     });
@@ -41,7 +41,7 @@ fn put(cluster: &Cluster, id: u64, key: &str) -> Response {
 
 #[track_caller]
 fn put_until_done(cluster: &Cluster, id: u64, key: &str) {
-    wait::until(&format!("{key} is written on {id}"), ELECT_WITHIN, || {
+    wait::until(&format!("{key} is written on {id}"), ELECTION_TIMEOUT, || {
         put(cluster, id, key).is_success().then_some(())
     });
 }
@@ -97,7 +97,7 @@ fn a_leader_without_disk_space_transfers_leadership() {
     put_until_done(&cluster, full, "before");
     let ballast = ballast(&cluster, full);
     wait_low(&cluster, full, true);
-    let other = wait::until("another one leads", ELECT_WITHIN, || Some(cluster.leader()).filter(|id| *id != full));
+    let other = wait::until("another one leads", ELECTION_TIMEOUT, || Some(cluster.leader()).filter(|id| *id != full));
     for (i, id) in cluster.ids().filter(|id| *id != full).enumerate() {
         put_until_done(&cluster, id, &format!("between{i}"));
     }
@@ -124,17 +124,19 @@ fn a_leader_without_disk_space_transfers_leadership() {
 fn a_leader_reports_that_a_majority_has_no_disk_space() {
     let mut options = with_quota();
     // A request that waits this long gets the reason.
-    options.args.extend(CALM.into_iter().chain(["--request-timeout=10s"]).map(Into::into));
+    options.args.extend(LONG_TIMEOUTS.into_iter().chain(["--request-timeout=10s"]).map(Into::into));
     let cluster = Cluster::start_with(3, options);
     let leader = cluster.leader();
     put_until_done(&cluster, leader, "before");
     let full: Vec<u64> = cluster.ids().filter(|id| *id != leader).collect();
     let files: Vec<PathBuf> = full.iter().map(|id| ballast(&cluster, *id)).collect();
     full.iter().for_each(|id| wait_low(&cluster, *id, true));
-    wait::until("the leader knows", SEEN_WITHIN, || (put(&cluster, leader, "refused").status == 503).then_some(()));
-    let refused = put(&cluster, leader, "refused");
-    assert_disk_full(&refused);
-    assert!(refused.json()["detail"].as_str().unwrap().contains("a majority is needed"), "{refused}");
+    wait::until("the leader knows", DETECTION_TIMEOUT, || {
+        (put(&cluster, leader, "refused").status == 503).then_some(())
+    });
+    let rejected = put(&cluster, leader, "refused");
+    assert_disk_full(&rejected);
+    assert!(rejected.json()["detail"].as_str().unwrap().contains("a majority is needed"), "{rejected}");
     assert_eq!(cluster.leader(), leader, "it still leads");
     for file in files {
         fs::remove_file(file).unwrap();
@@ -145,7 +147,7 @@ fn a_leader_reports_that_a_majority_has_no_disk_space() {
 }
 
 /// A node alone, in any directory and with an environment of its own.
-struct Single {
+struct SingleNode {
     dir: PathBuf,
     stderr: PathBuf,
     listen: Reserved,
@@ -154,11 +156,11 @@ struct Single {
     child: Option<Child>,
 }
 
-impl Single {
-    fn new(dir: &Path, args: &[&str]) -> Single {
+impl SingleNode {
+    fn new(dir: &Path, args: &[&str]) -> SingleNode {
         let (listen, peer) = (Reserved::any().unwrap(), Reserved::any().unwrap());
         let args = args.iter().map(OsString::from).collect();
-        Single { dir: dir.join("node"), stderr: dir.with_extension("err"), listen, peer, args, child: None }
+        SingleNode { dir: dir.join("node"), stderr: dir.with_extension("err"), listen, peer, args, child: None }
     }
 
     fn start(&mut self, failpoints: Option<&str>) {
@@ -187,7 +189,7 @@ impl Single {
     /// None if the node has exited.
     #[track_caller]
     fn ready(&mut self) -> bool {
-        wait::until("the node is ready or has ended", START_WITHIN, || {
+        wait::until("the node is ready or has ended", START_TIMEOUT, || {
             if self.exited().is_some() {
                 return Some(false);
             }
@@ -196,19 +198,19 @@ impl Single {
     }
 
     /// Writes values of 50 kB until the node ends; the keys that were acknowledged.
-    fn write_until_it_ends(&mut self) -> Vec<String> {
+    fn write_until_exit(&mut self) -> Vec<String> {
         let mut acknowledged = Vec::new();
         let value = |key: &str| key.repeat(50_000 / key.len());
         for number in 0..10_000 {
             let key = format!("key{number:04}");
             let client = self.client();
-            match client.answer_within(SEEN_WITHIN).put(&format!("/kv/{key}"), value(&key).as_bytes()) {
+            match client.response_timeout(DETECTION_TIMEOUT).put(&format!("/kv/{key}"), value(&key).as_bytes()) {
                 Ok(response) if response.is_success() => acknowledged.push(key),
                 _ => break,
             }
         }
-        let status = wait::until("the node ends", STOP_WITHIN, || self.exited());
-        assert_eq!(status.code(), Some(1), "{}", self.said());
+        let status = wait::until("the node ends", STOP_TIMEOUT, || self.exited());
+        assert_eq!(status.code(), Some(1), "{}", self.log());
         acknowledged
     }
 
@@ -227,16 +229,16 @@ impl Single {
         }
     }
 
-    fn said(&self) -> String {
+    fn log(&self) -> String {
         fs::read_to_string(&self.stderr).unwrap_or_default()
     }
 }
 
-impl Drop for Single {
+impl Drop for SingleNode {
     fn drop(&mut self) {
         self.stop();
         if std::thread::panicking() {
-            println!("{}", self.said());
+            println!("{}", self.log());
         }
     }
 }
@@ -244,30 +246,30 @@ impl Drop for Single {
 #[test]
 fn a_failed_sync_stops_the_node_and_loses_no_acknowledged_write() {
     let _slot = slots::take();
-    for how in ["log.before-sync=40*off->return(eio)", "log.before-write=40*off->return(enospc)"] {
+    for failpoint in ["log.before-sync=40*off->return(eio)", "log.before-write=40*off->return(enospc)"] {
         let temporary = tempfile::tempdir().unwrap();
-        let mut node = Single::new(temporary.path(), &[]);
-        node.start(Some(how));
+        let mut node = SingleNode::new(temporary.path(), &[]);
+        node.start(Some(failpoint));
         assert!(node.ready());
-        let acknowledged = node.write_until_it_ends();
-        let said = node.said();
-        assert!(said.contains("the log can't be written any more") && said.contains("os error"), "{how}: {said}");
+        let acknowledged = node.write_until_exit();
+        let log = node.log();
+        assert!(log.contains("the log can't be written any more") && log.contains("os error"), "{failpoint}: {log}");
         node.start(None);
-        assert!(node.ready(), "{}", node.said());
-        assert!(!acknowledged.is_empty(), "{how}");
+        assert!(node.ready(), "{}", node.log());
+        assert!(!acknowledged.is_empty(), "{failpoint}");
         node.verify(&acknowledged);
     }
 }
 
 /// A small private file system, unmounted on drop. None if the test isn't permitted to mount one.
-struct Small(PathBuf);
+struct SmallDisk(PathBuf);
 
-impl Small {
-    fn mount(path: &Path) -> Option<Small> {
+impl SmallDisk {
+    fn mount(path: &Path) -> Option<SmallDisk> {
         fs::create_dir_all(path).unwrap();
         let options = ["-t", "tmpfs", "-o", "size=48m", "raftlet-test"];
         let done = Command::new("mount").args(options).arg(path).stderr(Stdio::null()).status();
-        done.is_ok_and(|status| status.success()).then(|| Small(path.to_owned()))
+        done.is_ok_and(|status| status.success()).then(|| SmallDisk(path.to_owned()))
     }
 
     fn enlarge(&self) {
@@ -276,7 +278,7 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallDisk {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg(&self.0).status();
     }
@@ -286,24 +288,24 @@ impl Drop for Small {
 fn a_completely_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
     let _slot = slots::take();
     let temporary = tempfile::tempdir().unwrap();
-    let Some(disk) = Small::mount(&temporary.path().join("disk")) else {
+    let Some(disk) = SmallDisk::mount(&temporary.path().join("disk")) else {
         needs::skip("this user can't mount a small file system");
         return;
     };
     // Without a reserve, so that sled meets the end of the disk.
-    let mut node = Single::new(&disk.0, &["--disk-free-min=0"]);
+    let mut node = SingleNode::new(&disk.0, &["--disk-free-min=0"]);
     node.start(None);
-    assert!(node.ready(), "{}", node.said());
-    let acknowledged = node.write_until_it_ends();
-    assert!(acknowledged.len() > 20, "{} were acknowledged: {}", acknowledged.len(), node.said());
-    let said = node.said();
-    assert!(said.contains("the log can't be written any more"), "{said}");
+    assert!(node.ready(), "{}", node.log());
+    let acknowledged = node.write_until_exit();
+    assert!(acknowledged.len() > 20, "{} were acknowledged: {}", acknowledged.len(), node.log());
+    let log = node.log();
+    assert!(log.contains("the log can't be written any more"), "{log}");
     disk.enlarge();
     node.start(None);
-    assert!(node.ready(), "{}", node.said());
+    assert!(node.ready(), "{}", node.log());
     node.verify(&acknowledged);
     node.stop();
-    let verified = run(&["log", "verify", "--dir", node.dir.to_str().unwrap()], START_WITHIN);
+    let verified = run(&["log", "verify", "--dir", node.dir.to_str().unwrap()], START_TIMEOUT);
     assert!(verified.status.success(), "{} {}", verified.stdout, verified.stderr);
 }
 
@@ -311,15 +313,15 @@ fn a_completely_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
 fn with_a_reserve_a_small_disk_never_stops_the_node() {
     let _slot = slots::take();
     let temporary = tempfile::tempdir().unwrap();
-    let Some(disk) = Small::mount(&temporary.path().join("disk")) else {
+    let Some(disk) = SmallDisk::mount(&temporary.path().join("disk")) else {
         needs::skip("this user can't mount a small file system");
         return;
     };
-    let mut node = Single::new(&disk.0, &["--disk-free-min=16MiB"]);
+    let mut node = SingleNode::new(&disk.0, &["--disk-free-min=16MiB"]);
     node.start(None);
-    assert!(node.ready(), "{}", node.said());
+    assert!(node.ready(), "{}", node.log());
     let mut acknowledged = Vec::new();
-    let refused = loop {
+    let rejected = loop {
         let key = format!("key{:04}", acknowledged.len());
         let response = node.client().put(&format!("/kv/{key}"), key.repeat(7_000).as_bytes()).unwrap();
         if !response.is_success() {
@@ -328,10 +330,10 @@ fn with_a_reserve_a_small_disk_never_stops_the_node() {
         acknowledged.push(key);
         assert!(acknowledged.len() < 2_000, "more was taken than there is room for");
     };
-    assert_disk_full(&refused);
+    assert_disk_full(&rejected);
     node.verify(&acknowledged);
     disk.enlarge();
-    wait::until("it goes on", SEEN_WITHIN, || {
+    wait::until("it goes on", DETECTION_TIMEOUT, || {
         node.client().put("/kv/after", b"x").is_ok_and(|r| r.is_success()).then_some(())
     });
     assert!(node.exited().is_none());
@@ -343,9 +345,9 @@ fn flipped_bits_in_a_data_directory_are_reported_or_harmless() {
     let _slot = slots::take();
     let mut rng = raftlet_tests::seed::rng("flipped_bits_in_a_nodes_directory");
     let temporary = tempfile::tempdir().unwrap();
-    let mut node = Single::new(temporary.path(), &[]);
+    let mut node = SingleNode::new(temporary.path(), &[]);
     node.start(None);
-    assert!(node.ready(), "{}", node.said());
+    assert!(node.ready(), "{}", node.log());
     let keys: Vec<String> = (0..40).map(|number| format!("key{number:04}")).collect();
     for key in &keys {
         let value = key.repeat(rng.usize(1..3_000));
@@ -355,8 +357,8 @@ fn flipped_bits_in_a_data_directory_are_reported_or_harmless() {
     let names = ["raft-log/sled/db", "raft-log/watermark", "raft-log/log.json", "identity.json", "raft-log/sled/conf"];
     for flip in 0..FLIPS {
         let file = node.dir.join(names[flip % names.len()]);
-        let whole = fs::read(&file).unwrap();
-        let mut bytes = whole.clone();
+        let original = fs::read(&file).unwrap();
+        let mut bytes = original.clone();
         let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let at = rng.usize(0..written);
         bytes[at] ^= 1 << rng.u32(0..8);
@@ -367,14 +369,14 @@ fn flipped_bits_in_a_data_directory_are_reported_or_harmless() {
             node.verify(&keys);
             node.stop();
         } else {
-            let said = node.said();
+            let log = node.log();
             let name = file.file_name().unwrap().to_str().unwrap();
             let named =
-                said.contains(name) || said.contains("sled/") || said.contains("raft-log") || said.contains("entry ");
-            assert!(named && said.contains("can't start"), "{what}: {said}");
+                log.contains(name) || log.contains("sled/") || log.contains("raft-log") || log.contains("entry ");
+            assert!(named && log.contains("can't start"), "{what}: {log}");
         }
         // sled may have written what it took from it; a fresh copy of everything would hide that.
-        fs::write(&file, &whole).unwrap();
+        fs::write(&file, &original).unwrap();
     }
 }
 
@@ -386,31 +388,31 @@ fn the_log_of_a_stopped_node_can_be_inspected() {
     }
     let dir = cluster.data(1);
     let dir = dir.to_str().unwrap();
-    let refused = run(&["log", "verify", "--dir", dir], START_WITHIN);
-    assert!(refused.status.code() == Some(1) && refused.stderr.contains("in use"), "{}", refused.stderr);
+    let rejected = run(&["log", "verify", "--dir", dir], START_TIMEOUT);
+    assert!(rejected.status.code() == Some(1) && rejected.stderr.contains("in use"), "{}", rejected.stderr);
     assert!(cluster.terminate(1).success());
-    let verified = run(&["log", "verify", "--dir", dir], START_WITHIN);
+    let verified = run(&["log", "verify", "--dir", dir], START_TIMEOUT);
     assert!(
         verified.status.success() && verified.stdout.contains("\"last\":{"),
         "{} {}",
         verified.stdout,
         verified.stderr
     );
-    let shown = run(&["log", "inspect", "--dir", dir, "--commands"], START_WITHIN);
-    assert!(shown.status.success(), "{}", shown.stderr);
+    let inspected = run(&["log", "inspect", "--dir", dir, "--commands"], START_TIMEOUT);
+    assert!(inspected.status.success(), "{}", inspected.stderr);
     for text in ["\"batch\"", "\"path\":\"/kv/b\"", "activation", "membership", "\"vote\":{"] {
-        assert!(shown.stdout.contains(text), "no {text} in {}", shown.stdout);
+        assert!(inspected.stdout.contains(text), "no {text} in {}", inspected.stdout);
     }
-    let lines = run(&["log", "inspect", "--dir", dir, "--limit", "2"], START_WITHIN);
+    let lines = run(&["log", "inspect", "--dir", dir, "--limit", "2"], START_TIMEOUT);
     let lines: Vec<serde_json::Value> = lines.stdout.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
     assert_eq!(lines.len(), 3, "two entries and the summary");
     assert!(lines[1]["index"].is_u64() && lines[2]["damage"].as_array().unwrap().is_empty());
 
     // The last bytes of what was written are the newest entry's.
     fs::remove_file(cluster.data(1).join("raft-log/watermark")).unwrap();
-    let damaged = run(&["log", "verify", "--dir", dir], START_WITHIN);
+    let damaged = run(&["log", "verify", "--dir", dir], START_TIMEOUT);
     assert_eq!(damaged.status.code(), Some(1));
     assert!(damaged.stdout.contains("watermark file is missing"), "{}", damaged.stdout);
-    let nowhere = run(&["log", "verify", "--dir", "/nowhere"], START_WITHIN);
+    let nowhere = run(&["log", "verify", "--dir", "/nowhere"], START_TIMEOUT);
     assert!(nowhere.status.code() == Some(1) && nowhere.stderr.contains("/nowhere"), "{}", nowhere.stderr);
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Outcome;
-use raftlet_tests::keyed::{INSIST, KEY, REPLAYED, essence, insist};
+use raftlet_tests::keyed::{KEY, REPLAYED, RETRY_TIMEOUT, replayed_parts, retry_request};
 use raftlet_tests::process::run;
 use raftlet_tests::{Cluster, clocks, needs, paths, seed, wait};
 
-const BENCH_WITHIN: Duration = wait::LONG;
+const BENCH_TIMEOUT: Duration = wait::LONG;
 
 fn with_module(name: &str) -> Cluster {
     let module: Option<PathBuf> = Some(paths::guest(name));
@@ -24,9 +24,9 @@ fn a_retry_gets_the_original_response_on_every_node_despite_faults() {
     let mut cluster = Cluster::start(3);
     let nodes = cluster.addresses();
     let leader = cluster.leader();
-    let first = insist(&nodes, 0, "PUT", "/kv/a", "one", b"first");
+    let first = retry_request(&nodes, 0, "PUT", "/kv/a", "one", b"first");
     assert_eq!(first.status, 201, "{first}");
-    let missed = insist(&nodes, 1, "DELETE", "/kv/none", "two", b"");
+    let missed = retry_request(&nodes, 1, "DELETE", "/kv/none", "two", b"");
     assert_eq!(missed.status, 404, "{missed}");
     let over = cluster.client(2).put("/kv/a", b"second").expect("an answer");
     assert!(over.is_success(), "{over}");
@@ -35,12 +35,16 @@ fn a_retry_gets_the_original_response_on_every_node_despite_faults() {
         for node in 0..nodes.len() {
             // Quoted, as the draft has it, or bare: the same key.
             for key in ["one", "\"one\""] {
-                let again = insist(&nodes, node, "PUT", "/kv/a", key, b"first");
-                assert_eq!(essence(&again), essence(&first), "{when}: {again}");
+                let again = retry_request(&nodes, node, "PUT", "/kv/a", key, b"first");
+                assert_eq!(replayed_parts(&again), replayed_parts(&first), "{when}: {again}");
                 assert_eq!(again.header(REPLAYED), Some("true"), "{when}: {again}");
                 assert!(again.number("raftlet-index") > first.number("raftlet-index"), "{when}: {again}");
             }
-            assert_eq!(essence(&insist(&nodes, node, "DELETE", "/kv/none", "two", b"")), essence(&missed), "{when}");
+            assert_eq!(
+                replayed_parts(&retry_request(&nodes, node, "DELETE", "/kv/none", "two", b"")),
+                replayed_parts(&missed),
+                "{when}"
+            );
         }
     };
     repeat("at once");
@@ -56,9 +60,12 @@ fn a_retry_gets_the_original_response_on_every_node_despite_faults() {
         let read = cluster.client(node).get("/kv/a").expect("an answer");
         assert_eq!((read.body.as_slice(), read.header("etag")), (&b"second"[..], over.header("etag")), "node {node}");
         let status = cluster.client(node).get("/_/status").expect("an answer").json();
-        let shown = &status["modules"][0]["idempotency"];
-        assert_eq!((&shown["keys"], &shown["window_ms"]), (&2.into(), &600_000.into()), "{shown}");
-        assert!(shown["bytes"].as_u64() > Some(100) && shown["bytes_max"].as_u64() > Some(1 << 20), "{shown}");
+        let idempotency = &status["modules"][0]["idempotency"];
+        assert_eq!((&idempotency["keys"], &idempotency["window_ms"]), (&2.into(), &600_000.into()), "{idempotency}");
+        assert!(
+            idempotency["bytes"].as_u64() > Some(100) && idempotency["bytes_max"].as_u64() > Some(1 << 20),
+            "{idempotency}"
+        );
         let metrics = cluster.client(node).get("/_/metrics").expect("an answer").body;
         let metrics = String::from_utf8(metrics).expect("text");
         assert!(metrics.contains("raftlet_idempotency_keys{module=\"/\"} 2\n"), "{metrics}");
@@ -70,7 +77,7 @@ fn one_clock_that_jumps_ahead_expires_no_key() {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = Cluster::start_with(3, Options { clocks: true, ..Options::default() });
     let nodes = cluster.addresses();
-    let first = insist(&nodes, 0, "PUT", "/kv/a", "one", b"first");
+    let first = retry_request(&nodes, 0, "PUT", "/kv/a", "one", b"first");
     // Keys are kept for ten minutes by the clock of the cluster.
     for turn in 1..=2 {
         let leader = cluster.leader();
@@ -79,8 +86,8 @@ fn one_clock_that_jumps_ahead_expires_no_key() {
             let put = cluster.client(leader).put(&format!("/kv/{turn}/{number}"), b"").expect("an answer");
             assert!(put.is_success(), "{put}");
         }
-        let again = insist(&nodes, 0, "PUT", "/kv/a", "one", b"first");
-        assert_eq!((again.header(REPLAYED), essence(&again)), (Some("true"), essence(&first)), "{again}");
+        let again = retry_request(&nodes, 0, "PUT", "/kv/a", "one", b"first");
+        assert_eq!((again.header(REPLAYED), replayed_parts(&again)), (Some("true"), replayed_parts(&first)), "{again}");
         clocks::set(cluster.directory(), leader, 0);
         cluster.kill(leader);
         cluster.restart(leader);
@@ -91,21 +98,22 @@ fn one_clock_that_jumps_ahead_expires_no_key() {
 #[test]
 fn concurrent_retries_are_applied_once_when_the_leader_is_killed() {
     const COMMANDS: u64 = 60;
-    const REPEATERS: usize = 5;
+    const RETRIERS: usize = 5;
     let mut rng = seed::rng("concurrent_repetitions");
     let mut cluster = with_module("counter");
     let nodes = cluster.addresses();
     let done = AtomicU64::new(0);
-    let order: Vec<usize> = (0..REPEATERS).map(|_| rng.usize(0..nodes.len())).collect();
+    let order: Vec<usize> = (0..RETRIERS).map(|_| rng.usize(0..nodes.len())).collect();
     std::thread::scope(|scope| {
         // All of them send the same commands at about the same time, to different nodes.
-        let repeaters: Vec<_> = (order.iter())
+        let retriers: Vec<_> = (order.iter())
             .map(|&start| {
                 let (nodes, done) = (&nodes, &done);
                 scope.spawn(move || {
                     let one = |number: u64| {
                         let node = start + number as usize;
-                        let reply = insist(nodes, node, "POST", "/counter/shared", &format!("add-{number}"), b"1");
+                        let reply =
+                            retry_request(nodes, node, "POST", "/counter/shared", &format!("add-{number}"), b"1");
                         assert_eq!(reply.status, 200, "{reply}");
                         done.fetch_add(1, Ordering::Relaxed);
                         reply.body
@@ -114,18 +122,18 @@ fn concurrent_retries_are_applied_once_when_the_leader_is_killed() {
                 })
             })
             .collect();
-        let half = COMMANDS * REPEATERS as u64 / 2;
-        wait::until("half of the repetitions are answered", INSIST, || {
-            let dead = repeaters.iter().any(|r| r.is_finished()) && done.load(Ordering::Relaxed) < half;
+        let half = COMMANDS * RETRIERS as u64 / 2;
+        wait::until("half of the repetitions are answered", RETRY_TIMEOUT, || {
+            let dead = retriers.iter().any(|r| r.is_finished()) && done.load(Ordering::Relaxed) < half;
             assert!(!dead, "a repeater ended before its time; its message is above");
             (done.load(Ordering::Relaxed) >= half).then_some(())
         });
         let leader = cluster.leader();
         cluster.kill(leader);
         cluster.restart(leader);
-        let answers: Vec<_> = repeaters.into_iter().map(|r| r.join().expect("a repeater did not panic")).collect();
-        for other in &answers[1..] {
-            assert_eq!(other, &answers[0], "all who sent a command got the same answer");
+        let responses: Vec<_> = retriers.into_iter().map(|r| r.join().expect("a repeater did not panic")).collect();
+        for other in &responses[1..] {
+            assert_eq!(other, &responses[0], "all who sent a command got the same answer");
         }
     });
     cluster.restart_all();
@@ -137,7 +145,7 @@ fn concurrent_retries_are_applied_once_when_the_leader_is_killed() {
 }
 
 #[test]
-fn a_key_is_for_one_request_and_must_be_well_formed() {
+fn idempotency_key_must_be_well_formed_and_match_its_request() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(1);
     let mut send = |method: &str, target: &str, keys: &[&str], body: &[u8]| {
@@ -149,13 +157,13 @@ fn a_key_is_for_one_request_and_must_be_well_formed() {
         [("PUT", "/kv/a", &b"2"[..]), ("PUT", "/kv/b", b"1"), ("POST", "/kv/a", b"1"), ("PUT", "/kv/a?x", b"1")]
     {
         let reused = send(method, target, &["k"], body);
-        assert_eq!((reused.status, reused.refusal()), (422, Some(Outcome::Rejected)), "{reused}");
+        assert_eq!((reused.status, reused.problem_outcome()), (422, Some(Outcome::Rejected)), "{reused}");
         assert_eq!(reused.json()["type"], "/_/problems/idempotency-key-reused");
     }
     let long = "k".repeat(256);
     for keys in [&[""][..], &["a b"], &["\"a"], &["\"\""], &[&long], &["a", "b"], &["a", "a"]] {
         let bad = send("PUT", "/kv/c", keys, b"1");
-        assert_eq!((bad.status, bad.refusal()), (400, Some(Outcome::Rejected)), "{keys:?}: {bad}");
+        assert_eq!((bad.status, bad.problem_outcome()), (400, Some(Outcome::Rejected)), "{keys:?}: {bad}");
         assert_eq!(bad.json()["type"], "/_/problems/bad-idempotency-key");
     }
     assert_eq!(send("GET", "/kv/c", &["a b"], b"").status, 404, "a read needs no key, and none was written");
@@ -169,15 +177,15 @@ fn a_failed_commands_response_is_recorded_too() {
     let cluster = with_module("hostile");
     let nodes = cluster.addresses();
     for name in ["trap", "panic", "loop"] {
-        let first = insist(&nodes, 0, "POST", &format!("/{name}"), name, b"");
-        assert_eq!((first.status, first.refusal()), (500, Some(Outcome::Rejected)), "{first}");
+        let first = retry_request(&nodes, 0, "POST", &format!("/{name}"), name, b"");
+        assert_eq!((first.status, first.problem_outcome()), (500, Some(Outcome::Rejected)), "{first}");
         for node in 0..nodes.len() {
-            let again = insist(&nodes, node, "POST", &format!("/{name}"), name, b"");
-            assert_eq!(essence(&again), essence(&first));
+            let again = retry_request(&nodes, node, "POST", &format!("/{name}"), name, b"");
+            assert_eq!(replayed_parts(&again), replayed_parts(&first));
             assert_eq!(again.header(REPLAYED), Some("true"));
         }
     }
-    let other = insist(&nodes, 0, "POST", "/put/x", "trap", b"");
+    let other = retry_request(&nodes, 0, "POST", "/put/x", "trap", b"");
     assert_eq!(other.status, 422, "{other}");
     cluster.wait_converged();
 }
@@ -190,8 +198,8 @@ fn bench_with_retry_survives_a_killed_leader() {
     let args = ["bench", "--ops", OPS, "--clients", "20", "--retry", "--verify", "--json"];
     let args: Vec<OsString> = args.into_iter().map(Into::into).chain(urls.map(Into::into)).collect();
     let finished = std::thread::scope(|scope| {
-        let bench = scope.spawn(|| run(&args, BENCH_WITHIN));
-        wait::until("the bench has written a part", INSIST, || {
+        let bench = scope.spawn(|| run(&args, BENCH_TIMEOUT));
+        wait::until("the bench has written a part", RETRY_TIMEOUT, || {
             let status = cluster.client(1).get("/_/status").ok()?;
             (status.json()["commands"].as_u64()? > 500).then_some(())
         });

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::{Client, Response};
-use raftlet_tests::keyed::insist_json;
-use raftlet_tests::process::{Finished, run, run_program};
+use raftlet_tests::keyed::retry_json;
+use raftlet_tests::process::{Finished, run, run_binary};
 use raftlet_tests::{Cluster, needs, paths, seed, wait};
 use serde_json::{Value, json};
 
-const COMMAND_WITHIN: Duration = wait::LONG;
-const ANSWERED_WITHIN: Duration = wait::LONG;
+const COMMAND_TIMEOUT: Duration = wait::LONG;
+const RESPONSE_TIMEOUT: Duration = wait::LONG;
 const JSON: (&str, &str) = ("content-type", "application/json");
 
 fn with_example(name: &str) -> Cluster {
@@ -28,13 +28,13 @@ fn example(file: &str) -> PathBuf {
 
 /// Sends a command to each node in turn until one responds.
 fn send(cluster: &Cluster, first: usize, key: &str, method: &str, path: &str, body: &Value) -> Response {
-    insist_json(&cluster.addresses(), first, method, path, key, body)
+    retry_json(&cluster.addresses(), first, method, path, key, body)
 }
 
 fn get(cluster: &Cluster, node: u64, path: &str) -> Value {
-    let answer = cluster.client(node).get(path).expect("an answer");
-    assert_eq!(answer.status, 200, "{answer}");
-    answer.json()
+    let response = cluster.client(node).get(path).expect("an answer");
+    assert_eq!(response.status, 200, "{response}");
+    response.json()
 }
 
 #[test]
@@ -65,18 +65,18 @@ fn no_money_appears_or_vanishes_while_nodes_are_killed() {
                         let order = json!({ "from": ACCOUNTS[from], "to": ACCOUNTS[to], "amount": amount }).to_string();
                         let key = format!("{number}-{}", rng.u64(..));
                         let mut node = number;
-                        let answer = wait::until("an answer", ANSWERED_WITHIN, || {
+                        let response = wait::until("an answer", RESPONSE_TIMEOUT, || {
                             node += 1;
                             let address = addresses[node % addresses.len()];
-                            let mut client = Client::new(address).answer_within(Duration::from_secs(5));
+                            let mut client = Client::new(address).response_timeout(Duration::from_secs(5));
                             let headers = [JSON, ("idempotency-key", key.as_str())];
-                            let answer = client.request("POST", "/transfers", &headers, order.as_bytes()).ok()?;
-                            (!matches!(answer.status, 502..=504)).then_some(answer)
+                            let response = client.request("POST", "/transfers", &headers, order.as_bytes()).ok()?;
+                            (!matches!(response.status, 502..=504)).then_some(response)
                         });
-                        match answer.status {
+                        match response.status {
                             201 => done.push((from, to, i64::from(amount))),
                             400 | 409 => {}
-                            _ => panic!("{answer}"),
+                            _ => panic!("{response}"),
                         }
                         std::thread::sleep(PACE);
                     }
@@ -110,7 +110,7 @@ fn no_money_appears_or_vanishes_while_nodes_are_killed() {
 }
 
 #[test]
-fn the_second_version_of_seats_keeps_those_of_the_first() {
+fn seats_upgrade_keeps_existing_data() {
     const SEATS: u32 = 20;
     let cluster = with_example("seats");
     send(&cluster, 0, "event", "POST", "/events", &json!({ "name": "concert", "seats": SEATS }));
@@ -124,7 +124,7 @@ fn the_second_version_of_seats_keeps_those_of_the_first() {
     let status = get(&cluster, 1, "/_/status");
     let admin = status["admin_address"].as_str().expect("an admin listener");
     let new = paths::guest("seats2");
-    let deployed = run(&["module", "deploy", new.to_str().expect("text"), "--admin", admin], COMMAND_WITHIN);
+    let deployed = run(&["module", "deploy", new.to_str().expect("text"), "--admin", admin], COMMAND_TIMEOUT);
     assert!(deployed.status.success(), "{}", deployed.stderr);
     for node in cluster.ids() {
         let report = json!({ "free": 10, "held": 6, "sold": 4, "income": 0 });
@@ -134,7 +134,7 @@ fn the_second_version_of_seats_keeps_those_of_the_first() {
 
 /// A JavaScript module with Hono's router has the same guarantees.
 #[test]
-fn a_service_in_javascript_works_like_any_other() {
+fn javascript_service_replicates_and_survives_restart() {
     needs::require(&[needs::NODE]);
     let mut cluster = with_example("todo-js");
     let page = cluster.client(1).get("/").expect("an answer");
@@ -170,8 +170,8 @@ fn the_dashboard_and_the_alerts_use_metrics_that_exist() {
     for file in ["monitoring/alerts.yml", "monitoring/dashboard.json"] {
         let text = fs::read_to_string(example(file)).expect("a file");
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("raftlet_")).collect();
-        assert!(asked.len() > 5 && asked.is_subset(&known), "{file}: {:?}", asked.difference(&known));
+        let referenced: BTreeSet<&str> = words.filter(|word| word.starts_with("raftlet_")).collect();
+        assert!(referenced.len() > 5 && referenced.is_subset(&known), "{file}: {:?}", referenced.difference(&known));
     }
 }
 
@@ -180,17 +180,17 @@ fn the_alerts_fire_only_when_they_should() {
     needs::require(&[needs::PROMETHEUS]);
     let test = example("monitoring/alerts-test.yml");
     let command = ["test", "rules", test.to_str().expect("text")];
-    let done = run_program(Path::new("promtool"), &command, COMMAND_WITHIN);
+    let done = run_binary(Path::new("promtool"), &command, COMMAND_TIMEOUT);
     assert!(done.status.success(), "{}{}", done.stdout, done.stderr);
 }
 
 fn module_test(module: &str, script: &Path, more: &[&str]) -> Finished {
     let (module, script) = (paths::guest(module), script.to_str().expect("text"));
-    run(&[&["module", "test", module.to_str().expect("text"), script], more].concat(), COMMAND_WITHIN)
+    run(&[&["module", "test", module.to_str().expect("text"), script], more].concat(), COMMAND_TIMEOUT)
 }
 
 #[test]
-fn module_test_compares_with_what_was_recorded() {
+fn module_test_compares_with_recorded_responses() {
     let recorded = module_test("seats", &example("seats/requests.http"), &[]);
     assert!(recorded.status.success(), "{}", recorded.stderr);
     let directory = tempfile::tempdir().expect("a directory");
@@ -221,9 +221,9 @@ fn module_test_takes_settings_and_lets_a_module_finish_its_batches() {
     let written = module_test("kv", &script, &[]);
     assert!(written.status.success(), "{written:?}");
     let recorded = directory.path().join("requests.http.answers");
-    let answers = fs::read_to_string(&recorded).expect("recorded");
-    assert!(answers.ends_with("\n\none\n\n"), "{answers}");
-    fs::write(&recorded, answers.replace('\n', "\r\n")).expect("written");
+    let responses = fs::read_to_string(&recorded).expect("recorded");
+    assert!(responses.ends_with("\n\none\n\n"), "{responses}");
+    fs::write(&recorded, responses.replace('\n', "\r\n")).expect("written");
     assert!(module_test("kv", &script, &[]).status.success());
     fs::write(
         &script,
@@ -232,6 +232,9 @@ fn module_test_takes_settings_and_lets_a_module_finish_its_batches() {
     .expect("written");
     let set = module_test("counter2", &script, &["--bless", "--set", "colour=red"]);
     assert!(set.status.success(), "{set:?}");
-    let answers = fs::read_to_string(&recorded).expect("recorded");
-    assert!(answers.contains("red") && answers.contains("ann") && answers.contains("refunds staff"), "{answers}");
+    let responses = fs::read_to_string(&recorded).expect("recorded");
+    assert!(
+        responses.contains("red") && responses.contains("ann") && responses.contains("refunds staff"),
+        "{responses}"
+    );
 }

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use raftlet_tests::cluster::Options;
-use raftlet_tests::failpoints::{self, ALL, Failpoint, How, OnError, Reach};
+use raftlet_tests::failpoints::{self, ALL, FailAction, Failpoint, OnError, Trigger};
 use raftlet_tests::process::{Signal, tail};
-use raftlet_tests::{Cluster, Fate, Ledger, Load, seed, settings, wait};
+use raftlet_tests::{Cluster, Ledger, Load, WriteOutcome, seed, settings, wait};
 
 /// Few: a snapshot is due when the log has grown by as much as the state has.
 const WRITERS: usize = 4;
@@ -21,49 +21,49 @@ const WRITERS: usize = 4;
 const CASES_PER_CLUSTER: usize = 3;
 /// Cases of a run, if not all are wanted.
 const CASES_PER_RUN: usize = 8;
-const PROGRESS_WITHIN: Duration = wait::LONG;
+const PROGRESS_TIMEOUT: Duration = wait::LONG;
 /// How long a node may take to come to its failpoint, whatever must happen for it.
-const REACHED_WITHIN: Duration = wait::LONG;
+const FAILPOINT_TIMEOUT: Duration = wait::LONG;
 /// Small, so that a handful of large writes makes a snapshot and, with the next ones, a purge.
 const SNAPSHOT_LOG_BYTES: &str = "256KiB";
 const LARGE_BYTES: usize = 250_000;
 /// How long two nodes may take to make three snapshots each.
-const PURGED_WITHIN: Duration = wait::LONG;
-const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
+const PURGE_TIMEOUT: Duration = wait::LONG;
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a leader without a quorum may take to log a write. Later its lease has expired, and it rejects all writes.
-const LOGGED_WITHIN: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
-fn the_list_has_all_failpoints_of_the_source_and_no_others() {
+fn failpoint_list_matches_source() {
     let listed: Vec<(String, bool)> = ALL.iter().map(|f| (f.name.to_owned(), f.on_error.is_some())).collect();
     let source = failpoints::in_source();
     let missing: Vec<_> = source.iter().filter(|(n, io)| !listed.contains(&(n.to_string(), **io))).collect();
-    let gone: Vec<_> = listed.iter().filter(|(name, io)| source.get(name) != Some(io)).collect();
+    let stale: Vec<_> = listed.iter().filter(|(name, io)| source.get(name) != Some(io)).collect();
     assert!(
-        missing.is_empty() && gone.is_empty(),
+        missing.is_empty() && stale.is_empty(),
         "tests/src/failpoints.rs is not what the source has (name, whether it takes an I/O error):\n\
-         not in the list: {missing:?}\nnot in the source: {gone:?}"
+         not in the list: {missing:?}\nnot in the source: {stale:?}"
     );
 }
 
 #[test]
-fn steps_of_writing_and_starting() {
-    run("steps_of_writing_and_starting", &[Reach::Writes, Reach::Leads, Reach::Starts]);
+fn faults_during_write_and_startup() {
+    run("faults_during_write_and_startup", &[Trigger::Writes, Trigger::Leads, Trigger::Starts]);
 }
 
 #[test]
-fn steps_of_elections() {
-    run("steps_of_elections", &[Reach::Votes, Reach::Truncates]);
+fn faults_during_elections() {
+    run("faults_during_elections", &[Trigger::Votes, Trigger::Truncates]);
 }
 
 #[test]
-fn steps_of_snapshots_and_transfers() {
-    run("steps_of_snapshots_and_transfers", &[Reach::Snapshots, Reach::Fetches, Reach::Serves]);
+fn faults_during_snapshots_and_transfers() {
+    run("faults_during_snapshots_and_transfers", &[Trigger::Snapshots, Trigger::Fetches, Trigger::Serves]);
 }
 
-fn run(name: &str, reaches: &[Reach]) {
+fn run(name: &str, triggers: &[Trigger]) {
     let mut rng = seed::rng(name);
-    let failpoints = failpoints::chosen(reaches);
+    let failpoints = failpoints::selected(triggers);
     if failpoints.is_empty() {
         println!("this source has no failpoints of this kind");
         return;
@@ -72,18 +72,18 @@ fn run(name: &str, reaches: &[Reach]) {
     args.extend(["--checkpoint-interval", "500ms"].map(Into::into));
     let mut cases = Vec::new();
     for failpoint in failpoints {
-        cases.extend(failpoint.ways(&mut rng).into_iter().map(|how| (failpoint, how)));
+        cases.extend(failpoint.actions(&mut rng).into_iter().map(|action| (failpoint, action)));
     }
-    if !failpoints::all_are_wanted() {
+    if !failpoints::is_exhaustive_run() {
         rng.shuffle(&mut cases);
         cases.truncate(CASES_PER_RUN);
     }
     for cases in cases.chunks(CASES_PER_CLUSTER) {
         let mut cluster = Cluster::start_with(3, Options { args: args.clone(), ..Options::default() });
-        for (failpoint, how) in cases {
-            let began = Instant::now();
-            Case::run(&mut cluster, failpoint, *how, &mut rng);
-            println!("{} {how:?}: {:.1} s", failpoint.name, began.elapsed().as_secs_f64());
+        for (failpoint, action) in cases {
+            let started = Instant::now();
+            Case::run(&mut cluster, failpoint, *action, &mut rng);
+            println!("{} {action:?}: {:.1} s", failpoint.name, started.elapsed().as_secs_f64());
         }
     }
 }
@@ -92,7 +92,7 @@ fn run(name: &str, reaches: &[Reach]) {
 struct Case<'a> {
     cluster: &'a mut Cluster,
     failpoint: &'static Failpoint,
-    how: How,
+    action: FailAction,
     armed: u64,
     others: [u64; 2],
     load: Load,
@@ -105,25 +105,25 @@ struct Case<'a> {
 }
 
 impl Case<'_> {
-    fn run(cluster: &mut Cluster, failpoint: &'static Failpoint, how: How, rng: &mut Rng) {
+    fn run(cluster: &mut Cluster, failpoint: &'static Failpoint, action: FailAction, rng: &mut Rng) {
         let mut ids: Vec<u64> = cluster.ids().collect();
         rng.shuffle(&mut ids);
         let passes = rng.u32(0..=failpoint.passes_max);
-        let setting = failpoint.setting(how, passes);
+        let setting = failpoint.setting(action, passes);
         let (armed, others) = (ids[0], [ids[1], ids[2]]);
         println!("node {armed}: {setting}");
         let load = Load::start_small(cluster, WRITERS, rng);
         let (ledger, deadline) = (Ledger::default(), Instant::now());
-        let mut case = Case { cluster, failpoint, how, armed, others, load, ledger, rng, log_from: 0, deadline };
-        case.load.wait_for_more(20, PROGRESS_WITHIN);
+        let mut case = Case { cluster, failpoint, action, armed, others, load, ledger, rng, log_from: 0, deadline };
+        case.load.wait_for_more(20, PROGRESS_TIMEOUT);
         case.cluster.terminate(armed);
-        if failpoint.reach == Reach::Fetches {
+        if failpoint.trigger == Trigger::Fetches {
             case.purge_beyond(armed, others);
         }
         case.log_from = case.cluster.log(armed).len();
-        case.cluster.set_variable(armed, "FAILPOINTS", &setting);
+        case.cluster.set_env(armed, "FAILPOINTS", &setting);
         case.cluster.restart(armed);
-        case.deadline = Instant::now() + REACHED_WITHIN;
+        case.deadline = Instant::now() + FAILPOINT_TIMEOUT;
         case.drive();
         case.check();
         case.finish();
@@ -133,7 +133,7 @@ impl Case<'_> {
     fn finish(self) {
         let Case { cluster, load, mut ledger, .. } = self;
         cluster.restart_all();
-        load.wait_for_more(20, PROGRESS_WITHIN);
+        load.wait_for_more(20, PROGRESS_TIMEOUT);
         ledger.extend(load.stop());
         cluster.wait_converged();
         ledger.verify(cluster);
@@ -147,7 +147,7 @@ impl Case<'_> {
         self.ledger.extend(std::mem::replace(&mut self.load, Load::start_small(self.cluster, 0, self.rng)).stop());
         let (cluster, armed) = (&mut *self.cluster, self.armed);
         let mut seen = [BTreeSet::new(), BTreeSet::new()];
-        wait::until("the others have purged their logs", PURGED_WITHIN, || {
+        wait::until("the others have purged their logs", PURGE_TIMEOUT, || {
             // First: a dead node has no status.
             if others.contains(&armed) && cluster.exited(armed).is_some() {
                 return Some(());
@@ -161,7 +161,7 @@ impl Case<'_> {
         self.load = Load::start_small(self.cluster, WRITERS, self.rng);
     }
 
-    fn said(&self) -> String {
+    fn log_since_start(&self) -> String {
         let log = self.cluster.log(self.armed);
         log.get(self.log_from..).unwrap_or(&log).to_owned()
     }
@@ -169,7 +169,9 @@ impl Case<'_> {
     /// The failpoint has fired: the node is dead or, if it tolerates errors, has logged one.
     fn reached(&mut self) -> bool {
         let ended = self.cluster.exited(self.armed).is_some();
-        ended || matches!(self.how, How::Error(_, OnError::GoesOn)) && self.said().contains(self.how.trace())
+        ended
+            || matches!(self.action, FailAction::Error(_, OnError::Continue))
+                && self.log_since_start().contains(self.action.log_message())
     }
 
     /// Polls until the condition holds or the failpoint is reached. True: it is reached.
@@ -186,7 +188,7 @@ impl Case<'_> {
                 "{}: node {} was not reached; it was waited for: {what}\n{}",
                 self.failpoint.name,
                 self.armed,
-                tail(&self.said(), 20)
+                tail(&self.log_since_start(), 20)
             );
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -195,13 +197,13 @@ impl Case<'_> {
     /// Brings the armed node to its failpoint.
     fn drive(&mut self) {
         let armed = self.armed;
-        match self.failpoint.reach {
-            Reach::Starts | Reach::Fetches | Reach::Writes => drop(self.until("its end", |_| false)),
-            Reach::Snapshots => drop(self.until("its end", |cluster| large_write(cluster, armed))),
-            Reach::Leads => while !self.lead() && !self.until("its end", |c| !leads(c, armed)) {},
-            Reach::Votes => while !self.elect() {},
-            Reach::Truncates => while !self.diverge() {},
-            Reach::Serves => while !self.serve() {},
+        match self.failpoint.trigger {
+            Trigger::Starts | Trigger::Fetches | Trigger::Writes => drop(self.until("its end", |_| false)),
+            Trigger::Snapshots => drop(self.until("its end", |cluster| large_write(cluster, armed))),
+            Trigger::Leads => while !self.lead() && !self.until("its end", |c| !leads(c, armed)) {},
+            Trigger::Votes => while !self.elect() {},
+            Trigger::Truncates => while !self.diverge() {},
+            Trigger::Serves => while !self.serve() {},
             other => unreachable!("{other:?} has clusters of its own"),
         }
     }
@@ -274,13 +276,13 @@ impl Case<'_> {
         }
         // Dead and not paused: the kernel would take the entries for a process that is paused.
         self.others.iter().for_each(|id| self.cluster.signal(*id, Signal::KILL));
-        let had = self.cluster.status(armed).and_then(|s| s.last_log_index);
+        let last_index = self.cluster.status(armed).and_then(|s| s.last_log_index);
         let (killed, mut logged) = (Instant::now(), false);
         // Without a quorum it acknowledges nothing. It logs the entry all the same, unless it already knows that it has none.
         let reached = self.until("it has logged what nobody else has", |c| {
             small_write(c, armed);
-            logged = c.status(armed).is_some_and(|s| s.last_log_index > had);
-            logged || killed.elapsed() > LOGGED_WITHIN
+            logged = c.status(armed).is_some_and(|s| s.last_log_index > last_index);
+            logged || killed.elapsed() > APPEND_TIMEOUT
         });
         self.others.iter().for_each(|id| self.cluster.kill(*id));
         if reached || !logged {
@@ -314,21 +316,21 @@ impl Case<'_> {
 
     /// The node has exited or continued as expected, and has logged why.
     fn check(&mut self) {
-        let said = self.said();
-        if matches!(self.how, How::Error(_, OnError::GoesOn)) {
+        let log_since_start = self.log_since_start();
+        if matches!(self.action, FailAction::Error(_, OnError::Continue)) {
             // Healed, so that the next case begins with a node that has no failpoint.
-            wait::until("the node is still ready", PROGRESS_WITHIN, || ready(self.cluster, self.armed).then_some(()));
-            assert!(self.cluster.terminate(self.armed).success(), "{}", tail(&self.said(), 30));
+            wait::until("the node is still ready", PROGRESS_TIMEOUT, || ready(self.cluster, self.armed).then_some(()));
+            assert!(self.cluster.terminate(self.armed).success(), "{}", tail(&self.log_since_start(), 30));
             return;
         }
         let status = self.cluster.wait_exit(self.armed);
-        self.how.check_end(status, &said);
+        self.action.assert_exit(status, &log_since_start);
     }
 }
 
 fn ready(cluster: &Cluster, id: u64) -> bool {
-    let answer = cluster.client(id).answer_within(ANSWER_WITHIN).get("/_/ready");
-    answer.is_ok_and(|a| a.status == 200)
+    let response = cluster.client(id).response_timeout(RESPONSE_TIMEOUT).get("/_/ready");
+    response.is_ok_and(|a| a.status == 200)
 }
 
 fn leads(cluster: &Cluster, id: u64) -> bool {
@@ -336,13 +338,13 @@ fn leads(cluster: &Cluster, id: u64) -> bool {
 }
 
 fn small_write(cluster: &Cluster, id: u64) -> bool {
-    let write = cluster.client(id).answer_within(ANSWER_WITHIN).put("/kv/failpoints", b"x");
-    Fate::of(&write) == Fate::Acknowledged
+    let write = cluster.client(id).response_timeout(RESPONSE_TIMEOUT).put("/kv/failpoints", b"x");
+    WriteOutcome::of(&write) == WriteOutcome::Acknowledged
 }
 
 /// Never true: there is always more to be written.
 fn large_write(cluster: &Cluster, id: u64) -> bool {
     let value = vec![b'x'; LARGE_BYTES];
-    let _ = cluster.client(id).answer_within(ANSWER_WITHIN).put("/kv/failpoints/large", &value);
+    let _ = cluster.client(id).response_timeout(RESPONSE_TIMEOUT).put("/kv/failpoints/large", &value);
     false
 }

@@ -3,15 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use raftlet_tests::cluster::{ELECT_WITHIN, Options};
+use raftlet_tests::cluster::{ELECTION_TIMEOUT, Options};
 use raftlet_tests::process::{Signal, run};
 use raftlet_tests::proxy::Flow;
-use raftlet_tests::{Client, Cluster, Fate, Load, Response, Status, seed, slots, wait};
+use raftlet_tests::{Client, Cluster, Load, Response, Status, WriteOutcome, seed, slots, wait};
 
 /// How long writes may take to be acknowledged again after a fault: an election, and clients whose requests hung.
-const PROGRESS_WITHIN: Duration = wait::LONG;
+const PROGRESS_TIMEOUT: Duration = wait::LONG;
 /// The timeout for an expected rejection.
-const REFUSED_WITHIN: Duration = wait::LONG;
+const REJECTION_TIMEOUT: Duration = wait::LONG;
 const WRITERS: usize = 10;
 
 #[test]
@@ -21,10 +21,10 @@ fn a_killed_leader_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, WRITERS, &mut rng);
     for _ in 0..KILLS {
-        load.wait_for_more(rng.u64(50..300), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(50..300), PROGRESS_TIMEOUT);
         let leader = cluster.leader();
         cluster.kill(leader);
-        load.wait_for_more(rng.u64(50..200), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(50..200), PROGRESS_TIMEOUT);
         assert_ne!(cluster.leader(), leader);
         cluster.restart(leader);
         cluster.wait_ready(leader);
@@ -42,11 +42,11 @@ fn all_nodes_killed_lose_no_acknowledged_write() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, WRITERS, &mut rng);
     for _ in 0..ROUNDS {
-        load.wait_for_more(rng.u64(50..300), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(50..300), PROGRESS_TIMEOUT);
         cluster.kill_all();
         cluster.restart_all();
     }
-    load.wait_for_more(50, PROGRESS_WITHIN);
+    load.wait_for_more(50, PROGRESS_TIMEOUT);
     // Once more at the very end, so that what was acknowledged last is also read from disk.
     cluster.kill_all();
     let ledger = load.stop();
@@ -61,10 +61,10 @@ fn nodes_stopped_one_after_the_other_lose_nothing() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, WRITERS, &mut rng);
     for id in cluster.ids() {
-        load.wait_for_more(rng.u64(50..150), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(50..150), PROGRESS_TIMEOUT);
         let status = cluster.terminate(id);
         assert!(status.success(), "SIGTERM ends node {id} with {status}");
-        load.wait_for_more(rng.u64(50..150), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(50..150), PROGRESS_TIMEOUT);
         cluster.restart(id);
         cluster.wait_ready(id);
     }
@@ -81,33 +81,33 @@ fn commands_on_a_broken_connection_are_resent() {
     let args = ["--request-timeout", "60s", "--admin-listen", "127.0.0.1:0"].map(Into::into).into();
     let cluster = Cluster::start_with(3, Options { args, proxied: true, ..Options::default() });
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    let is_over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let add = &|number: usize| {
-        let (mut client, mut told) = (cluster.client(follower).answer_within(REFUSED_WITHIN * 3), 0);
-        while !is_over.load(Relaxed) {
-            let put = client.put(&format!("/kv/broken/{number}/{told}"), b"x").expect("an answer");
+        let (mut client, mut acknowledged) = (cluster.client(follower).response_timeout(REJECTION_TIMEOUT * 3), 0);
+        while !stop.load(Relaxed) {
+            let put = client.put(&format!("/kv/broken/{number}/{acknowledged}"), b"x").expect("an answer");
             assert!(put.is_success(), "{put}");
-            told += 1;
+            acknowledged += 1;
         }
-        told
+        acknowledged
     };
-    let told: u64 = std::thread::scope(|scope| {
+    let acknowledged: u64 = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..8).map(|number| scope.spawn(move || add(number))).collect();
-        let _stop = wait::Stop(&is_over);
+        let _stop = wait::Stop(&stop);
         for _ in 0..BREAKS {
             std::thread::sleep(Duration::from_millis(100));
             cluster.network().reset(follower, leader);
         }
         // It breaks them all.
         let admin = cluster.client(leader).get("/_/status").expect("a status").json()["admin_address"].clone();
-        let rekeyed = run(&["node", "rekey", "--admin", admin.as_str().expect("an address")], PROGRESS_WITHIN);
+        let rekeyed = run(&["node", "rekey", "--admin", admin.as_str().expect("an address")], PROGRESS_TIMEOUT);
         assert!(rekeyed.status.success(), "{}", rekeyed.stderr);
-        is_over.store(true, Relaxed);
+        stop.store(true, Relaxed);
         clients.into_iter().map(|client| client.join().expect("all were served")).sum()
     });
     cluster.wait_converged();
     let status = cluster.client(follower).get("/_/status").expect("a status").json();
-    assert_eq!(status["commands"].as_u64(), Some(told), "each is logged once");
+    assert_eq!(status["commands"].as_u64(), Some(acknowledged), "each is logged once");
 }
 
 #[test]
@@ -120,66 +120,72 @@ fn a_minority_rejects_requests_until_a_quorum_is_back() {
     let others: Vec<u64> = cluster.ids().filter(|id| *id != leader).collect();
     println!("leader {leader} alone, the others paused");
     others.iter().for_each(|id| cluster.pause(*id));
-    let refused = refusals(&cluster, leader, "paused");
+    let rejected = assert_rejections(&cluster, leader, "paused");
     others.iter().for_each(|id| cluster.resume(*id));
-    recovers(&cluster, &refused);
+    assert_recovers(&cluster, &rejected);
 
     let leader = cluster.leader();
     let survivor = cluster.follower();
     let others: Vec<u64> = cluster.ids().filter(|id| *id != survivor).collect();
     println!("follower {survivor} alone, the others (leader {leader}) killed");
     others.iter().for_each(|id| cluster.kill(*id));
-    let refused = refusals(&cluster, survivor, "killed");
+    let rejected = assert_rejections(&cluster, survivor, "killed");
     cluster.restart_all();
-    recovers(&cluster, &refused);
+    assert_recovers(&cluster, &rejected);
 }
 
 /// Checks the responses of a node without a quorum, and returns the rejected writes.
-fn refusals(cluster: &Cluster, node: u64, name: &str) -> Vec<(String, Fate)> {
+fn assert_rejections(cluster: &Cluster, node: u64, name: &str) -> Vec<(String, WriteOutcome)> {
     const WRITES: usize = 4;
-    let client = || cluster.client(node).answer_within(REFUSED_WITHIN);
+    let client = || cluster.client(node).response_timeout(REJECTION_TIMEOUT);
     let write = |number: usize| {
         let path = format!("/kv/minority/{name}/{number}");
         let reply = client().put(&path, b"refused").expect("a refusal in time, not silence");
-        let fate = Fate::of(&Ok(reply.clone()));
-        assert_ne!(fate, Fate::Acknowledged, "a minority acknowledged a write: {reply}");
-        let status = if fate == Fate::Rejected { 503 } else { 504 };
+        let outcome = WriteOutcome::of(&Ok(reply.clone()));
+        assert_ne!(outcome, WriteOutcome::Acknowledged, "a minority acknowledged a write: {reply}");
+        let status = if outcome == WriteOutcome::Rejected { 503 } else { 504 };
         assert_eq!(reply.status, status, "{reply}");
-        (path, fate)
+        (path, outcome)
     };
     let read = || {
         let reply = client().get("/kv/before").expect("a refusal in time, not silence");
-        assert!(matches!(reply.status, 503 | 504) && reply.refusal().is_some(), "a read without a majority: {reply}");
+        assert!(
+            matches!(reply.status, 503 | 504) && reply.problem_outcome().is_some(),
+            "a read without a majority: {reply}"
+        );
     };
     std::thread::scope(|scope| {
         let writes: Vec<_> = (0..WRITES).map(|number| scope.spawn(move || write(number))).collect();
         scope.spawn(read);
         let stale = client().get("/kv/before?consistency=stale").expect("an answer");
         assert_eq!((stale.status, stale.body.as_slice()), (200, b"here".as_slice()), "a stale read needs no majority");
-        let refused = writes.into_iter().map(|w| w.join().expect("the write did not panic")).collect();
-        println!("{refused:?}");
-        refused
+        let rejected = writes.into_iter().map(|w| w.join().expect("the write did not panic")).collect();
+        println!("{rejected:?}");
+        rejected
     })
 }
 
 /// The cluster has recovered, and no rejected write was applied.
-fn recovers(cluster: &Cluster, refused: &[(String, Fate)]) {
+fn assert_recovers(cluster: &Cluster, rejected: &[(String, WriteOutcome)]) {
     for node in cluster.ids() {
         write_until_acknowledged(cluster, node, "/kv/after", b"again");
     }
     cluster.wait_converged();
-    for (path, fate) in refused {
+    for (path, outcome) in rejected {
         let found: Vec<u16> = cluster.ids().map(|id| cluster.client(id).get(path).expect("an answer").status).collect();
         assert!(found.iter().all(|s| *s == found[0]), "{path}: the nodes disagree: {found:?}");
-        assert!(matches!((fate, found[0]), (_, 404) | (Fate::Unknown, 200)), "{fate:?} write of {path}: {found:?}");
+        assert!(
+            matches!((outcome, found[0]), (_, 404) | (WriteOutcome::Unknown, 200)),
+            "{outcome:?} write of {path}: {found:?}"
+        );
     }
 }
 
 #[track_caller]
 fn write_until_acknowledged(cluster: &Cluster, node: u64, path: &str, value: &[u8]) {
     let mut client = cluster.client(node);
-    wait::until(&format!("a write through node {node} is acknowledged"), PROGRESS_WITHIN, || {
-        (Fate::of(&client.put(path, value)) == Fate::Acknowledged).then_some(())
+    wait::until(&format!("a write through node {node} is acknowledged"), PROGRESS_TIMEOUT, || {
+        (WriteOutcome::of(&client.put(path, value)) == WriteOutcome::Acknowledged).then_some(())
     });
 }
 
@@ -206,7 +212,7 @@ fn a_paused_leader_serves_no_stale_read() {
             let reply = client.receive(false).expect("an answer");
             match reply.status {
                 200 => assert_eq!(String::from_utf8_lossy(&reply.body), value, "an answer from the past"),
-                _ => assert!(reply.refusal().is_some(), "{reply}"),
+                _ => assert!(reply.problem_outcome().is_some(), "{reply}"),
             }
         }
         cluster.wait_converged();
@@ -222,7 +228,7 @@ fn a_leader_and_one_of_four_followers_serve_no_stale_read() {
     write_until_acknowledged(&cluster, follower, "/kv/x", b"old");
     cluster.network().partition(&[old, follower], &majority);
     let during = cluster.client(follower).get("/kv/x").expect("an answer");
-    assert!(during.refusal().is_some(), "{during}");
+    assert!(during.problem_outcome().is_some(), "{during}");
     write_until_acknowledged(&cluster, majority[0], "/kv/x", b"new");
     cluster.network().heal();
     write_until_acknowledged(&cluster, follower, "/kv/y", b"");
@@ -234,12 +240,12 @@ fn a_slow_follower_catches_up() {
     let mut rng = seed::rng("a_slow_follower");
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, WRITERS, &mut rng);
-    load.wait_for_more(50, PROGRESS_WITHIN);
+    load.wait_for_more(50, PROGRESS_TIMEOUT);
     let follower = cluster.follower();
     cluster.pause(follower);
-    load.wait_for_more(500, PROGRESS_WITHIN);
+    load.wait_for_more(500, PROGRESS_TIMEOUT);
     cluster.resume(follower);
-    load.wait_for_more(50, PROGRESS_WITHIN);
+    load.wait_for_more(50, PROGRESS_TIMEOUT);
     let ledger = load.stop();
     cluster.wait_converged();
     ledger.verify(&cluster);
@@ -256,23 +262,23 @@ fn a_large_entry_passes_a_slow_link() {
         let slow = Flow::Slow { latency: Duration::ZERO, bytes_per_second: (BYTES / 7) as u32 };
         cluster.network().set_one_way(leader, follower, slow);
     }
-    let answer = cluster.client(leader).answer_within(PROGRESS_WITHIN).put("/kv/large", &vec![7; BYTES - 1]);
-    assert_eq!(answer.expect("an answer").status, 201);
+    let response = cluster.client(leader).response_timeout(PROGRESS_TIMEOUT).put("/kv/large", &vec![7; BYTES - 1]);
+    assert_eq!(response.expect("an answer").status, 201);
 }
 
 #[test]
 fn empty_directories_never_elect_a_leader() {
-    const OBSERVED: Duration = Duration::from_secs(4);
+    const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
     for id in [2, 3] {
         cluster.restart(id);
-        wait::until("the node answers", PROGRESS_WITHIN, || cluster.status(id));
+        wait::until("the node answers", PROGRESS_TIMEOUT, || cluster.status(id));
     }
-    never_a_leader(&cluster, OBSERVED);
-    let write = cluster.client(2).answer_within(REFUSED_WITHIN).put("/kv/a", b"1");
-    assert_eq!(Fate::of(&write), Fate::Rejected, "{write:?}");
-    let why = wait_unready(&cluster, 3);
-    assert!(why.contains("start one of --peers with --bootstrap"), "{why}");
+    assert_no_leader(&cluster, OBSERVATION_PERIOD);
+    let write = cluster.client(2).response_timeout(REJECTION_TIMEOUT).put("/kv/a", b"1");
+    assert_eq!(WriteOutcome::of(&write), WriteOutcome::Rejected, "{write:?}");
+    let reason = wait_unready(&cluster, 3);
+    assert!(reason.contains("start one of --peers with --bootstrap"), "{reason}");
     assert_eq!(cluster.client(3).get("/_/health").expect("an answer").status, 200);
     // They wait for the node that bootstraps.
     cluster.restart_all();
@@ -285,40 +291,40 @@ fn several_bootstrap_nodes_report_why_no_cluster_forms() {
     let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
     for id in cluster.ids() {
         let arguments = cluster.arguments(id, true);
-        cluster.restart_as(id, &arguments);
+        cluster.restart_with_args(id, &arguments);
     }
     for id in cluster.ids() {
-        wait::until("the node says why", PROGRESS_WITHIN, || {
+        wait::until("the node says why", PROGRESS_TIMEOUT, || {
             wait_unready(&cluster, id).contains("only one node bootstraps").then_some(())
         });
     }
 }
 
 #[test]
-fn a_wiped_directory_gives_no_vote() {
-    const OBSERVED: Duration = Duration::from_secs(5);
+fn wiped_node_does_not_vote() {
+    const OBSERVATION_PERIOD: Duration = Duration::from_secs(5);
     let mut rng = seed::rng("a_wiped_directory");
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, WRITERS, &mut rng);
-    load.wait_for_more(100, PROGRESS_WITHIN);
+    load.wait_for_more(100, PROGRESS_TIMEOUT);
     // Node 1 is behind; nodes 2 and 3 alone know the last acknowledged writes.
     cluster.kill(1);
-    load.wait_for_more(100, PROGRESS_WITHIN);
+    load.wait_for_more(100, PROGRESS_TIMEOUT);
     cluster.kill_all();
     let ledger = load.stop();
     std::fs::remove_dir_all(cluster.data(3)).expect("the directory can be removed");
     // Nodes 1 and 3 both lack those writes, so node 3's vote would lose them.
     cluster.restart(1);
     cluster.restart(3);
-    wait::until("node 1 answers", PROGRESS_WITHIN, || cluster.status(1));
-    never_a_leader(&cluster, OBSERVED);
-    let write = cluster.client(1).answer_within(REFUSED_WITHIN).put("/kv/a", b"1");
-    assert_ne!(Fate::of(&write), Fate::Acknowledged, "{write:?}");
+    wait::until("node 1 answers", PROGRESS_TIMEOUT, || cluster.status(1));
+    assert_no_leader(&cluster, OBSERVATION_PERIOD);
+    let write = cluster.client(1).response_timeout(REJECTION_TIMEOUT).put("/kv/a", b"1");
+    assert_ne!(WriteOutcome::of(&write), WriteOutcome::Acknowledged, "{write:?}");
     // With node 2 there is a quorum again; the wiped node may be rejected permanently.
     cluster.restart(2);
     cluster.wait_ready(2);
     write_until_acknowledged(&cluster, 2, "/kv/b", b"2");
-    wait::until("node 3 says that it is refused", PROGRESS_WITHIN, || {
+    wait::until("node 3 says that it is refused", PROGRESS_TIMEOUT, || {
         wait_unready(&cluster, 3).contains("came back with another identity").then_some(())
     });
     if cluster.exited(3).is_none() {
@@ -330,14 +336,14 @@ fn a_wiped_directory_gives_no_vote() {
 
 #[test]
 fn a_bootstrap_node_alone_acknowledges_nothing() {
-    const OBSERVED: Duration = Duration::from_secs(3);
+    const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
     cluster.restart(1);
-    wait::until("the node answers", PROGRESS_WITHIN, || cluster.status(1));
+    wait::until("the node answers", PROGRESS_TIMEOUT, || cluster.status(1));
     // One of three is a minority, also in the cluster's first second: its disk alone must not hold a write.
-    wait::never("an acknowledged write on one of three nodes", OBSERVED, || {
-        let write = cluster.client(1).answer_within(REFUSED_WITHIN).put("/kv/a", b"1");
-        (Fate::of(&write) == Fate::Acknowledged).then(|| format!("{write:?}"))
+    wait::never("an acknowledged write on one of three nodes", OBSERVATION_PERIOD, || {
+        let write = cluster.client(1).response_timeout(REJECTION_TIMEOUT).put("/kv/a", b"1");
+        (WriteOutcome::of(&write) == WriteOutcome::Acknowledged).then(|| format!("{write:?}"))
     });
     assert_eq!(cluster.client(1).get("/_/ready").expect("an answer").status, 503);
     cluster.restart_all();
@@ -347,17 +353,17 @@ fn a_bootstrap_node_alone_acknowledges_nothing() {
 
 #[test]
 fn a_wiped_first_node_bootstraps_no_second_cluster() {
-    const OBSERVED: Duration = Duration::from_secs(4);
+    const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::start(3);
     write_until_acknowledged(&cluster, 2, "/kv/a", b"kept");
     cluster.kill(1);
     std::fs::remove_dir_all(cluster.data(1)).expect("the directory can be removed");
     // As a careless service file would.
     let args = cluster.arguments(1, true);
-    cluster.restart_as(1, &args);
-    wait::never("a second cluster", OBSERVED, || {
-        let mut client = cluster.client(1).answer_within(REFUSED_WITHIN);
-        let read = client.get("/kv/a").ok().filter(|r| r.refusal().is_none() && r.body != b"kept");
+    cluster.restart_with_args(1, &args);
+    wait::never("a second cluster", OBSERVATION_PERIOD, || {
+        let mut client = cluster.client(1).response_timeout(REJECTION_TIMEOUT);
+        let read = client.get("/kv/a").ok().filter(|r| r.problem_outcome().is_none() && r.body != b"kept");
         let write = client.put("/kv/theirs", b"1").ok().filter(Response::is_success);
         read.or(write).map(|r| format!("node 1 answered for itself: {r}"))
     });
@@ -365,7 +371,7 @@ fn a_wiped_first_node_bootstraps_no_second_cluster() {
     assert_eq!(cluster.client(2).get("/kv/a").expect("an answer").body, b"kept");
 }
 
-fn never_a_leader(cluster: &Cluster, during: Duration) {
+fn assert_no_leader(cluster: &Cluster, during: Duration) {
     wait::never("a leader", during, || {
         let led = |s: &Status| s.role == "leader";
         cluster.statuses().into_iter().find(led).map(|s| format!("{s:?}"))
@@ -373,22 +379,22 @@ fn never_a_leader(cluster: &Cluster, during: Duration) {
 }
 
 #[test]
-fn a_directory_of_another_cluster_is_refused() {
-    let mut ours = Cluster::start(3);
-    let mut theirs = Cluster::start_beside(&ours, 3);
-    write_until_acknowledged(&theirs, 1, "/kv/theirs", b"1");
-    theirs.wait_converged();
-    theirs.kill_all();
-    ours.kill(2);
-    std::fs::remove_dir_all(ours.data(2)).expect("the directory can be removed");
-    std::fs::rename(theirs.data(2), ours.data(2)).expect("the directory can be moved");
-    ours.restart(2);
-    let status = wait::until("the node ends", ELECT_WITHIN, || ours.exited(2));
+fn directory_of_another_cluster_is_rejected() {
+    let mut cluster = Cluster::start(3);
+    let mut foreign = Cluster::start_beside(&cluster, 3);
+    write_until_acknowledged(&foreign, 1, "/kv/theirs", b"1");
+    foreign.wait_converged();
+    foreign.kill_all();
+    cluster.kill(2);
+    std::fs::remove_dir_all(cluster.data(2)).expect("the directory can be removed");
+    std::fs::rename(foreign.data(2), cluster.data(2)).expect("the directory can be moved");
+    cluster.restart(2);
+    let status = wait::until("the node ends", ELECTION_TIMEOUT, || cluster.exited(2));
     assert!(!status.success(), "{status}");
-    assert!(ours.log(2).contains("cluster"), "{}", ours.log(2));
+    assert!(cluster.log(2).contains("cluster"), "{}", cluster.log(2));
     // The others continue, and have no data of the other cluster.
-    write_until_acknowledged(&ours, 1, "/kv/ours", b"2");
-    assert_eq!(ours.client(3).get("/kv/theirs").expect("an answer").status, 404);
+    write_until_acknowledged(&cluster, 1, "/kv/ours", b"2");
+    assert_eq!(cluster.client(3).get("/kv/theirs").expect("an answer").status, 404);
 }
 
 /// Node 1 led, and now reaches only node 2. Nodes 2, 3 and 4 reach each other, and nobody reaches node 5.
@@ -415,9 +421,9 @@ fn a_connected_quorum_elects_a_leader() {
 /// The reason why the node isn't ready, which its status must report too.
 #[track_caller]
 fn wait_unready(cluster: &Cluster, node: u64) -> String {
-    wait::until(&format!("node {node} isn't ready"), ELECT_WITHIN, || {
-        let ready = cluster.client(node).answer_within(REFUSED_WITHIN).get("/_/ready").ok()?;
-        let status = cluster.client(node).answer_within(REFUSED_WITHIN).get("/_/status").ok()?.json();
+    wait::until(&format!("node {node} isn't ready"), ELECTION_TIMEOUT, || {
+        let ready = cluster.client(node).response_timeout(REJECTION_TIMEOUT).get("/_/ready").ok()?;
+        let status = cluster.client(node).response_timeout(REJECTION_TIMEOUT).get("/_/status").ok()?.json();
         let reason = status["unready"]["reason"].as_str().filter(|_| ready.status == 503)?;
         assert!(status["unready"]["since_ms"].as_u64() > Some(0), "{status}");
         Some(reason.to_owned())
@@ -432,8 +438,8 @@ fn a_node_is_not_ready_without_a_quorum() {
         let survivor = if survives_leader { leader } else { cluster.follower() };
         let others: Vec<u64> = cluster.ids().filter(|id| *id != survivor).collect();
         others.iter().for_each(|id| cluster.kill(*id));
-        let why = wait_unready(&cluster, survivor);
-        assert!(why.contains(" for ") && why.ends_with(" s"), "{why}");
+        let reason = wait_unready(&cluster, survivor);
+        assert!(reason.contains(" for ") && reason.ends_with(" s"), "{reason}");
         assert!(cluster.status(survivor).expect("a status").leader_id.is_none(), "there is no leader");
         others.iter().for_each(|id| cluster.restart(*id));
         cluster.ids().for_each(|id| cluster.wait_ready(id));
@@ -446,11 +452,11 @@ fn a_node_whose_disk_hangs_is_not_ready() {
     let mut cluster = Cluster::start(3);
     let node = cluster.follower();
     cluster.kill(node);
-    cluster.set_variable(node, "FAILPOINTS", "log.before-sync=30*off->1*sleep(8000)->off");
+    cluster.set_env(node, "FAILPOINTS", "log.before-sync=30*off->1*sleep(8000)->off");
     cluster.restart(node);
     let load = Load::start(&cluster, 2, &mut seed::rng("a_node_whose_disk_hangs"));
     // It may still be starting.
-    wait::until("its disk hangs", ELECT_WITHIN, || {
+    wait::until("its disk hangs", ELECTION_TIMEOUT, || {
         wait_unready(&cluster, node).contains("a disk write has been stalled").then_some(())
     });
     cluster.wait_ready(node);

@@ -20,11 +20,11 @@ struct Node {
 
 impl Node {
     fn start() -> Node {
-        let mut options = Options::calm();
+        let mut options = Options::long_timeouts();
         options.args.push("--admin-listen=127.0.0.1:0".into());
         let cluster = Cluster::start_with(1, options);
         let node = Node { module: hostile::module(cluster.directory(), 1), cluster };
-        node.must(&["module", "deploy", plain(&node.module), "--at", "/hostile"]);
+        node.run_ok(&["module", "deploy", plain(&node.module), "--at", "/hostile"]);
         node
     }
 
@@ -35,7 +35,7 @@ impl Node {
         done
     }
 
-    fn must(&self, command: &[&str]) -> String {
+    fn run_ok(&self, command: &[&str]) -> String {
         let done = self.raftlet(command);
         assert!(done.status.success(), "{command:?}: {done:?}");
         done.stdout
@@ -62,10 +62,10 @@ fn assert_plain(what: &str, text: &str) {
 }
 
 #[track_caller]
-fn succeed(command: &mut Command) -> Output {
+fn assert_success(command: &mut Command) -> Output {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&[&*output.stdout, &*output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{command:?}: {said}");
+    let text = String::from_utf8_lossy(&[&*output.stdout, &*output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{command:?}: {text}");
     output
 }
 
@@ -87,7 +87,7 @@ console.log(String(requests.length));
 "#;
 
 #[test]
-fn generated_clients_and_openapi_are_valid_and_run_nothing() {
+fn generated_clients_and_openapi_are_valid_and_inject_no_code() {
     needs::require(&[needs::NODE]);
     let node = Node::start();
     let directory = node.cluster.directory().join("web");
@@ -95,34 +95,34 @@ fn generated_clients_and_openapi_are_valid_and_run_nothing() {
     for file in ["package.json", "package-lock.json", "tsconfig.json"] {
         fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("web").join(file), directory.join(file)).expect("copied");
     }
-    let tool = |program: &str| {
-        let mut command = Command::new(if program == "tsc" || program == "validate-api" {
-            directory.join("node_modules/.bin").join(program)
+    let tool = |binary: &str| {
+        let mut command = Command::new(if binary == "tsc" || binary == "validate-api" {
+            directory.join("node_modules/.bin").join(binary)
         } else {
-            program.into()
+            binary.into()
         });
         command.current_dir(&directory);
         command
     };
     let served = node.get("/hostile/_/client.js");
-    let typed = node.must(&["module", "client", "--at", "/hostile"]);
+    let typed = node.run_ok(&["module", "client", "--at", "/hostile"]);
     for (file, source) in [("served.js", &served), ("typed.ts", &typed)] {
         assert_plain(file, source);
         assert!(!source.contains("</script") && !source.contains("<!--"), "{file}");
         fs::write(directory.join(file), source).expect("written");
     }
-    succeed(tool("npm").args(["ci", "--no-audit", "--no-fund"]));
-    succeed(&mut tool("tsc"));
+    assert_success(tool("npm").args(["ci", "--no-audit", "--no-fund"]));
+    assert_success(&mut tool("tsc"));
     for (file, base) in [("./served.js", "/hostile"), ("./served.js", ""), ("./typed.js", "")] {
         let script = format!("import assert from 'node:assert';{CALL_ALL}");
-        let called = succeed(tool("node").args(["--input-type=module", "--eval", &script, file, base]));
+        let called = assert_success(tool("node").args(["--input-type=module", "--eval", &script, file, base]));
         let requests: usize = String::from_utf8_lossy(&called.stdout).trim().parse().expect("a number");
         assert!(requests > 2 * CORPUS.len(), "{file}: {requests}");
     }
 
     let document = node.get("/_/openapi.json");
     fs::write(directory.join("openapi.json"), &document).expect("written");
-    succeed(tool("validate-api").arg("openapi.json"));
+    assert_success(tool("validate-api").arg("openapi.json"));
     // What OpenAPI requires, and its schema can't express.
     let document: Value = serde_json::from_str(&document).expect("JSON");
     let mut ids = Vec::new();
@@ -155,7 +155,7 @@ fn assert_unique(mut names: Vec<&str>) {
 }
 
 #[test]
-fn metrics_are_valid_and_those_of_the_host_are_its_own() {
+fn metrics_are_valid_and_modules_cannot_forge_host_metrics() {
     needs::require(&[needs::CURL, needs::PROMETHEUS]);
     let node = Node::start();
     // On this module's route, clients choose the labels of gRPC calls.
@@ -163,7 +163,7 @@ fn metrics_are_valid_and_those_of_the_host_are_its_own() {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--noproxy", "*", "--http2-prior-knowledge", "--data", ""]);
         curl.args(["--header", "content-type: application/grpc", "--request-target", &format!("/hostile/s/{method}")]);
-        succeed(curl.arg(format!("http://{}", node.cluster.address(1))));
+        assert_success(curl.arg(format!("http://{}", node.cluster.address(1))));
     }
     for path in ["/_/metrics", "/hostile/metrics"] {
         let text = node.get(path);
@@ -190,19 +190,19 @@ fn metrics_are_valid_and_those_of_the_host_are_its_own() {
 #[test]
 fn logs_responses_and_the_cli_have_no_forged_lines() {
     let node = Node::start();
-    node.must(&["module", "deploy", "kv", "--at", "/victim"]);
+    node.run_ok(&["module", "deploy", "kv", "--at", "/victim"]);
     let mut client = node.cluster.client(1);
     let target = "/hostile/\u{9b}2J\u{2028}\u{202e}";
     for (bytes, status) in [(0, 500), (TRAPS, 500), (SCHEDULES, 200)] {
         assert_eq!(client.put(target, &vec![0; bytes]).expect("a response").status, status);
     }
     let failed = wait::until("the scheduled request fails", wait::LONG, || {
-        let schedule: Value = serde_json::from_str(&node.must(&["schedule", "list", "--json"])).expect("JSON");
+        let schedule: Value = serde_json::from_str(&node.run_ok(&["schedule", "list", "--json"])).expect("JSON");
         schedule["modules"].as_array()?.iter().find_map(|module| module["failed"].get(0).cloned())
     });
     assert_eq!((&failed["name"], &failed["error"]), (&FORGERY.into(), &format!("500 {FORGERY}").into()));
 
-    let modules: Vec<Value> = serde_json::from_str(&node.must(&["module", "list", "--json"])).expect("JSON");
+    let modules: Vec<Value> = serde_json::from_str(&node.run_ok(&["module", "list", "--json"])).expect("JSON");
     assert!(modules.iter().any(|module| module["name"] == CORPUS.concat()), "JSON output is exact");
     let (same, next) = (plain(&node.module), hostile::module(node.cluster.directory(), 2));
     let id = failed["id"].as_str().expect("an id");
@@ -214,7 +214,7 @@ fn logs_responses_and_the_cli_have_no_forged_lines() {
         &["module", "deploy", same, "--at", "/hostile", "--dry-run"],
         &["schedule", "drop", id, "--at", "/hostile"],
     ] {
-        assert!(node.must(command).contains("forged"), "{command:?}");
+        assert!(node.run_ok(command).contains("forged"), "{command:?}");
     }
     for more in [&[][..], &["--dry-run"]] {
         let rejected = node.raftlet(&[&["module", "deploy", plain(&next), "--at", "/hostile"], more].concat());
@@ -231,17 +231,17 @@ fn logs_responses_and_the_cli_have_no_forged_lines() {
 
     let status = client.get("/_/status").expect("a response").json();
     let logs_of = |path: &str| {
-        let token = node.must(&["token", "create", "--name", &path[1..], "--role", "admin", "--path", path]);
+        let token = node.run_ok(&["token", "create", "--name", &path[1..], "--role", "admin", "--path", path]);
         let admin = status["admin_address"].as_str().expect("an address");
-        node.must(&["module", "logs", "--admin", admin, "--token", token.trim()])
+        node.run_ok(&["module", "logs", "--admin", admin, "--token", token.trim()])
     };
     assert_eq!(logs_of("/victim"), "");
     let own = logs_of("/hostile");
     assert!(own.contains("the scheduled request") && own.contains("unreachable executed"), "{own}");
-    for line in node.must(&["module", "logs"]).lines() {
+    for line in node.run_ok(&["module", "logs"]).lines() {
         let origin = line.split_whitespace().nth(2).expect("a time, a level and an origin");
         assert!(origin.starts_with("module{at=\"/hostile\"}") || origin.ends_with("describe:"), "{line}");
     }
-    node.cluster.wait_said(1, 0, "the scheduled request");
+    node.cluster.wait_for_log(1, 0, "the scheduled request");
     assert_plain("the node's log", &node.cluster.log(1));
 }

@@ -21,14 +21,14 @@ fn with_admin(mut options: Options) -> Options {
 /// Three nodes, with a key-value module at `/` and another at `/slow`.
 fn cluster(slow_nodes: &[u64], options: Options) -> Cluster {
     let mut cluster = Cluster::prepare(3, with_admin(options), Some(raftlet_tests::slots::take()));
-    slow_nodes.iter().for_each(|id| cluster.set_variable(*id, "FAILPOINTS", "apply.slow=return"));
+    slow_nodes.iter().for_each(|id| cluster.set_env(*id, "FAILPOINTS", "apply.slow=return"));
     cluster.restart_all();
-    operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
+    cli(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
     cluster.wait_converged();
     cluster
 }
 
-fn operate(cluster: &Cluster, node: u64, command: &[&str]) {
+fn cli(cluster: &Cluster, node: u64, command: &[&str]) {
     let done = run(&[command, &["--dir", cluster.data(node).to_str().expect("text")]].concat(), wait::LONG);
     assert!(done.status.success(), "{done:?}");
 }
@@ -76,12 +76,12 @@ fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
     // After the removal, the rest of the burst would go to the module at `/`.
     drop(clients);
     thread::scope(|scope| {
-        scope.spawn(|| operate(&cluster, follower, &["module", "remove", "--at", "/slow"]));
+        scope.spawn(|| cli(&cluster, follower, &["module", "remove", "--at", "/slow"]));
         wait::until("the slow module is removed", wait::LONG, || {
             put(&cluster, follower, "/kv/after", "x");
             (cluster.status(follower)?.modules.len() == 1).then_some(())
         });
-        operate(&cluster, follower, &["module", "deploy", "kv", "--at", "/new"]);
+        cli(&cluster, follower, &["module", "deploy", "kv", "--at", "/new"]);
         put(&cluster, follower, "/new/kv/a", "x");
     });
     assert!(!cluster.log(follower).contains(BEHIND), "a module that is slow everywhere makes no node unready");
@@ -90,9 +90,9 @@ fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
 
 /// The log can be purged only after a snapshot, which waits for the slow module's admitted batches.
 #[test]
-fn other_modules_write_more_than_the_disk_quota_allows_the_log_during_a_burst() {
+fn other_modules_keep_writing_under_disk_quota_during_burst() {
     const QUOTA: usize = 64 << 20;
-    let mut options = Options::calm();
+    let mut options = Options::long_timeouts();
     options.args.push(format!("--disk-quota={QUOTA}").into());
     let cluster = cluster(&[1, 2, 3], options);
     let (leader, before) = (cluster.leader(), purged(&cluster, 1));
@@ -111,9 +111,9 @@ fn other_modules_write_more_than_the_disk_quota_allows_the_log_during_a_burst() 
 
 #[test]
 fn batches_for_many_combinations_of_modules_wait_outside_the_log() {
-    let cluster = cluster(&[1, 2, 3], Options::calm());
+    let cluster = cluster(&[1, 2, 3], Options::long_timeouts());
     let others = ["/a", "/b", "/c", "/d", "/e"];
-    others.iter().for_each(|path| operate(&cluster, 1, &["module", "deploy", "kv", "--at", path]));
+    others.iter().for_each(|path| cli(&cluster, 1, &["module", "deploy", "kv", "--at", path]));
     let combination = |bits: usize| {
         let chosen = others.iter().enumerate().filter(|(at, _)| bits >> at & 1 == 1);
         send_batch(&cluster, 1, &[line("/slow", SLOW), chosen.map(|(_, path)| line(path, "x")).collect()].concat())
@@ -129,12 +129,12 @@ fn batches_for_many_combinations_of_modules_wait_outside_the_log() {
 #[test]
 fn a_second_module_is_deployed_while_the_only_one_works_through_a_burst() {
     let mut cluster = Cluster::prepare(1, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
-    cluster.set_variable(1, "FAILPOINTS", "apply.slow=return");
+    cluster.set_env(1, "FAILPOINTS", "apply.slow=return");
     cluster.restart_all();
     let before = cluster.status(1).expect("a status").last_log_index.expect("an index");
     let _clients: Vec<Client> = (0..100).map(|_| send_batch(&cluster, 1, &line("", SLOW))).collect();
     wait::until("the burst is logged", wait::LONG, || (cluster.status(1)?.last_log_index? > before + 20).then_some(()));
-    operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/new"]);
+    cli(&cluster, 1, &["module", "deploy", "kv", "--at", "/new"]);
     put(&cluster, 1, "/new/kv/a", "x");
     assert!(
         metric(&cluster, 1, "raftlet_module_queued_tasks{module=\"/\"}") > 0,
@@ -143,19 +143,19 @@ fn a_second_module_is_deployed_while_the_only_one_works_through_a_burst() {
 }
 
 #[test]
-fn a_module_that_is_stuck_everywhere_does_not_hide_one_that_is_behind_on_one_node() {
+fn module_stuck_on_all_nodes_does_not_mask_lag_on_one_node() {
     let mut cluster = Cluster::prepare(3, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
     for (id, more) in [(1, ""), (2, ""), (3, ";apply.slow=return")] {
-        cluster.set_variable(id, "FAILPOINTS", &format!("apply.stuck=return{more}"));
+        cluster.set_env(id, "FAILPOINTS", &format!("apply.stuck=return{more}"));
     }
     cluster.restart_all();
-    operate(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
+    cli(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
     let _client = send_batch(&cluster, 1, &line("", "failpoint:stuck"));
     wait::until("the module is stuck", wait::LONG, || {
         (metric(&cluster, 1, "raftlet_module_queued_tasks{module=\"/\"}") > 0).then_some(())
     });
     (0..300).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
-    cluster.wait_said(3, 0, BEHIND);
+    cluster.wait_for_log(3, 0, BEHIND);
     let status = run(&["cluster", "status", "--dir", cluster.data(3).to_str().expect("text")], wait::LONG);
     assert!(status.stdout.contains("On node 3, the module at /"), "{status:?}");
     assert!([1, 2].into_iter().all(|id| !cluster.log(id).contains(BEHIND)));
@@ -166,10 +166,10 @@ fn an_endless_migration_delays_no_other() {
     let cluster = Cluster::start_with(1, Options::with_admin());
     let file = |name| paths::guest(name).to_str().expect("text").to_owned();
     for (path, counter) in [("/a", "endless"), ("/b", "finite")] {
-        operate(&cluster, 1, &["module", "deploy", &file("counter"), "--at", path]);
+        cli(&cluster, 1, &["module", "deploy", &file("counter"), "--at", path]);
         let added = cluster.client(1).request("POST", &format!("{path}/counter/{counter}"), &[], b"1");
         assert!(added.expect("a response").is_success());
-        operate(&cluster, 1, &["module", "deploy", &file("counter2"), "--at", path]);
+        cli(&cluster, 1, &["module", "deploy", &file("counter2"), "--at", path]);
     }
     wait::until("only the endless migration is left", wait::LONG, || {
         let modules = &cluster.client(1).get("/_/status").ok()?.json()["modules"];
@@ -178,15 +178,15 @@ fn an_endless_migration_delays_no_other() {
 }
 
 #[test]
-fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
+fn node_is_not_ready_while_module_lags_only_there() {
     let mut cluster = cluster(&[3], Options::default());
     (0..6).for_each(|_| put(&cluster, 1, "/slow/kv/a", SLOW));
     (0..10).for_each(|_| put(&cluster, 1, "/slow/kv/a", "a few tasks would not count"));
-    operate(&cluster, 1, &["module", "deploy", "--at", "/slow", "--limit", "store_bytes_max=1000000"]);
-    cluster.wait_said(3, 0, BEHIND);
+    cli(&cluster, 1, &["module", "deploy", "--at", "/slow", "--limit", "store_bytes_max=1000000"]);
+    cluster.wait_for_log(3, 0, BEHIND);
     put(&cluster, 3, "/kv/a", "other modules are still served");
     // A change through the lagging node must not undo the one that it hasn't applied yet.
-    operate(&cluster, 3, &["module", "deploy", "--at", "/slow", "--set", "colour=green"]);
+    cli(&cluster, 3, &["module", "deploy", "--at", "/slow", "--set", "colour=green"]);
     let status = cluster.client(3).get("/_/status").expect("a status").json();
     assert_eq!(status["modules"][1]["limits"]["store_bytes_max"], 1_000_000, "{status}");
     cluster.wait_ready(3);
@@ -196,11 +196,11 @@ fn a_node_is_not_ready_while_a_module_is_far_behind_on_it_alone() {
 
 #[test]
 fn thirty_concurrent_deployments_succeed() {
-    let cluster = Cluster::start_with(3, with_admin(Options::calm()));
+    let cluster = Cluster::start_with(3, with_admin(Options::long_timeouts()));
     thread::scope(|scope| {
         for tenant in 0..30 {
             let (cluster, path) = (&cluster, format!("/tenant-{tenant}"));
-            scope.spawn(move || operate(cluster, 1 + tenant % 3, &["module", "deploy", "kv", "--at", &path]));
+            scope.spawn(move || cli(cluster, 1 + tenant % 3, &["module", "deploy", "kv", "--at", &path]));
         }
     });
     cluster.wait_converged();

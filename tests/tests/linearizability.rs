@@ -12,102 +12,111 @@ use raftlet_tests::busy::Busy;
 use raftlet_tests::nemesis::{BASIC, Fault, Nemesis};
 use raftlet_tests::report::{Report, violation};
 use raftlet_tests::wait::{self, LONG};
-use raftlet_tests::workload::{Plan, Workload, keys};
+use raftlet_tests::workload::{Workload, WorkloadConfig, keys};
 use raftlet_tests::{Cluster, cluster, history, seed, settings};
 
 const CLIENTS: u32 = 8;
 /// Fewer, and the run has shown nothing.
-const ANSWERED_PER_SECOND_MIN: f64 = 5.0;
+const COMPLETED_PER_SECOND_MIN: f64 = 5.0;
 const SECONDS_PER_FAULT_MAX: f64 = 20.0;
 /// A run of this length or more must have had each kind of fault.
 const LONG_RUN: Duration = Duration::from_secs(300);
 const FIRST_OPERATIONS: u64 = 50;
-const PROGRESS_WITHIN: Duration = LONG;
+const PROGRESS_TIMEOUT: Duration = LONG;
 /// Small, so that a run of seconds makes several.
 const SNAPSHOT_LOG_BYTES: &str = "64KiB";
 
 /// A bank on SQL runs alongside.
 #[test]
 fn three_nodes_under_faults() {
-    prove("three_nodes_under_faults", 3, seconds() * 2 / 3, &kinds());
+    check_linearizability("three_nodes_under_faults", 3, seconds() * 2 / 3, &kinds());
 }
 
 #[test]
 fn five_nodes_under_faults() {
-    prove("five_nodes_under_faults", 5, seconds() / 3, &kinds());
+    check_linearizability("five_nodes_under_faults", 5, seconds() / 3, &kinds());
 }
 
 /// The module under test runs alongside another one that exhausts its fuel.
 #[test]
 fn one_of_two_modules_under_faults() {
-    prove("one_of_two_modules", 3, seconds() / 3, &kinds());
+    check_linearizability("one_of_two_modules", 3, seconds() / 3, &kinds());
 }
 
 #[test]
-fn members_that_change_under_faults() {
+fn membership_changes_under_faults() {
     use Fault::{Cut, KillLeader, Member, PauseLeader};
-    prove("members_that_change", 3, seconds() / 3, &[Member, KillLeader, Member, Cut, Member, PauseLeader]);
+    check_linearizability(
+        "members_that_change",
+        3,
+        seconds() / 3,
+        &[Member, KillLeader, Member, Cut, Member, PauseLeader],
+    );
 }
 
 /// A leader receives nothing for a while, and then all delayed messages. Those from before it was replaced must not
 /// confirm its reads.
 #[test]
 fn a_leader_with_delayed_messages() {
-    prove("a_leader_with_delayed_messages", 3, seconds() / 3, &[Fault::HalfIsolateLeader]);
+    check_linearizability("a_leader_with_delayed_messages", 3, seconds() / 3, &[Fault::HalfIsolateLeader]);
 }
 
 fn seconds() -> Duration {
     Duration::from_secs(settings::number("RAFTLET_LIN_SECONDS", 30))
 }
 
-fn prove(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
+fn check_linearizability(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
     let mut rng = seed::rng(name);
     let mut cluster = start(nodes);
     let busy = (name == "one_of_two_modules").then(|| Busy::start(&cluster));
     let bank = (name == "three_nodes_under_faults").then(|| Bank::start(&cluster, &mut rng));
-    let plan = Plan { clients: CLIENTS, retries: true, stale: false };
-    println!("{name}: {plan:?}, {} kinds of faults", kinds.len());
-    let load = Workload::start(&cluster, plan, &mut rng);
-    load.wait_for_more(FIRST_OPERATIONS, PROGRESS_WITHIN);
+    let config = WorkloadConfig { clients: CLIENTS, retries: true, stale: false };
+    println!("{name}: {config:?}, {} kinds of faults", kinds.len());
+    let load = Workload::start(&cluster, config, &mut rng);
+    load.wait_for_more(FIRST_OPERATIONS, PROGRESS_TIMEOUT);
     let mut nemesis = Nemesis::new(rng.fork(), kinds);
-    let began = Instant::now();
+    let started = Instant::now();
     nemesis.run(&mut cluster, &load, during);
     // A busy machine takes longer for a run that shows something.
     let is_long = during >= LONG_RUN;
     // A follower was away for two snapshots, so one had to be installed.
-    let is_outrun = |nemesis: &Nemesis| !kinds.contains(&Fault::Lag) || nemesis.outrun > 0;
-    let shows = |nemesis: &Nemesis| {
-        load.definite() as f64 >= during.as_secs_f64() * ANSWERED_PER_SECOND_MIN
+    let has_lagged_past_purge = |nemesis: &Nemesis| !kinds.contains(&Fault::Lag) || nemesis.lagged_past_purge > 0;
+    let has_enough_coverage = |nemesis: &Nemesis| {
+        load.definite() as f64 >= during.as_secs_f64() * COMPLETED_PER_SECOND_MIN
             && f64::from(nemesis.total()) >= during.as_secs_f64() / SECONDS_PER_FAULT_MAX
-            && (!is_long || kinds.iter().all(|kind| nemesis.injected.contains_key(kind)) && is_outrun(nemesis))
+            && (!is_long
+                || kinds.iter().all(|kind| nemesis.injected.contains_key(kind)) && has_lagged_past_purge(nemesis))
     };
-    while !shows(&nemesis) {
+    while !has_enough_coverage(&nemesis) {
         nemesis.round(&mut cluster, &load);
     }
-    let lasted = began.elapsed();
+    let elapsed = started.elapsed();
     // A slow module makes snapshots due by its time, and not by the log's size. So the log may still have what a follower needs.
     let keeps_log = busy.is_some();
     drop(busy);
     // All faults are healed: every node must come back, converge and serve.
     cluster.restart_all();
-    load.wait_for_more(FIRST_OPERATIONS, PROGRESS_WITHIN);
+    load.wait_for_more(FIRST_OPERATIONS, PROGRESS_TIMEOUT);
     let (history, generations) = load.stop();
     if let Some(bank) = bank {
         bank.audit(&cluster);
     }
     let digest = cluster.wait_converged();
     let report = Report { name, cluster: &cluster, nemesis: &nemesis, history: &history };
-    report.print(lasted, generations, &digest);
-    let effort = report.judge(generations);
-    println!("{name}: linearizable; {effort:?}");
+    report.print(elapsed, generations, &digest);
+    let stats = report.assert_linearizable(generations);
+    println!("{name}: linearizable; {stats:?}");
 
     if is_long {
         assert!(
-            nemesis.outrun == 0 || keeps_log || report.installed() > 0,
+            nemesis.lagged_past_purge == 0 || keeps_log || report.installed() > 0,
             "a follower was outrun and installed no snapshot"
         );
         let breaks = kinds.iter().any(|kind| *kind != Fault::HalfIsolateLeader);
-        assert!(!plan.retries || !breaks || report.replayed() > 0, "no write that was sent again had happened before");
+        assert!(
+            !config.retries || !breaks || report.replayed() > 0,
+            "no write that was sent again had happened before"
+        );
     }
 }
 
@@ -117,16 +126,16 @@ fn stale_reads_are_detected() {
     const ROUND: Duration = Duration::from_secs(3);
     let mut rng = seed::rng("stale_reads_are_detected");
     let mut cluster = start(3);
-    let began = Instant::now();
-    while began.elapsed() < LONG {
-        let plan = Plan { clients: CLIENTS, retries: false, stale: true };
-        let load = Workload::start(&cluster, plan, &mut rng);
+    let started = Instant::now();
+    while started.elapsed() < LONG {
+        let config = WorkloadConfig { clients: CLIENTS, retries: false, stale: true };
+        let load = Workload::start(&cluster, config, &mut rng);
         let kinds = [Fault::IsolateLeader, Fault::Partition, Fault::Slow];
         let mut nemesis = Nemesis::new(rng.fork(), &kinds);
         nemesis.run(&mut cluster, &load, ROUND);
         let (history, generations) = load.stop();
         if let Some((_, violation)) = (0..generations).find_map(|g| violation(&history, g).err()) {
-            println!("found after {:?}: {violation:?}", began.elapsed());
+            println!("found after {:?}: {violation:?}", started.elapsed());
             return;
         }
         // The next round uses new keys.
@@ -138,8 +147,8 @@ fn stale_reads_are_detected() {
 fn clear(cluster: &Cluster, generations: u64) {
     for key in (0..generations).flat_map(keys) {
         wait::until("the key is gone", LONG, || {
-            let gone = cluster.client(cluster.leader()).delete(&format!("/kv/{key}")).ok()?;
-            matches!(gone.status, 204 | 404).then_some(())
+            let deleted = cluster.client(cluster.leader()).delete(&format!("/kv/{key}")).ok()?;
+            matches!(deleted.status, 204 | 404).then_some(())
         });
     }
 }
@@ -150,7 +159,7 @@ fn start(nodes: u64) -> Cluster {
     let options = cluster::Options { args, proxied: true, clocks: true, ..Default::default() };
     let mut cluster = Cluster::start_with(nodes, options);
     if let Some(other) = std::env::var_os("RAFTLET_OTHER_BIN") {
-        cluster.set_program(nodes, Path::new(&other));
+        cluster.set_binary(nodes, Path::new(&other));
         cluster.terminate(nodes);
         cluster.restart(nodes);
         cluster.wait_ready(nodes);
@@ -164,7 +173,7 @@ fn kinds() -> Vec<Fault> {
 
 /// Checks the recorded history in the file `RAFTLET_LIN_HISTORY` again. Does nothing without that variable.
 #[test]
-fn a_recorded_history() {
+fn recorded_history_is_linearizable() {
     let Some(path) = std::env::var_os("RAFTLET_LIN_HISTORY") else {
         return raftlet_tests::needs::skip("runs only when RAFTLET_LIN_HISTORY names a file");
     };

@@ -13,18 +13,18 @@ const MODULES: [&str; 2] = ["members", "members-js"];
 const JWT: &str =
     "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4iLCJleHAiOjQxMDI0NDQ4MDB9.0mbOC-nZbzvoWxaGfJREoVIC-DwyVT15KRwIlG2N_iU";
 
-fn start(module: &str, program: Option<PathBuf>) -> Cluster {
+fn start(module: &str, binary: Option<PathBuf>) -> Cluster {
     needs::require(&[needs::NODE]);
     let args = ["--admin-listen=127.0.0.1:0", "--set=JWT_SECRET=s3cret", "--set=PASSWORD_SECRET=pepper"];
     let (module, args) = (Some(paths::guest(module)), args.map(Into::into).into());
-    Cluster::start_with(1, Options { module, args, program, ..Options::default() })
+    Cluster::start_with(1, Options { module, args, binary, ..Options::default() })
 }
 
 #[track_caller]
 fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{command:?}: {said}");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{command:?}: {text}");
 }
 
 #[test]
@@ -34,13 +34,13 @@ fn users_log_in_with_a_real_openid_connect_issuer() {
     for file in ["package.json", "package-lock.json", "login.test.js"] {
         fs::copy(sources.join(file), directory.join(file)).expect("it can be copied");
     }
-    run(Command::new(needs::program(needs::NODE, "npm"))
+    run(Command::new(needs::binary(needs::NODE, "npm"))
         .args(["ci", "--no-audit", "--no-fund", "--prefer-offline"])
         .current_dir(&directory));
     for module in MODULES {
         let cluster = start(module, None);
         let status = cluster.client(1).get("/_/status").expect("a status").json();
-        run(Command::new(needs::program(needs::NODE, "node"))
+        run(Command::new(needs::binary(needs::NODE, "node"))
             .arg("login.test.js")
             .current_dir(&directory)
             .env("RAFTLET", paths::raftlet())
@@ -177,14 +177,14 @@ fn sessions_and_hooks_work_on_the_last_release() {
         return;
     }
     for module in MODULES {
-        let cluster = start(module, Some(released::program()));
+        let cluster = start(module, Some(released::binary()));
         check_sessions(&cluster);
         check_hook(&cluster);
     }
 }
 
 #[test]
-fn a_javascript_module_is_told_about_each_restore() {
+fn javascript_module_is_notified_of_each_restore() {
     let cluster = start("members-js", None);
     let file = cluster.directory().join("members.snapshot").display().to_string();
     cluster.cli(&["snapshot", "save", &file, "--at=/"]);

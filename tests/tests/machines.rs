@@ -11,19 +11,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use raftlet_client::Client as Library;
-use raftlet_tests::checker::{Verdict, check};
+use raftlet_client::Client as RaftletClient;
+use raftlet_tests::checker::{CheckResult, check};
 use raftlet_tests::lan::{Lan, Machine};
 use raftlet_tests::process::Process;
-use raftlet_tests::workload::{Plan, Workload, keys, prefix};
+use raftlet_tests::workload::{Workload, WorkloadConfig, keys, prefix};
 use raftlet_tests::{Client, needs, seed, slots, wait};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-const CHECKED: u32 = 8;
-const OTHERS: u32 = 42;
-const WITHIN: Duration = wait::LONG;
+const CHECKED_CLIENTS: u32 = 8;
+const LIBRARY_CLIENTS: u32 = 42;
+const TIMEOUT: Duration = wait::LONG;
 const OPERATIONS: u64 = 500;
 
 /// Starts a node on this machine, on the usual ports.
@@ -35,9 +35,9 @@ fn start(machine: &Machine, directory: &Path, name: &str, more: &[&str]) -> Proc
     }
     arguments.extend(more.iter().map(Into::into));
     let mut node = Process::start_on(machine, name, directory, &arguments);
-    let healthy = wait::poll(WITHIN, || {
-        let answer = Client::new(machine.at(8080)).get("/_/health").ok();
-        (node.exited().is_some() || answer.is_some_and(|answer| answer.status == 200)).then_some(())
+    let healthy = wait::poll(TIMEOUT, || {
+        let response = Client::new(machine.at(8080)).get("/_/health").ok();
+        (node.exited().is_some() || response.is_some_and(|response| response.status == 200)).then_some(())
     });
     assert!(healthy.is_some() && node.exited().is_none(), "{name}: {}", node.stderr());
     node
@@ -51,13 +51,13 @@ fn node(first: &Machine, command: &[&str]) -> String {
     let arguments = [&["node"], command, &["--admin", &admin]].concat();
     let arguments: Vec<OsString> = arguments.iter().map(Into::into).collect();
     let mut process = Process::start_on(first, "command", directory.path(), &arguments);
-    assert!(process.wait(WITHIN).success(), "{}", process.stderr());
+    assert!(process.wait(TIMEOUT).success(), "{}", process.stderr());
     process.stdout()
 }
 
 #[track_caller]
 fn wait_voters(first: &Machine, expected: &[u64]) {
-    wait::until(&format!("{expected:?} vote"), WITHIN, || {
+    wait::until(&format!("{expected:?} vote"), TIMEOUT, || {
         let list: Value = serde_json::from_str(&node(first, &["list", "--json"])).expect("JSON");
         let votes = |member: &&Value| member["state"] == "voter" || member["state"] == "leader";
         let voters = list.as_array().expect("a list").iter().filter(votes).map(|member| member["id"].as_u64().unwrap());
@@ -66,7 +66,7 @@ fn wait_voters(first: &Machine, expected: &[u64]) {
 }
 
 #[test]
-fn a_lost_disk_and_five_members_then_three() {
+fn replace_add_and_remove_members_under_load() {
     let lan = match Lan::new() {
         Ok(lan) => lan,
         Err(e) => return needs::skip(&format!("this user can't create network namespaces: {e}")),
@@ -87,15 +87,15 @@ fn a_lost_disk_and_five_members_then_three() {
         .collect();
     wait_voters(&machines[0], &[1, 2, 3]);
 
-    let plan = Plan { clients: CHECKED, retries: true, stale: false };
+    let config = WorkloadConfig { clients: CHECKED_CLIENTS, retries: true, stale: false };
     let clients: Vec<_> = machines[..3].iter().map(|machine| machine.at(8080)).collect();
     let runtime = Runtime::new().expect("a runtime");
-    let library = Library::builder(clients.iter().map(|address| format!("http://{address}")));
+    let library = RaftletClient::builder(clients.iter().map(|address| format!("http://{address}")));
     let library =
-        runtime.block_on(async { library.idempotency_keys(true).deadline(WITHIN).build() }).expect("addresses");
+        runtime.block_on(async { library.idempotency_keys(true).deadline(TIMEOUT).build() }).expect("addresses");
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
-    for writer in 0..OTHERS {
+    for writer in 0..LIBRARY_CLIENTS {
         let (library, stop) = (library.clone(), stop.clone());
         let write = async move {
             let mut written = 0_u64;
@@ -108,8 +108,8 @@ fn a_lost_disk_and_five_members_then_three() {
         };
         writers.spawn_on(write, runtime.handle());
     }
-    let load = Workload::on(clients, plan, &mut rng);
-    load.wait_for_more(OPERATIONS, WITHIN);
+    let load = Workload::on(clients, config, &mut rng);
+    load.wait_for_more(OPERATIONS, TIMEOUT);
     let join = |printed: String| printed.split_whitespace().last().expect("an invitation").to_owned();
 
     nodes[2].kill();
@@ -117,26 +117,26 @@ fn a_lost_disk_and_five_members_then_three() {
     let invitation = join(node(&machines[0], &["replace", "3"]));
     nodes[2] = start(&machines[2], directory, "node-3", &["--join", &invitation]);
     wait_voters(&machines[0], &[1, 2, 4]);
-    load.wait_for_more(OPERATIONS, WITHIN);
+    load.wait_for_more(OPERATIONS, TIMEOUT);
 
     for (machine, name) in machines[3..].iter().zip(["node-4", "node-5"]) {
         nodes.push(start(machine, directory, name, &["--join", &join(node(&machines[0], &["invite"]))]));
     }
     wait_voters(&machines[0], &[1, 2, 4, 5, 6]);
-    load.wait_for_more(OPERATIONS, WITHIN);
+    load.wait_for_more(OPERATIONS, TIMEOUT);
 
     ["5", "6"].iter().for_each(|id| drop(node(&machines[0], &["remove", id])));
     wait_voters(&machines[0], &[1, 2, 4]);
-    load.wait_for_more(OPERATIONS, WITHIN);
+    load.wait_for_more(OPERATIONS, TIMEOUT);
 
     stop.store(true, Relaxed);
     let written: u64 = runtime.block_on(writers.join_all()).into_iter().sum();
     let (history, generations) = load.stop();
     for generation in 0..generations {
-        let of_it = |key: &str| key.starts_with(&prefix(generation));
-        let part: Vec<_> = history.iter().filter(|operation| of_it(operation.action.key())).cloned().collect();
-        let (verdict, _) = check(&part, &keys(generation));
-        assert!(matches!(verdict, Verdict::Linearizable), "{verdict:?}");
+        let in_generation = |key: &str| key.starts_with(&prefix(generation));
+        let part: Vec<_> = history.iter().filter(|operation| in_generation(operation.action.key())).cloned().collect();
+        let (result, _) = check(&part, &keys(generation));
+        assert!(matches!(result, CheckResult::Linearizable), "{result:?}");
     }
     println!("{} operations are linearizable, and {written} writes beside them succeeded", history.len());
 }
@@ -152,7 +152,7 @@ fn code_blocks(section: &str) -> Vec<String> {
 
 /// Like a reader, the test substitutes only addresses, the data directory and the invitation.
 #[test]
-fn from_empty_machines_to_the_first_write_as_printed() {
+fn documented_cluster_setup_works() {
     needs::require(&[needs::CURL]);
     let lan = match Lan::new() {
         Ok(lan) => lan,
@@ -162,21 +162,21 @@ fn from_empty_machines_to_the_first_write_as_printed() {
     let directory = tempfile::tempdir().expect("a directory");
     let directory = directory.path();
     let machines: Vec<Machine> = (1..=3).map(|number| lan.machine(number)).collect();
-    let type_on = |number: usize, name: &str, lines: &str| {
+    let run_shell_on = |number: usize, name: &str, lines: &str| {
         let own = directory.join(format!("machine-{number}"));
         let lines = lines.replace("10.0.0.", "10.77.0.").replace("/var/lib/raftlet", own.to_str().expect("a path"));
-        Process::type_on(&machines[number - 1], name, directory, &lines)
+        Process::run_shell_on(&machines[number - 1], name, directory, &lines)
     };
     let start = |number: usize, lines: &str| {
-        let mut node = type_on(number, &format!("node-{number}"), &format!("exec {lines}"));
+        let mut node = run_shell_on(number, &format!("node-{number}"), &format!("exec {lines}"));
         let ready = || (node.exited().is_some() || node.stderr().contains("this node is ready")).then_some(());
-        assert!(wait::poll(WITHIN, ready).is_some() && node.exited().is_none(), "{}", node.stderr());
+        assert!(wait::poll(TIMEOUT, ready).is_some() && node.exited().is_none(), "{}", node.stderr());
         node
     };
     let first = |name: &str, lines: &str| {
-        let mut typed = type_on(1, name, lines);
-        assert!(typed.wait(WITHIN).success(), "{lines}\n{}", typed.stderr());
-        typed.stdout()
+        let mut shell = run_shell_on(1, name, lines);
+        assert!(shell.wait(TIMEOUT).success(), "{lines}\n{}", shell.stderr());
+        shell.stdout()
     };
 
     let blocks = code_blocks("Start a three-node cluster");
@@ -194,8 +194,8 @@ fn from_empty_machines_to_the_first_write_as_printed() {
     // The first machine's disk is lost, and its service restarts with the same command line.
     nodes[0].kill();
     fs::remove_dir_all(directory.join("machine-1")).expect("its directory");
-    let again = type_on(1, "node-1-again", &format!("exec {bootstrap}"));
-    let refused = || again.stderr().contains("`raftlet node replace 1`").then_some(());
-    assert!(wait::poll(WITHIN, refused).is_some(), "{}", again.stderr());
+    let again = run_shell_on(1, "node-1-again", &format!("exec {bootstrap}"));
+    let is_rejected = || again.stderr().contains("`raftlet node replace 1`").then_some(());
+    assert!(wait::poll(TIMEOUT, is_rejected).is_some(), "{}", again.stderr());
     assert!(!again.stderr().contains("this node is ready"), "it has bootstrapped a second cluster");
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use raftlet_tests::process::run_program;
+use raftlet_tests::process::run_binary;
 use raftlet_tests::{needs, paths, wait};
 
 /// What an engineer would type into the search box, and the page that explains it.
@@ -92,11 +92,11 @@ fn repository() -> &'static Path {
 /// Builds the site once for all tests.
 fn site() -> &'static Site {
     static SITE: OnceLock<Site> = OnceLock::new();
-    let mdbook = needs::program(needs::MDBOOK, "mdbook");
+    let mdbook = needs::binary(needs::MDBOOK, "mdbook");
     SITE.get_or_init(|| {
         let dir = paths::target().join("book");
         let args = [OsStr::new("build"), repository().as_os_str(), OsStr::new("--dest-dir"), dir.as_os_str()];
-        let built = run_program(&mdbook, &args, wait::LONG);
+        let built = run_binary(&mdbook, &args, wait::LONG);
         assert!(built.status.success(), "mdbook failed:\n{}", built.stderr);
         Site { dir, build_log: built.stderr }
     })
@@ -109,7 +109,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
         let path = entry.expect("the directory is readable").path();
         if path.is_dir() {
             found.extend(files(&path, extension));
-        } else if path.extension().is_some_and(|own| own == extension) {
+        } else if path.extension().is_some_and(|actual| actual == extension) {
             found.push(path);
         }
     }
@@ -173,17 +173,18 @@ fn links_within_the_site_resolve() {
 
 #[test]
 fn search_finds_topics_by_their_usual_names() {
-    let node = needs::program(needs::NODE, "node");
+    let node = needs::binary(needs::NODE, "node");
     let scripts = files(&site().dir, "js");
     // mdBook appends a hash to each file name.
     let script = |name: &str| {
-        let is_named =
-            |script: &&PathBuf| script.file_name().is_some_and(|own| own.to_string_lossy().starts_with(name));
+        let is_named = |script: &&PathBuf| {
+            script.file_name().is_some_and(|file_name| file_name.to_string_lossy().starts_with(name))
+        };
         scripts.iter().find(is_named).unwrap_or_else(|| panic!("the site has no script {name}")).as_os_str()
     };
     let mut args = vec![OsStr::new("--eval"), OsStr::new(SEARCH), script("elasticlunr"), script("searchindex")];
     args.extend(TOPICS.iter().map(|(query, _)| OsStr::new(query)));
-    let searched = run_program(&node, &args, wait::LONG);
+    let searched = run_binary(&node, &args, wait::LONG);
     assert!(searched.status.success(), "the search failed:\n{}", searched.stderr);
     let results: Vec<Vec<String>> = serde_json::from_str(&searched.stdout).expect("the script prints JSON");
     assert_eq!(results.len(), TOPICS.len());

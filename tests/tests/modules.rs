@@ -11,10 +11,10 @@ use raftlet_tests::process::run;
 use raftlet_tests::{Client, Cluster, paths, seed, wait};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-const WITHIN: Duration = raftlet_tests::wait::LONG;
+const TIMEOUT: Duration = raftlet_tests::wait::LONG;
 
 fn with_module(nodes: u64, name: &str) -> Cluster {
-    Cluster::start_with(nodes, Options { module: Some(paths::guest(name)), ..Options::calm() })
+    Cluster::start_with(nodes, Options { module: Some(paths::guest(name)), ..Options::long_timeouts() })
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn the_counter_example_is_hosted_and_keeps_its_state() {
 }
 
 #[test]
-fn another_module_than_the_clusters_is_refused_at_the_start() {
+fn mismatched_module_is_rejected_at_startup() {
     let mut cluster = Cluster::start(3);
     let put = cluster.client(1).put("/kv/a", b"kept").expect("an answer");
     assert!(put.is_success(), "{put}");
@@ -62,7 +62,7 @@ fn another_module_than_the_clusters_is_refused_at_the_start() {
     for (id, module, is_right) in [(1, &other, false), (2, &other, false), (3, &own, true)] {
         assert!(cluster.terminate(id).success());
         let module = vec!["--module".into(), module.into()];
-        cluster.restart_as(id, &[cluster.arguments(id, false), module].concat());
+        cluster.restart_with_args(id, &[cluster.arguments(id, false), module].concat());
         if !is_right {
             assert!(!cluster.wait_exit(id).success());
             assert!(cluster.log(id).contains("raftlet module deploy"), "{}", cluster.log(id));
@@ -80,29 +80,29 @@ fn another_module_than_the_clusters_is_refused_at_the_start() {
 #[test]
 fn a_module_counts_keys_and_reads_heads_of_values() {
     let cluster = with_module(1, "ranges");
-    let ask = |method: &str, path: &str, body: &[u8]| {
+    let request = |method: &str, path: &str, body: &[u8]| {
         let reply = cluster.client(1).request(method, path, &[], body).expect("an answer");
         assert_eq!(reply.status, 200, "{reply}");
         String::from_utf8_lossy(&reply.body).trim().to_owned()
     };
     // Each command counts its own write.
     for (number, key) in ["a1", "a2", "a3", "a4", "b"].into_iter().enumerate() {
-        assert_eq!(ask("PUT", &format!("/{key}"), key.repeat(100).as_bytes()), (number + 1).to_string());
+        assert_eq!(request("PUT", &format!("/{key}"), key.repeat(100).as_bytes()), (number + 1).to_string());
     }
-    assert_eq!(ask("PUT", "/b", b""), "5");
+    assert_eq!(request("PUT", "/b", b""), "5");
     for (prefix, count) in [("a", "4"), ("b", "1"), ("c", "0"), ("", "5")] {
-        assert_eq!(ask("GET", &format!("/count/{prefix}"), b""), count);
+        assert_eq!(request("GET", &format!("/count/{prefix}"), b""), count);
     }
-    assert_eq!(ask("GET", "/heads/a", b""), "a1=a1a a2=a2a a3=a3a");
-    assert_eq!(ask("GET", "/heads/b", b""), "b=");
-    assert_eq!(ask("GET", "/heads/c", b""), "");
-    assert_eq!(ask("DELETE", "/a", b""), "1");
+    assert_eq!(request("GET", "/heads/a", b""), "a1=a1a a2=a2a a3=a3a");
+    assert_eq!(request("GET", "/heads/b", b""), "b=");
+    assert_eq!(request("GET", "/heads/c", b""), "");
+    assert_eq!(request("DELETE", "/a", b""), "1");
 }
 
 #[test]
-fn module_check_shows_what_a_module_is() {
+fn module_check_describes_module() {
     for name in ["kv", "counter"] {
-        let check = run(&["module".into(), "check".into(), paths::guest(name).into_os_string()], WITHIN);
+        let check = run(&["module".into(), "check".into(), paths::guest(name).into_os_string()], TIMEOUT);
         assert!(check.status.success(), "{check:?}");
         for word in [name, "store", "apply", "query"] {
             assert!(check.stdout.contains(word), "no {word:?}: {}", check.stdout);
@@ -128,14 +128,14 @@ fn hostile_commands_do_not_affect_other_commands() {
             scope.spawn(move || {
                 for round in 0..ROUNDS {
                     if rng.u8(0..3) == 0 {
-                        be_hostile(&mut client, rng.choice(HOSTILE).expect("there are some"));
+                        send_hostile_command(&mut client, rng.choice(HOSTILE).expect("there are some"));
                     }
-                    write_between_the_hostile(&mut client, &format!("{number}-{round}"));
+                    write_with_retries(&mut client, &format!("{number}-{round}"));
                 }
             });
         }
     });
-    be_hostile(&mut cluster.client(1), "count-short");
+    send_hostile_command(&mut cluster.client(1), "count-short");
     cluster.wait_converged();
     for (node, number) in cluster.ids().flat_map(|node| (0..CLIENTS).map(move |number| (node, number))) {
         let mut client = cluster.client(node);
@@ -153,29 +153,29 @@ fn hostile_commands_do_not_affect_other_commands() {
     let ids: BTreeSet<String> = (0..3).map(failed).collect();
     assert_eq!(ids.len(), 3, "each query that fails has an id of its own: {ids:?}");
     for id in ids {
-        cluster.wait_said(1, 0, id.trim_matches('"'));
+        cluster.wait_for_log(1, 0, id.trim_matches('"'));
     }
     let terms: Vec<u64> = cluster.statuses().iter().map(|s| s.term).collect();
     assert_eq!(terms, terms_before, "hostile commands caused an election");
 }
 
 /// A command that must get its own error response.
-fn be_hostile(client: &mut Client, name: &str) {
+fn send_hostile_command(client: &mut Client, name: &str) {
     let reply = client.request("POST", &format!("/{name}"), &[], b"").expect("an answer");
-    assert_eq!(reply.refusal(), Some(Outcome::Rejected), "{name}: {reply}");
+    assert_eq!(reply.problem_outcome(), Some(Outcome::Rejected), "{name}: {reply}");
     // 503: the batch's fuel was used up by others before it.
     assert!(matches!(reply.status, 500 | 503), "{name}: {reply}");
 }
 
 /// Writes in the same batches. They may fail only if their batch ran out of fuel, and are then retried.
-fn write_between_the_hostile(client: &mut Client, key: &str) {
+fn write_with_retries(client: &mut Client, key: &str) {
     const TRIES: usize = 200;
     for _ in 0..TRIES {
         let reply = client.put(&format!("/put/{key}"), key.as_bytes()).expect("an answer");
         if reply.is_success() {
             return;
         }
-        assert_eq!((reply.status, reply.refusal()), (503, Some(Outcome::Rejected)), "{key}: {reply}");
+        assert_eq!((reply.status, reply.problem_outcome()), (503, Some(Outcome::Rejected)), "{key}: {reply}");
     }
     panic!("{key} was refused {TRIES} times");
 }
@@ -191,12 +191,12 @@ fn hostile_queries_get_errors() {
             let mut client = cluster.client(node);
             scope.spawn(move || {
                 let reply = client.get(&format!("/{name}")).expect("an answer");
-                assert!(reply.status >= 500 && reply.refusal().is_some(), "{name} on node {node}: {reply}");
+                assert!(reply.status >= 500 && reply.problem_outcome().is_some(), "{name} on node {node}: {reply}");
             });
         }
     });
     for node in cluster.ids() {
-        write_between_the_hostile(&mut cluster.client(node), "after");
+        write_with_retries(&mut cluster.client(node), "after");
         assert_eq!(cluster.client(node).get("/get/after").expect("an answer").body, b"after");
         assert_eq!(cluster.client(node).get("/get/write").expect("an answer").status, 404);
     }
@@ -209,7 +209,7 @@ fn clients_leave_file_descriptors_for_modules_and_operators() {
     const LIMIT: u64 = 500;
     /// What the node doesn't reserve for itself.
     const SHARED: usize = 300;
-    let mut options = Options::calm();
+    let mut options = Options::long_timeouts();
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let cluster = Cluster::start_with(1, options);
     for name in ["counter", "counter2", "hostile", "later", "ranges", "watch"] {
@@ -228,9 +228,9 @@ fn clients_leave_file_descriptors_for_modules_and_operators() {
 
     let clients: Vec<_> = (0..SHARED).map(|_| TcpStream::connect(cluster.address(1)).expect("it is queued")).collect();
     let used = || count("socket:") - own_sockets + images;
-    wait::until("the clients have their share", WITHIN, || (used() + 2 >= SHARED).then_some(()));
+    wait::until("the clients have their share", TIMEOUT, || (used() + 2 >= SHARED).then_some(()));
     let file = cluster.directory().join("all.snapshot");
-    let saved = run(&["snapshot", "save", &file.display().to_string(), "--admin", &admin], WITHIN);
+    let saved = run(&["snapshot", "save", &file.display().to_string(), "--admin", &admin], TIMEOUT);
     assert!(saved.status.success(), "{saved:?}");
     assert!(used() <= SHARED + 2, "{} descriptors, of which {images} are for modules", used());
     drop(clients);

@@ -13,13 +13,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::ports::Reserved;
-use raftlet_tests::process::{Finished, Signal, run, run_program};
+use raftlet_tests::process::{Finished, Signal, run, run_binary};
 use raftlet_tests::{Client, Cluster, Process, etcd, needs, wait};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// An etcd of one member.
-struct Old {
+struct EtcdServer {
     process: Process,
     ports: [Reserved; 2],
     directory: TempDir,
@@ -28,16 +28,16 @@ struct Old {
 }
 
 fn current_server() -> PathBuf {
-    etcd::programs().join("server")
+    etcd::bin_dir().join("server")
 }
 
-impl Old {
+impl EtcdServer {
     /// `restored`: the arguments of `etcdutl snapshot restore`, if it is to start from a snapshot.
-    fn start(server: &Path, restored: &[&str]) -> Old {
-        Old::start_at([(); 2].map(|()| Reserved::any().expect("a free port")), server, restored)
+    fn start(server: &Path, restored: &[&str]) -> EtcdServer {
+        EtcdServer::start_at([(); 2].map(|()| Reserved::any().expect("a free port")), server, restored)
     }
 
-    fn start_at(ports: [Reserved; 2], server: &Path, restored: &[&str]) -> Old {
+    fn start_at(ports: [Reserved; 2], server: &Path, restored: &[&str]) -> EtcdServer {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let [url, peer] = ports.each_ref().map(|port| format!("http://{}", port.address()));
         let data = directory.path().join("data").display().to_string();
@@ -46,24 +46,24 @@ impl Old {
         let own = [&own[..], &["--initial-advertise-peer-urls", &peer]].concat();
         if !restored.is_empty() {
             let args = [&["snapshot", "restore"], restored, &own[..]].concat();
-            succeed(&run_program(&etcd::programs().join("etcdutl"), &args, wait::LONG));
+            assert_success(&run_binary(&etcd::bin_dir().join("etcdutl"), &args, wait::LONG));
         }
         let listen = ["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer];
         let args: Vec<OsString> = own.into_iter().chain(listen).map(Into::into).collect();
-        let process = Process::start_program(server, "etcd", directory.path(), &args, &[], Signal::KILL);
+        let process = Process::start_binary(server, "etcd", directory.path(), &args, &[], Signal::KILL);
         let mut client = Client::new(ports[0].address());
         wait::until("etcd answers", wait::LONG, || client.get("/health").ok().filter(|reply| reply.status == 200));
-        Old { process, ports, directory, url, client }
+        EtcdServer { process, ports, directory, url, client }
     }
 
     /// The same member, with the same cluster ID, after it has lost its data.
-    fn wiped(mut self, server: &Path) -> Old {
+    fn wiped(mut self, server: &Path) -> EtcdServer {
         self.process.kill();
-        Old::start_at(self.ports, server, &[])
+        EtcdServer::start_at(self.ports, server, &[])
     }
 
     fn put(&mut self, key: &str, value: &str, lease: u64) {
-        ask(
+        post(
             &mut self.client,
             "/v3/kv/put",
             &json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(value), "lease": lease }),
@@ -74,17 +74,17 @@ impl Old {
     fn save(&self) -> String {
         let file = self.directory.path().join("saved.db").display().to_string();
         let save = ["--endpoints", &self.url, "snapshot", "save", &file];
-        succeed(&run_program(&etcd::programs().join("etcdctl"), &save, wait::LONG));
+        assert_success(&run_binary(&etcd::bin_dir().join("etcdctl"), &save, wait::LONG));
         file
     }
 }
 
 #[track_caller]
-fn succeed(done: &Finished) {
+fn assert_success(done: &Finished) {
     assert!(done.status.success(), "{}\n{}", done.stdout, done.stderr);
 }
 
-fn ask(client: &mut Client, path: &str, request: &Value) -> Value {
+fn post(client: &mut Client, path: &str, request: &Value) -> Value {
     let request = request.to_string();
     // Nodes may have just been killed.
     let reply = wait::until(path, wait::LONG, || {
@@ -97,25 +97,25 @@ fn ask(client: &mut Client, path: &str, request: &Value) -> Value {
 /// All keys at that revision, and the newest revision.
 fn keys(client: &mut Client, revision: u64) -> (Value, u64) {
     let all = STANDARD.encode([0]);
-    let mut answer = ask(client, "/v3/kv/range", &json!({ "key": all, "range_end": all, "revision": revision }));
-    let newest = answer["header"]["revision"].as_str().and_then(|revision| revision.parse().ok()).expect("a number");
-    (answer["kvs"].take(), newest)
+    let mut response = post(client, "/v3/kv/range", &json!({ "key": all, "range_end": all, "revision": revision }));
+    let newest = response["header"]["revision"].as_str().and_then(|revision| revision.parse().ok()).expect("a number");
+    (response["kvs"].take(), newest)
 }
 
 /// Writes, deletes and grants until it is told to stop.
 fn write(client: &mut Client, until: &AtomicBool) {
-    let lease = ask(client, "/v3/lease/grant", &json!({ "TTL": 3600 }))["ID"].clone();
+    let lease = post(client, "/v3/lease/grant", &json!({ "TTL": 3600 }))["ID"].clone();
     for number in 0.. {
         let key = STANDARD.encode(format!("/things/{}", number % 200));
         let put = json!({ "key": key, "value": STANDARD.encode(vec![b'x'; number % 900]), "lease": lease });
         match number % 10 {
-            3 => ask(client, "/v3/kv/deleterange", &json!({ "key": key })),
-            7 => ask(
+            3 => post(client, "/v3/kv/deleterange", &json!({ "key": key })),
+            7 => post(
                 client,
                 "/v3/kv/txn",
                 &json!({ "success": [{ "request_put": put }, { "request_delete_range": { "key": STANDARD.encode("/things/1") } }] }),
             ),
-            _ => ask(client, "/v3/kv/put", &put),
+            _ => post(client, "/v3/kv/put", &put),
         };
         if until.load(Relaxed) {
             return;
@@ -126,20 +126,20 @@ fn write(client: &mut Client, until: &AtomicBool) {
 #[test]
 fn a_live_etcd_is_migrated_and_exported_again() {
     needs::require(&[needs::GO]);
-    let mut old = Old::start(&current_server(), &[]);
+    let mut old = EtcdServer::start(&current_server(), &[]);
     let mut cluster = etcd::start(3, Options { args: vec!["--admin-listen=127.0.0.1:0".into()], ..Options::default() });
     for (path, request) in [
         ("/v3/auth/user/add", json!({ "name": "root", "password": "of root" })),
         ("/v3/auth/user/grant", json!({ "user": "root", "role": "root" })),
         ("/v3/lease/grant", json!({ "ID": 77, "TTL": 500 })),
     ] {
-        ask(&mut old.client, path, &request);
+        post(&mut old.client, path, &request);
     }
     let directory = cluster.directory().display().to_string();
     let follow = ["etcd", "follow", &old.url, "--dir", &directory];
-    let (is_over, mut writer) = (AtomicBool::new(false), Client::new(old.client.address()));
+    let (stop, mut writer) = (AtomicBool::new(false), Client::new(old.client.address()));
     thread::scope(|scope| {
-        scope.spawn(|| write(&mut writer, &is_over));
+        scope.spawn(|| write(&mut writer, &stop));
         let args: Vec<OsString> = follow.iter().map(Into::into).collect();
         let mut following = Process::start("follow", cluster.directory(), &args, Signal::KILL);
         for id in cluster.ids() {
@@ -148,20 +148,20 @@ fn a_live_etcd_is_migrated_and_exported_again() {
             cluster.restart(id);
             cluster.wait_ready(id);
         }
-        let refused = cluster.client(1).request("POST", "/v3/kv/range", &[], br#"{"key":"AA=="}"#).expect("an answer");
-        assert!(String::from_utf8_lossy(&refused.body).contains("is moving in"), "others wait");
+        let rejected = cluster.client(1).request("POST", "/v3/kv/range", &[], br#"{"key":"AA=="}"#).expect("an answer");
+        assert!(String::from_utf8_lossy(&rejected.body).contains("is moving in"), "others wait");
         following.kill();
-        is_over.store(true, Relaxed);
+        stop.store(true, Relaxed);
     });
     // A quota that is too small is an error, and the migration can continue after it was raised.
     let set_quota = |bytes| cluster.cli(&["module", "deploy", "--limit", &format!("store_bytes_max={bytes}")]);
     set_quota(1);
-    ask(&mut old.client, "/v3/kv/put", &json!({ "key": "bGF0ZQ==", "value": "bGF0ZQ==" }));
+    post(&mut old.client, "/v3/kv/put", &json!({ "key": "bGF0ZQ==", "value": "bGF0ZQ==" }));
     let full = run(&follow, wait::LONG);
     assert!(!full.status.success() && full.stderr.contains("--limit store_bytes_max"), "{full:?}");
     set_quota(0);
     let switched = run(&[&follow[..], &["--switch", "--quiet-period=0s"]].concat(), wait::LONG);
-    succeed(&switched);
+    assert_success(&switched);
     assert!(switched.stdout.contains("Both have the same"), "{}", switched.stdout);
     let again = run(&[&follow[..], &["--cutover"]].concat(), wait::LONG);
     assert!(again.stderr.contains("the migration is complete") && !again.stderr.contains("delete"), "{again:?}");
@@ -169,8 +169,8 @@ fn a_live_etcd_is_migrated_and_exported_again() {
     let file = cluster.directory().join("back.db");
     let (endpoint, back) = (cluster.address(2).to_string(), file.display().to_string());
     let save = ["--endpoints", &endpoint, "snapshot", "save", &back];
-    succeed(&run_program(&etcd::programs().join("etcdctl"), &save, wait::LONG));
-    let mut out = Old::start(&current_server(), &[&back]);
+    assert_success(&run_binary(&etcd::bin_dir().join("etcdctl"), &save, wait::LONG));
+    let mut out = EtcdServer::start(&current_server(), &[&back]);
 
     let newest = keys(&mut old.client, 0).1;
     assert!(newest > 10, "{newest}");
@@ -180,15 +180,15 @@ fn a_live_etcd_is_migrated_and_exported_again() {
         assert_eq!(keys(&mut out.client, revision), expected, "revision {revision}, from the module's snapshot");
     }
     for client in [&mut cluster.client(3), &mut out.client] {
-        let leases = ask(client, "/v3/lease/leases", &json!({}))["leases"].clone();
+        let leases = post(client, "/v3/lease/leases", &json!({}))["leases"].clone();
         assert!(leases.as_array().expect("a list").contains(&json!({ "ID": "77" })), "{leases}");
-        ask(client, "/v3/auth/enable", &json!({}));
-        ask(client, "/v3/auth/authenticate", &json!({ "name": "root", "password": "of root" }));
+        post(client, "/v3/auth/enable", &json!({}));
+        post(client, "/v3/auth/authenticate", &json!({ "name": "root", "password": "of root" }));
     }
 }
 
 fn start_target() -> Cluster {
-    let mut options = Options::calm();
+    let mut options = Options::long_timeouts();
     options.args.push("--admin-listen=127.0.0.1:0".into());
     etcd::start(1, options)
 }
@@ -199,7 +199,7 @@ fn assert_fails(cluster: &Cluster, command: &[&str], causes: &[&str]) {
     assert!(!done.status.success() && causes.iter().all(|cause| done.stderr.contains(cause)), "{command:?}: {done:?}");
 }
 
-fn mirror(cluster: &Cluster, old: &Old) -> Process {
+fn mirror(cluster: &Cluster, old: &EtcdServer) -> Process {
     let args = ["etcd", "mirror", &old.url, "--dir", &cluster.data(1).display().to_string()].map(Into::into);
     let mut mirror = Process::start(&format!("mirror-{}", fastrand::u64(..)), cluster.directory(), &args, Signal::KILL);
     wait::until("the module mirrors", wait::LONG, || {
@@ -218,21 +218,21 @@ fn gauge(cluster: &Cluster, name: &str) -> Option<u64> {
 fn each_version_of_etcd_is_imported_and_cut_over() {
     let others = std::env::var_os("RAFTLET_ETCD_SERVERS").map(|paths| Vec::from_iter(std::env::split_paths(&paths)));
     let servers =
-        [needs::program(needs::ETCD_3_4, "etcd"), current_server()].into_iter().chain(others.into_iter().flatten());
+        [needs::binary(needs::ETCD_3_4, "etcd"), current_server()].into_iter().chain(others.into_iter().flatten());
     let cluster = start_target();
     let renew =
         || [&["module", "remove", "--at=/"][..], &["module", "deploy", "etcd"]].map(|command| cluster.cli(command));
     for server in servers {
         println!("{}", server.display());
-        let mut old = Old::start(&server, &[]);
+        let mut old = EtcdServer::start(&server, &[]);
         let url = old.url.clone();
         let (check, cutover) = (["etcd", "check", &url], ["etcd", "mirror", &url, "--cutover", "--quiet-period=1s"]);
-        ask(&mut old.client, "/v3/lease/grant", &json!({ "ID": 77, "TTL": 5_000 }));
+        post(&mut old.client, "/v3/lease/grant", &json!({ "ID": 77, "TTL": 5_000 }));
         (0..20).for_each(|at| old.put(&format!("key-{}", at % 7), &"x".repeat(10_000), 77));
         let alarm = |action| json!({ "action": action, "memberID": 1, "alarm": "NOSPACE" });
-        ask(&mut old.client, "/v3/maintenance/alarm", &alarm("ACTIVATE"));
+        post(&mut old.client, "/v3/maintenance/alarm", &alarm("ACTIVATE"));
         let file = old.save();
-        ask(&mut old.client, "/v3/maintenance/alarm", &alarm("DEACTIVATE"));
+        post(&mut old.client, "/v3/maintenance/alarm", &alarm("DEACTIVATE"));
 
         // A quota that is too small is found before the module is closed.
         cluster.cli(&["module", "deploy", "--limit=store_bytes_max=200000"]);
@@ -248,7 +248,7 @@ fn each_version_of_etcd_is_imported_and_cut_over() {
             "{imported:?}"
         );
         assert_eq!(keys(&mut cluster.client(1), 0), keys(&mut old.client, 0));
-        ask(&mut cluster.client(1), "/v3/kv/put", &json!({ "key": "aw==" }));
+        post(&mut cluster.client(1), "/v3/kv/put", &json!({ "key": "aw==" }));
         renew();
 
         let mirroring = mirror(&cluster, &old);
@@ -258,18 +258,18 @@ fn each_version_of_etcd_is_imported_and_cut_over() {
             gauge(&cluster, "etcd_debugging_mvcc_current_revision")
                 .filter(|now| now.to_string() == revision.to_string())
         });
-        ask(&mut old.client, "/v3/kv/compaction", &json!({ "revision": revision }));
+        post(&mut old.client, "/v3/kv/compaction", &json!({ "revision": revision }));
         wait::until("the module is compacted", wait::LONG, || {
             gauge(&cluster, "etcd_mvcc_db_total_size_in_bytes").filter(|bytes| *bytes < 100_000)
         });
         drop(mirroring);
-        ask(&mut old.client, "/v3/auth/user/add", &json!({ "name": "late", "password": "p" }));
+        post(&mut old.client, "/v3/auth/user/add", &json!({ "name": "late", "password": "p" }));
         // A lease that expires during the quiet period is no writer.
-        ask(&mut old.client, "/v3/lease/grant", &json!({ "ID": 78, "TTL": 2 }));
+        post(&mut old.client, "/v3/lease/grant", &json!({ "ID": 78, "TTL": 2 }));
         drop(old.client.request("POST", "/v3/kv/put", &[], br#"{"key":"ZXZlbnQ=","lease":78}"#));
         let done = cluster.cli(&[&cutover[..4], &["--quiet-period=3s"]].concat());
         assert!(done.contains("Both have the same") && done.contains("No client has written"), "{done}");
-        assert_eq!(ask(&mut cluster.client(1), "/v3/auth/user/list", &json!({}))["users"], json!(["late"]));
+        assert_eq!(post(&mut cluster.client(1), "/v3/auth/user/list", &json!({}))["users"], json!(["late"]));
         wait::until("both have the same keys", wait::LONG, || {
             (keys(&mut cluster.client(1), 0) == keys(&mut old.client, 0)).then_some(())
         });
@@ -284,10 +284,10 @@ fn each_version_of_etcd_is_imported_and_cut_over() {
 #[test]
 fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
     let (cluster, server) = (start_target(), current_server());
-    let (mut old, mut other) = (Old::start(&server, &[]), Old::start(&server, &[]));
+    let (mut old, mut other) = (EtcdServer::start(&server, &[]), EtcdServer::start(&server, &[]));
     let (url, other_url) = (old.url.clone(), other.url.clone());
     let cutover = |url, period| ["etcd", "mirror", url, "--cutover", period];
-    ask(&mut old.client, "/v3/lease/grant", &json!({ "ID": 77, "TTL": 5_000 }));
+    post(&mut old.client, "/v3/lease/grant", &json!({ "ID": 77, "TTL": 5_000 }));
     (0..5).for_each(|at| old.put(&at.to_string(), "v", 77));
     assert_fails(&cluster, &["etcd", "check", &format!("http://{}", cluster.address(1))], &["itself"]);
     drop(mirror(&cluster, &old));
@@ -306,18 +306,18 @@ fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
         ("/v3/lease/keepalive", json!({ "ID": 78 }), "still renews the lease 4e"),
     ] {
         if request["ID"] == 78 {
-            ask(&mut old.client, "/v3/lease/grant", &json!({ "ID": 78, "TTL": 6 }));
+            post(&mut old.client, "/v3/lease/grant", &json!({ "ID": 78, "TTL": 6 }));
         }
-        let is_over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let rejected = thread::scope(|scope| {
             scope.spawn(|| {
-                while !is_over.load(Relaxed) {
-                    ask(&mut old.client, path, &request);
+                while !stop.load(Relaxed) {
+                    post(&mut old.client, path, &request);
                     thread::sleep(Duration::from_millis(500));
                 }
             });
             let rejected = cluster.try_cli(&cutover(&url, "--quiet-period=8s"));
-            is_over.store(true, Relaxed);
+            stop.store(true, Relaxed);
             rejected
         });
         assert!(!rejected.status.success() && rejected.stderr.contains(cause), "{rejected:?}");
@@ -328,20 +328,20 @@ fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
     let revision = gauge(&cluster, "etcd_debugging_mvcc_current_revision").expect("a revision");
     (0..=revision).for_each(|at| old.put(&at.to_string(), "other", 0));
     assert_fails(&cluster, &cutover(&url, "--quiet-period=0s"), &["differs at revision"]);
-    ask(&mut old.client, "/v3/kv/compaction", &json!({ "revision": revision + 1 }));
+    post(&mut old.client, "/v3/kv/compaction", &json!({ "revision": revision + 1 }));
     assert_fails(&cluster, &cutover(&url, "--quiet-period=0s"), &["differs at revision"]);
-    ask(&mut old.client, "/v3/kv/deleterange", &json!({ "key": "AA==", "range_end": "AA==" }));
+    post(&mut old.client, "/v3/kv/deleterange", &json!({ "key": "AA==", "range_end": "AA==" }));
     assert_fails(&cluster, &cutover(&url, "--quiet-period=0s"), &["no key shows"]);
     assert_eq!(gauge(&cluster, "etcd_debugging_mvcc_current_revision"), Some(revision));
 }
 
 #[test]
-fn a_source_with_a_bumped_revision_is_migrated_and_a_compressed_file_is_named() {
+fn source_with_bumped_revision_is_migrated_and_compressed_file_is_rejected() {
     let (cluster, server) = (start_target(), current_server());
-    let mut first = Old::start(&server, &[]);
+    let mut first = EtcdServer::start(&server, &[]);
     first.put("a", "1", 0);
     let file = first.save();
-    let mut old = Old::start(&server, &[&file, "--bump-revision=1000000", "--mark-compacted"]);
+    let mut old = EtcdServer::start(&server, &[&file, "--bump-revision=1000000", "--mark-compacted"]);
     std::fs::write(&file, b"\x1f\x8b\x08\0").expect("written");
     assert_fails(&cluster, &["etcd", "import", &file], &["gunzip"]);
 
@@ -366,15 +366,15 @@ fn a_finished_snapshot_does_not_delay_compaction() {
     let cluster = start_target();
     let mut client = cluster.client(1);
     (0..5).for_each(|_| {
-        _ = ask(&mut client, "/v3/kv/put", &json!({ "key": "aw==", "value": STANDARD.encode([0; 100_000]) }))
+        _ = post(&mut client, "/v3/kv/put", &json!({ "key": "aw==", "value": STANDARD.encode([0; 100_000]) }))
     });
     let (endpoint, file) = (cluster.address(1).to_string(), cluster.directory().join("saved.db").display().to_string());
-    succeed(&run_program(
-        &etcd::programs().join("etcdctl"),
+    assert_success(&run_binary(
+        &etcd::bin_dir().join("etcdctl"),
         &["--endpoints", &endpoint, "snapshot", "save", &file],
         wait::LONG,
     ));
-    ask(&mut client, "/v3/kv/compaction", &json!({ "revision": 6 }));
+    post(&mut client, "/v3/kv/compaction", &json!({ "revision": 6 }));
     wait::until("the history is removed", wait::LONG, || {
         assert!(!cluster.cli(&["schedule", "list"]).contains("waited"));
         gauge(&cluster, "etcd_mvcc_db_total_size_in_bytes").filter(|bytes| *bytes < 200_000)

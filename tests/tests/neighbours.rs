@@ -16,16 +16,16 @@ use raftlet_tests::{Client, Cluster, paths, released, seed, settings, wait};
 
 const TENANTS_DEFAULT: u64 = 10;
 /// The quota of each greedy tenant.
-const ROOM: usize = 300_000;
+const QUOTA_BYTES: usize = 300_000;
 const KILLS: usize = 4;
 /// Between two requests of a tenant.
 const PACE: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Habit {
+enum Behavior {
     Honest,
     /// Requests the other tenants' data.
-    Curious,
+    Snooping,
     /// Writes as much as it can.
     Greedy,
     /// Its commands burn all the fuel they have.
@@ -36,14 +36,14 @@ enum Habit {
 
 struct Tenant {
     number: u64,
-    habit: Habit,
+    behavior: Behavior,
     token: String,
     /// What was acknowledged.
     written: BTreeMap<u64, String>,
 }
 
 /// What a tenant's values begin with.
-fn mark(number: u64) -> String {
+fn value_prefix(number: u64) -> String {
     format!("of-tenant-{number}-")
 }
 
@@ -53,29 +53,31 @@ impl Tenant {
     }
 
     /// Goes on until the time is over, at any node.
-    fn live(&mut self, all: u64, nodes: &[SocketAddr], is_over: &AtomicBool) {
+    fn run_load(&mut self, all: u64, nodes: &[SocketAddr], stop: &AtomicBool) {
         let access = format!("Bearer {}", self.token);
         let headers = [("authorization", &*access)];
-        for (turn, node) in (0..).zip(nodes.iter().cycle()).take_while(|_| !is_over.load(Relaxed)) {
+        for (turn, node) in (0..).zip(nodes.iter().cycle()).take_while(|_| !stop.load(Relaxed)) {
             let mut client = Client::new(*node);
-            let value = format!("{}{turn}", mark(self.number));
+            let value = format!("{}{turn}", value_prefix(self.number));
             let path = format!("{}/kv/{turn}", self.path());
-            match self.habit {
-                Habit::Honest | Habit::Revoked => {
+            match self.behavior {
+                Behavior::Honest | Behavior::Revoked => {
                     let reply = client.request("PUT", &path, &headers, value.as_bytes());
                     if reply.is_ok_and(|reply| reply.is_success()) {
                         self.written.insert(turn, value);
                     }
                 }
-                Habit::Greedy => drop(client.request("PUT", &path, &headers, "v".repeat(ROOM / 20).as_bytes())),
-                Habit::Slow => drop(client.request("POST", &format!("{}/loop", self.path()), &headers, b"")),
-                Habit::Curious => {
+                Behavior::Greedy => {
+                    drop(client.request("PUT", &path, &headers, "v".repeat(QUOTA_BYTES / 20).as_bytes()))
+                }
+                Behavior::Slow => drop(client.request("POST", &format!("{}/loop", self.path()), &headers, b"")),
+                Behavior::Snooping => {
                     let other = (self.number + 1 + turn % (all - 1)) % all;
                     for path in ["/_/status", "/_/openapi.json", &format!("/team-{other}/kv/0")] {
                         let Ok(reply) = client.request("GET", path, &headers, b"") else { continue };
                         let text = String::from_utf8_lossy(&reply.body).into_owned();
-                        let is_told = text.contains("of-tenant-") || text.contains(&format!("/team-{other}\""));
-                        assert!(!is_told, "tenant {} has seen at {path}: {text}", self.number);
+                        let is_leaked = text.contains("of-tenant-") || text.contains(&format!("/team-{other}\""));
+                        assert!(!is_leaked, "tenant {} has seen at {path}: {text}", self.number);
                     }
                 }
             }
@@ -84,7 +86,7 @@ impl Tenant {
     }
 }
 
-fn operate(cluster: &Cluster, command: &[&str]) -> String {
+fn cli(cluster: &Cluster, command: &[&str]) -> String {
     let done = wait::until("it is done", wait::LONG, || {
         // Any node that runs.
         let dir = cluster.ids().map(|node| cluster.data(node)).find(|dir| {
@@ -99,99 +101,99 @@ fn operate(cluster: &Cluster, command: &[&str]) -> String {
 }
 
 fn limit(cluster: &Cluster, path: &str) {
-    operate(cluster, &["module", "deploy", "--at", path, "--limit", &format!("store_bytes_max={ROOM}")]);
+    cli(cluster, &["module", "deploy", "--at", path, "--limit", &format!("store_bytes_max={QUOTA_BYTES}")]);
 }
 
 #[test]
 fn well_behaved_tenants_are_unaffected_by_the_others() {
-    live_together("neighbours", false);
+    run_tenants("neighbours", false);
 }
 
 #[test]
 fn tenants_stay_isolated_during_an_upgrade() {
     if released::can_run() {
-        live_together("neighbours_of_two_releases", true);
+        run_tenants("neighbours_of_two_releases", true);
     }
 }
 
 /// `is_mixed`: the nodes change between the last release and this one, until they are upgraded.
-fn live_together(name: &str, is_mixed: bool) {
+fn run_tenants(name: &str, is_mixed: bool) {
     let mut rng = seed::rng(name);
     let count = settings::number("RAFTLET_TENANTS", TENANTS_DEFAULT);
     let args = ["--tokens", "--admin-listen", "127.0.0.1:0"].map(Into::into).into();
     let kills = if is_mixed { KILLS / 2 } else { KILLS };
-    let program = is_mixed.then(released::program);
-    let mut cluster = Cluster::start_with(3, Options { args, program, ..Options::default() });
+    let binary = is_mixed.then(released::binary);
+    let mut cluster = Cluster::start_with(3, Options { args, binary, ..Options::default() });
     let hostile = paths::guest("hostile");
-    let boss = operate(&cluster, &["token", "create", "--name", "boss", "--role", "admin"]);
-    let settle = |number: u64| {
-        let habit = match number % 5 {
-            1 => Habit::Curious,
-            2 => Habit::Greedy,
-            3 => Habit::Slow,
-            4 => Habit::Revoked,
-            _ => Habit::Honest,
+    let admin_token = cli(&cluster, &["token", "create", "--name", "boss", "--role", "admin"]);
+    let create_tenant = |number: u64| {
+        let behavior = match number % 5 {
+            1 => Behavior::Snooping,
+            2 => Behavior::Greedy,
+            3 => Behavior::Slow,
+            4 => Behavior::Revoked,
+            _ => Behavior::Honest,
         };
-        let module = if habit == Habit::Slow { hostile.to_str().expect("text") } else { "kv" };
+        let module = if behavior == Behavior::Slow { hostile.to_str().expect("text") } else { "kv" };
         let (path, name) = (format!("/team-{number}"), format!("t{number}"));
         // A restarted node replays the endless loops, and must be able to catch up with them.
         let fuel = ["--limit", "fuel_per_command=10000000", "--limit", "fuel_frame=10000000"];
-        operate(&cluster, &[&["module", "deploy", module, "--at", &path], &fuel[..]].concat());
+        cli(&cluster, &[&["module", "deploy", module, "--at", &path], &fuel[..]].concat());
         limit(&cluster, &path);
-        let token = operate(&cluster, &["token", "create", "--name", &name, "--role", "write", "--path", &path]);
-        Tenant { number, habit, token, written: BTreeMap::new() }
+        let token = cli(&cluster, &["token", "create", "--name", &name, "--role", "write", "--path", &path]);
+        Tenant { number, behavior, token, written: BTreeMap::new() }
     };
-    let mut tenants: Vec<Tenant> = (0..count).map(settle).collect();
-    let (nodes, is_over) = (cluster.addresses(), AtomicBool::new(false));
+    let mut tenants: Vec<Tenant> = (0..count).map(create_tenant).collect();
+    let (nodes, stop) = (cluster.addresses(), AtomicBool::new(false));
     scope(|scope| {
-        let (nodes, is_over) = (&nodes[..], &is_over);
+        let (nodes, stop) = (&nodes[..], &stop);
         for tenant in &mut tenants {
-            scope.spawn(move || tenant.live(count, nodes, is_over));
+            scope.spawn(move || tenant.run_load(count, nodes, stop));
         }
         for kill in 0..kills {
             let node = rng.u64(1..=3);
             cluster.kill(node);
             if is_mixed {
-                cluster.set_program(node, &if rng.bool() { paths::raftlet() } else { released::program() });
+                cluster.set_binary(node, &if rng.bool() { paths::raftlet() } else { released::binary() });
             }
             cluster.restart(node);
             cluster.wait_ready(node);
             if kill == kills / 2 {
-                operate(&cluster, &["node", "rekey"]);
+                cli(&cluster, &["node", "rekey"]);
                 (4..count)
                     .step_by(5)
-                    .for_each(|number| drop(operate(&cluster, &["token", "revoke", &format!("t{number}")])));
+                    .for_each(|number| drop(cli(&cluster, &["token", "revoke", &format!("t{number}")])));
             }
         }
         if is_mixed {
             for node in cluster.ids() {
                 cluster.kill(node);
-                cluster.set_program(node, &paths::raftlet());
+                cluster.set_binary(node, &paths::raftlet());
                 cluster.restart(node);
                 cluster.wait_ready(node);
             }
-            operate(&cluster, &["cluster", "upgrade"]);
+            cli(&cluster, &["cluster", "upgrade"]);
         }
-        is_over.store(true, Relaxed);
+        stop.store(true, Relaxed);
     });
-    let access = format!("Bearer {boss}");
+    let access = format!("Bearer {admin_token}");
     let headers = [("authorization", &*access)];
-    let ask = |node: u64, path: &str| {
+    let get = |node: u64, path: &str| {
         wait::until("it is answered", wait::LONG, || {
             cluster.client(node).request("GET", path, &headers, b"").ok().filter(|reply| reply.status < 500)
         })
     };
     for tenant in &tenants {
-        println!("{} {:?}: {} values", tenant.path(), tenant.habit, tenant.written.len());
-        assert_eq!(tenant.written.is_empty(), !matches!(tenant.habit, Habit::Honest | Habit::Revoked));
+        println!("{} {:?}: {} values", tenant.path(), tenant.behavior, tenant.written.len());
+        assert_eq!(tenant.written.is_empty(), !matches!(tenant.behavior, Behavior::Honest | Behavior::Revoked));
         for (turn, value) in &tenant.written {
-            let read = ask(1 + turn % 3, &format!("{}/kv/{turn}", tenant.path()));
+            let read = get(1 + turn % 3, &format!("{}/kv/{turn}", tenant.path()));
             assert_eq!(String::from_utf8_lossy(&read.body), *value, "{}/{turn}", tenant.path());
         }
     }
-    let status = |node| ask(node, "/_/status").json();
+    let status = |node| get(node, "/_/status").json();
     for module in status(1)["modules"].as_array().expect("a list") {
-        assert!(module["bytes"].as_u64().is_some_and(|bytes| bytes <= ROOM as u64), "{module}");
+        assert!(module["bytes"].as_u64().is_some_and(|bytes| bytes <= QUOTA_BYTES as u64), "{module}");
     }
     wait::until("all nodes have the same state", wait::LONG, || {
         let seen: Vec<_> =

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use raftlet_tests::cluster::{CALM, Options};
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::{Cluster, Process, needs, paths, slots, wait};
 use rustix::process::Signal;
@@ -118,8 +118,8 @@ impl Proxy {
 
         let args: [OsString; 6] =
             ["-e".into(), "stderr".into(), "-p".into(), root.into(), "-c".into(), root.join("nginx.conf").into()];
-        let program = needs::program(needs::NGINX, "nginx");
-        let mut nginx = Process::start_program(&program, "nginx", root, &args, &[], Signal::KILL);
+        let binary = needs::binary(needs::NGINX, "nginx");
+        let mut nginx = Process::start_binary(&binary, "nginx", root, &args, &[], Signal::KILL);
         wait::until("nginx listens", wait::LONG, || {
             assert!(nginx.exited().is_none(), "{}", nginx.stderr());
             TcpStream::connect(port.address()).ok()
@@ -132,7 +132,7 @@ impl Proxy {
     }
 
     /// Starts a request, or one for each number if `path` has a range such as `[1-3]`.
-    fn begin(&self, path: &str, options: &[&str]) -> Process {
+    fn spawn_curl(&self, path: &str, options: &[&str]) -> Process {
         let root = self.directory.path();
         let resolve = format!("{NAME}:{}:127.0.0.1", self.port.address().port());
         let (certificate, url) = (root.join("shop.crt").display().to_string(), self.origin() + path);
@@ -141,7 +141,7 @@ impl Proxy {
         let args: Vec<OsString> =
             [&common[..], &credentials, options, &[&url]].concat().iter().map(Into::into).collect();
         let name = format!("curl-{}", fastrand::u64(..));
-        Process::start_program(Path::new("curl"), &name, root, &args, &[], Signal::KILL)
+        Process::start_binary(Path::new("curl"), &name, root, &args, &[], Signal::KILL)
     }
 
     /// Waits for curl to exit, and returns its output.
@@ -154,7 +154,7 @@ impl Proxy {
     /// Returns the response with its headers, in lower case.
     #[track_caller]
     fn request(&self, path: &str, options: &[&str]) -> String {
-        self.finish(self.begin(path, &[&["--include"], options].concat())).to_lowercase()
+        self.finish(self.spawn_curl(path, &[&["--include"], options].concat())).to_lowercase()
     }
 }
 
@@ -165,9 +165,9 @@ fn config(root: &Path, listen: SocketAddr, nodes: &[SocketAddr]) -> String {
     let (block, _) = block.split_once("```").expect("the code block ends");
     let mut config = block.replace("/etc/nginx", root.to_str().expect("a UTF-8 path"));
     let servers = (1..).zip(nodes).map(|(id, node)| (format!("server 10.0.0.{id}:8080"), format!("server {node}")));
-    for (printed, actual) in servers.chain([("listen 443".into(), format!("listen {listen}"))]) {
-        assert!(config.contains(&printed), "the page no longer says {printed:?}");
-        config = config.replace(&printed, &actual);
+    for (documented, actual) in servers.chain([("listen 443".into(), format!("listen {listen}"))]) {
+        assert!(config.contains(&documented), "the page no longer says {documented:?}");
+        config = config.replace(&documented, &actual);
     }
     assert_eq!(config.matches("\n    server ").count(), nodes.len(), "nginx must reach only the test's nodes");
     config
@@ -190,7 +190,7 @@ fn wait_for_output(curl: &mut Process, text: &str) {
 
 #[test]
 fn a_write_whose_response_is_lost_is_applied_once() {
-    let mut nodes = Nodes::start(&CALM);
+    let mut nodes = Nodes::start(&LONG_TIMEOUTS);
     let proxy = Proxy::start(&nodes);
     let (leader, follower) = nodes.leader_and_follower();
 
@@ -201,7 +201,7 @@ fn a_write_whose_response_is_lost_is_applied_once() {
         // It still forwards writes, but never learns their results. Round robin sends it one of these three.
         nodes.cluster.network().cut_one_way(leader, follower);
         let name = format!("c{}", attempts.next()?);
-        let writes = [(); 3].map(|()| proxy.begin(&format!("/counter/{name}"), &["--include", "-d", "1"]));
+        let writes = [(); 3].map(|()| proxy.spawn_curl(&format!("/counter/{name}"), &["--include", "-d", "1"]));
         if wait::poll(Duration::from_secs(15), || (nodes.counter(leader, &name) >= 3).then_some(())).is_some() {
             return Some((name, writes));
         }
@@ -227,7 +227,7 @@ fn no_write_fails_or_is_duplicated_when_the_leader_is_killed() {
     let (leader, follower) = nodes.leader_and_follower();
 
     let options = ["--fail", "--fail-early", "--parallel", "--parallel-max", "12", "-d", "1"];
-    let mut writes = proxy.begin(&format!("/counter/a?[1-{WRITES}]"), &options);
+    let mut writes = proxy.spawn_curl(&format!("/counter/a?[1-{WRITES}]"), &options);
     wait_for_output(&mut writes, "30\n");
     nodes.cluster.kill(leader);
 
@@ -240,13 +240,13 @@ fn no_write_fails_or_is_duplicated_when_the_leader_is_killed() {
 
 #[test]
 fn keys_streams_and_browser_checks_pass_through() {
-    let mut nodes = Nodes::start(&CALM);
+    let mut nodes = Nodes::start(&LONG_TIMEOUTS);
     let proxy = Proxy::start(&nodes);
 
-    let mut events = proxy.begin("/counter/a", &["-H", "Accept: text/event-stream"]);
+    let mut events = proxy.spawn_curl("/counter/a", &["-H", "Accept: text/event-stream"]);
     let upgrade = ["-H", "Connection: Upgrade", "-H", "Upgrade: websocket", "-H", "Sec-WebSocket-Version: 13"];
     let nonce = ["-H", "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==", "--include"];
-    let mut socket = proxy.begin("/counter/a", &[&upgrade[..], &nonce].concat());
+    let mut socket = proxy.spawn_curl("/counter/a", &[&upgrade[..], &nonce].concat());
     wait_for_output(&mut events, "data: 0");
     wait_for_output(&mut socket, "HTTP/1.1 101 ");
 
@@ -280,7 +280,7 @@ fn keys_streams_and_browser_checks_pass_through() {
     // Now the disks count as full, so the nodes respond with 503 and the outcome `rejected`.
     for id in nodes.cluster.ids() {
         let args = [nodes.cluster.arguments(id, false), vec!["--disk-free-min=1000000GiB".into()]].concat();
-        nodes.cluster.restart_as(id, &args);
+        nodes.cluster.restart_with_args(id, &args);
     }
     nodes.wait_for_all("/_/status");
     assert_unknown();

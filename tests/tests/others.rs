@@ -11,20 +11,20 @@ use raftlet_tests::ports::{self, Reserved};
 use raftlet_tests::process::{Signal, tail};
 use raftlet_tests::{Client, Cluster, Process, etcd, needs, paths, slots, wait};
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 /// Prints the program's output if its test fails.
-struct Program(Process);
+struct ThirdPartyProcess(Process);
 
-impl Program {
-    fn start(program: &Path, directory: &Path, args: &[&str], environment: &[(String, String)]) -> Program {
-        let name = program.file_name().expect("a program").to_string_lossy().into_owned();
+impl ThirdPartyProcess {
+    fn start(binary: &Path, directory: &Path, args: &[&str], environment: &[(String, String)]) -> ThirdPartyProcess {
+        let name = binary.file_name().expect("a program").to_string_lossy().into_owned();
         let args: Vec<OsString> = args.iter().map(Into::into).collect();
-        Program(Process::start_program(program, &name, directory, &args, environment, Signal::TERM))
+        ThirdPartyProcess(Process::start_binary(binary, &name, directory, &args, environment, Signal::TERM))
     }
 }
 
-impl Drop for Program {
+impl Drop for ThirdPartyProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
             println!("--- the end of what it said\n{}\n{}", tail(&self.0.stdout(), 30), tail(&self.0.stderr(), 30));
@@ -43,15 +43,15 @@ fn endpoints(cluster: &Cluster, before_each: &str) -> String {
 
 /// As with etcd, a request in flight to a node that is killed fails. This one is safe to retry.
 fn put(cluster: &Cluster, key: &str, value: &str) {
-    wait::until("a key is written", WITHIN, || {
-        let mut etcdctl = Command::new(etcd::programs().join("etcdctl"));
+    wait::until("a key is written", TIMEOUT, || {
+        let mut etcdctl = Command::new(etcd::bin_dir().join("etcdctl"));
         let done = etcdctl.args(["--endpoints", &endpoints(cluster, ""), "put", key, value]).output();
         done.expect("it was built").status.success().then_some(())
     });
 }
 
 /// Does something while each node in turn is gone.
-fn without_each(cluster: &mut Cluster, mut work: impl FnMut(&Cluster, u64)) {
+fn with_each_node_down(cluster: &mut Cluster, mut work: impl FnMut(&Cluster, u64)) {
     for id in cluster.ids() {
         cluster.kill(id);
         work(cluster, id);
@@ -62,10 +62,10 @@ fn without_each(cluster: &mut Cluster, mut work: impl FnMut(&Cluster, u64)) {
 
 #[test]
 fn traefik_receives_changed_routes() {
-    let traefik = needs::program(needs::TRAEFIK, "traefik");
+    let traefik = needs::binary(needs::TRAEFIK, "traefik");
     let mut cluster = start();
-    let held = Reserved::any().expect("a free port");
-    let web = held.address();
+    let reserved = Reserved::any().expect("a free port");
+    let web = reserved.address();
     // `ping` stands for a service.
     let rule = |path: &str| format!("Path(`/{path}`)");
     put(&cluster, "traefik/http/routers/ping/service", "ping@internal");
@@ -78,12 +78,12 @@ fn traefik_receives_changed_routes() {
         &format!("--providers.etcd.endpoints={}", endpoints(&cluster, "")),
         &format!("--entrypoints.web.address={web}"),
     ];
-    let _traefik = Program::start(&traefik, cluster.directory(), &args, &[]);
+    let _traefik = ThirdPartyProcess::start(&traefik, cluster.directory(), &args, &[]);
     let status = |path: &str| Some(Client::new(web).get(&format!("/{path}")).ok()?.status);
-    wait::until("Traefik has the route", WITHIN, || (status("0") == Some(200)).then_some(()));
-    without_each(&mut cluster, |cluster, id| {
+    wait::until("Traefik has the route", TIMEOUT, || (status("0") == Some(200)).then_some(()));
+    with_each_node_down(&mut cluster, |cluster, id| {
         let path = id.to_string();
-        wait::until("Traefik has the changed route", WITHIN, || {
+        wait::until("Traefik has the changed route", TIMEOUT, || {
             // It reads its keys before it watches them: what changes between is seen with the next change.
             put(cluster, "traefik/http/routers/ping/rule", &rule(&path));
             wait::poll(Duration::from_secs(1), || (status(&path) == Some(200)).then_some(()))
@@ -95,17 +95,17 @@ fn traefik_receives_changed_routes() {
 #[test]
 fn coredns_serves_changed_records() {
     let mut cluster = start();
-    let held = Reserved::any().expect("a free port");
-    let address = held.address();
+    let reserved = Reserved::any().expect("a free port");
+    let address = reserved.address();
     let config = cluster.directory().join("Corefile");
     let (ip, port, nodes) = (address.ip(), address.port(), endpoints(&cluster, " http://").replace(',', ""));
     let text = format!("example.local:{port} {{\n bind {ip}\n etcd {{\n  endpoint{nodes}\n }}\n}}\n");
     std::fs::write(&config, text).expect("the directory is there");
     let args = ["-conf", config.to_str().expect("a plain path")];
-    let _coredns = Program::start(&etcd::programs().join("coredns"), cluster.directory(), &args, &[]);
-    without_each(&mut cluster, |cluster, id| {
+    let _coredns = ThirdPartyProcess::start(&etcd::bin_dir().join("coredns"), cluster.directory(), &args, &[]);
+    with_each_node_down(&mut cluster, |cluster, id| {
         put(cluster, "/skydns/local/example/www", &format!(r#"{{"host":"127.0.0.{id}"}}"#));
-        wait::until("CoreDNS has the record", WITHIN, || {
+        wait::until("CoreDNS has the record", TIMEOUT, || {
             (resolve(address, b"\x03www\x07example\x05local\0") == Some([127, 0, 0, id as u8])).then_some(())
         });
     });
@@ -117,17 +117,17 @@ fn resolve(server: SocketAddr, name: &[u8]) -> Option<[u8; 4]> {
     socket.set_read_timeout(Some(Duration::from_secs(5))).expect("a time");
     socket.connect(server).expect("an address of this machine");
     socket.send(&[&[0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], name, &[0, 1, 0, 1]].concat()).ok()?;
-    let mut answer = [0; 512];
-    let length = socket.recv(&mut answer).ok()?;
+    let mut response = [0; 512];
+    let length = socket.recv(&mut response).ok()?;
     // The number of answers. The last one ends with the address.
-    (answer[7] > 0).then(|| answer[..length].last_chunk().copied())?
+    (response[7] > 0).then(|| response[..length].last_chunk().copied())?
 }
 
 #[test]
 fn pythons_client_works() {
     needs::require(&[needs::PYTHON_ETCD]);
     let mut cluster = start();
-    without_each(&mut cluster, |cluster, id| {
+    with_each_node_down(&mut cluster, |cluster, id| {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("etcd/client.py");
         let port = cluster.address(id % 3 + 1).port().to_string();
         let done = Command::new("/usr/bin/python3").arg(script).arg(port).output().expect("Python is installed");
@@ -152,7 +152,7 @@ fn kubernetes(script: &str) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (port, _held) = ports::for_launcher(10);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes").join(script);
-    let path = format!("{}:{}", etcd::programs().display(), needs::search_path(&paths::target()).display());
+    let path = format!("{}:{}", etcd::bin_dir().display(), needs::search_path(&paths::target()).display());
     let environment = [
         ("PATH", path),
         ("GOFLAGS", etcd::GOFLAGS.to_owned()),
@@ -161,6 +161,6 @@ fn kubernetes(script: &str) {
         ("OBJECTS", "300".to_owned()),
     ];
     let environment = environment.map(|(name, value)| (name.to_owned(), value));
-    let mut program = Program::start(&script, directory.path(), &[], &environment);
-    assert!(program.0.wait(WITHIN).success());
+    let mut process = ThirdPartyProcess::start(&script, directory.path(), &[], &environment);
+    assert!(process.0.wait(TIMEOUT).success());
 }

@@ -3,10 +3,10 @@
 use std::thread;
 use std::time::Duration;
 
-use raftlet_tests::cluster::{CALM, Options};
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
 use raftlet_tests::process::{Finished, Signal, send};
 use raftlet_tests::proxy::Flow;
-use raftlet_tests::snapshots::leave_behind;
+use raftlet_tests::snapshots::write_until_purged;
 use raftlet_tests::{Client, Cluster, paths, released, wait};
 
 const UNKNOWN: &str = "the outcome is unknown";
@@ -24,9 +24,9 @@ fn last_index(cluster: &Cluster) -> u64 {
 
 #[track_caller]
 fn assert_unknown(finished: &Finished, check: &str) {
-    let said = &finished.stderr;
-    assert!(finished.status.code() == Some(1) && said.contains(UNKNOWN) && said.contains(check), "{finished:?}");
-    assert!(!said.to_lowercase().contains("nothing has changed"), "{said}");
+    let stderr = &finished.stderr;
+    assert!(finished.status.code() == Some(1) && stderr.contains(UNKNOWN) && stderr.contains(check), "{finished:?}");
+    assert!(!stderr.to_lowercase().contains("nothing has changed"), "{stderr}");
 }
 
 /// The leader can't replicate a forwarded write, and meanwhile rejects more retries of other writes than it remembers. Then the
@@ -35,37 +35,37 @@ fn assert_unknown(finished: &Finished, check: &str) {
 fn a_forwarded_write_survives_many_rejections_and_a_broken_connection() {
     /// Over 2,000 attempts with this padding, twice as many as the leader remembers.
     const RETRIED_BYTES: u64 = 3 << 20;
-    let (old, padding) = (released::can_run().then(released::program), "x".repeat(1_000));
+    let (old, padding) = (released::can_run().then(released::binary), "x".repeat(1_000));
     for upgraded in [1, 2] {
-        let options = Options { module: Some(paths::guest("counter")), program: old.clone(), ..Options::default() };
+        let options = Options { module: Some(paths::guest("counter")), binary: old.clone(), ..Options::default() };
         let mut cluster = start(&["--batching=off", "--request-timeout=5m"], options);
         cluster.kill(upgraded);
-        cluster.set_program(upgraded, &paths::raftlet());
+        cluster.set_binary(upgraded, &paths::raftlet());
         cluster.restart_all();
         cluster.transfer_leadership(1);
-        let (network, said) = (cluster.network(), cluster.log(1).len());
+        let (network, log_len) = (cluster.network(), cluster.log(1).len());
         network.partition(&[1, 2], &[3]);
         let add = |name: &str| {
-            let mut client = cluster.client(2).answer_within(wait::LONG);
+            let mut client = cluster.client(2).response_timeout(wait::LONG);
             client.request("POST", &format!("/counter/{name}?{padding}"), &[], b"1").expect("a response")
         };
         let count = |id, name: &str| cluster.client(id).get(&format!("/counter/{name}")).expect("a response").body;
-        let wait_carried = |bytes: u64| {
-            let before = network.carried();
+        let wait_for_bytes = |bytes: u64| {
+            let before = network.bytes_delivered();
             wait::until("the other writes are retried", wait::LONG, || {
-                (network.carried() > before + bytes).then_some(())
+                (network.bytes_delivered() > before + bytes).then_some(())
             });
         };
         assert!(add("warm").is_success());
-        network.hold_dialled(1, 2);
+        network.hold_outbound(1, 2);
         let response = thread::scope(|scope| {
             let payment = scope.spawn(|| add("payment"));
-            cluster.wait_said(1, said, "lost contact with a quorum");
+            cluster.wait_for_log(1, log_len, "lost contact with a quorum");
             (0..50).for_each(|_| drop(scope.spawn(|| add("other"))));
-            wait_carried(RETRIED_BYTES);
+            wait_for_bytes(RETRIED_BYTES);
             network.reset(2, 1);
             // The retries resume after the leader has said which batches it lacks.
-            wait_carried(RETRIED_BYTES / 20);
+            wait_for_bytes(RETRIED_BYTES / 20);
             // With a quorum, the leader accepts every retry, while node 2 still learns of no commit.
             [(1, 3), (3, 1)].into_iter().for_each(|(from, to)| network.set_one_way(from, to, Flow::Open));
             for later in 1..=20 {
@@ -84,13 +84,13 @@ fn a_forwarded_write_survives_many_rejections_and_a_broken_connection() {
 }
 
 #[test]
-fn a_change_that_its_node_receives_in_a_snapshot_is_not_proposed_again() {
-    let cluster = start(&[&CALM[..], &["--snapshot-log-bytes=256KiB"]].concat(), Options::default());
+fn change_received_in_snapshot_is_not_proposed_again() {
+    let cluster = start(&[&LONG_TIMEOUTS[..], &["--snapshot-log-bytes=256KiB"]].concat(), Options::default());
     let deploy = || cluster.cli(&["module", "deploy", "kv", "--at=/shop"]);
     deploy();
     cluster.wait_converged();
     let network = cluster.network();
-    [1, 2].into_iter().for_each(|from| network.hold_dialled(from, 3));
+    [1, 2].into_iter().for_each(|from| network.hold_outbound(from, 3));
     let [removed, created] = thread::scope(|scope| {
         let commands = [&["module", "remove", "--at=/shop"][..], &["token", "create", "--name=ci", "--role=read"]];
         let running = commands.map(|command| scope.spawn(|| cluster.try_cli_on(3, command)));
@@ -101,7 +101,7 @@ fn a_change_that_its_node_receives_in_a_snapshot_is_not_proposed_again() {
         deploy();
         assert!(cluster.client(1).put("/shop/kv/order", b"paid").expect("a response").is_success());
         cluster.cli(&["token", "revoke", "ci"]);
-        leave_behind(&cluster, 3, 1, 0);
+        write_until_purged(&cluster, 3, 1, 0);
         cluster.transfer_leadership(2);
         // The held connections of node 1 still contain the entries.
         network.set_one_way(2, 3, Flow::Open);
@@ -132,7 +132,7 @@ fn log_without_quorum<T: Send>(cluster: &Cluster, requests: &[&(dyn Fn() -> T + 
 }
 
 /// Node 1 remains the leader without a quorum, and logs nothing of its own accord.
-fn start_patient() -> Cluster {
+fn start_without_elections() -> Cluster {
     let cluster = start(&["--election-min=10m", "--election-max=11m", "--checkpoint-interval=1h"], Options::default());
     cluster.cli(&["module", "deploy", "kv", "--at=/shop"]);
     cluster.cli(&["token", "create", "--name=old", "--role=read"]);
@@ -142,11 +142,11 @@ fn start_patient() -> Cluster {
 #[test]
 #[ignore = "slow: waits for the timeout of a change"]
 fn a_logged_change_that_times_out_is_not_reported_as_rejected() {
-    let cluster = start_patient();
+    let cluster = start_without_elections();
     let admin = cluster.client(1).get("/_/status").expect("a status").json()["admin_address"].take();
     let admin = admin.as_str().and_then(|address| address.parse().ok()).expect("an admin port");
     let request = |method: &'static str, target: &'static str| {
-        move || Client::new(admin).answer_within(Duration::from_secs(300)).request(method, target, &[], b"")
+        move || Client::new(admin).response_timeout(Duration::from_secs(300)).request(method, target, &[], b"")
     };
     let requests: [&(dyn Fn() -> _ + Sync); 5] = [
         &request("DELETE", "/_/modules?at=/shop"),
@@ -168,8 +168,8 @@ fn a_logged_change_that_times_out_is_not_reported_as_rejected() {
 }
 
 #[test]
-fn the_cli_says_how_to_find_the_outcome_when_its_node_dies() {
-    let cluster = start_patient();
+fn cli_explains_how_to_check_outcome_when_its_node_dies() {
+    let cluster = start_without_elections();
     let commands = [
         (&["module", "remove", "--at=/shop"][..], "raftlet module list"),
         (&["token", "revoke", "old"], "raftlet token list"),

@@ -9,9 +9,9 @@ use serde_json::Value;
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{command:?}: {said}{}", String::from_utf8_lossy(&output.stderr));
-    said
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{command:?}: {stdout}{}", String::from_utf8_lossy(&output.stderr));
+    stdout
 }
 
 fn workspace() -> &'static Path {
@@ -38,8 +38,8 @@ fn packages_are_complete() {
     fs::create_dir(&unpacked).expect("a directory");
     run(Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(find("-linux.tar.gz")).current_dir(&unpacked));
     let version = run(Command::new(paths::raftlet()).arg("--version"));
-    for program in [root.join("usr/bin/raftlet"), unpacked.join("bin/raftlet")] {
-        assert_eq!(run(Command::new(program).arg("--version")), version);
+    for binary in [root.join("usr/bin/raftlet"), unpacked.join("bin/raftlet")] {
+        assert_eq!(run(Command::new(binary).arg("--version")), version);
     }
     let image = directory.path().join("image");
     fs::create_dir(&image).expect("a directory");
@@ -78,7 +78,7 @@ fn crates_can_be_packaged() {
     let mut package = cargo();
     package.args(["package", "--no-verify", "--allow-dirty", "--target-dir"]).arg(directory.path());
     run(package.args(published.iter().flat_map(|name| ["--package", name])));
-    let program = directory.path().join("package").join(format!("raftlet-{}.crate", env!("CARGO_PKG_VERSION")));
-    let files = run(Command::new("tar").arg("-tzf").arg(program));
+    let archive = directory.path().join("package").join(format!("raftlet-{}.crate", env!("CARGO_PKG_VERSION")));
+    let files = run(Command::new("tar").arg("-tzf").arg(archive));
     assert!(files.contains("/sdk/js/web.js") && !files.contains("node_modules"), "{files}");
 }

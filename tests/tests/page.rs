@@ -14,7 +14,7 @@ use raftlet_tests::{Cluster, hostile, needs, paths, wait};
 use rustix::process::{Signal, geteuid, set_parent_process_death_signal};
 use serde_json::{Value, json};
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 /// Headless Chromium, controlled through W3C WebDriver.
 struct Browser {
@@ -59,26 +59,27 @@ impl Browser {
             arguments.push("--no-sandbox");
         }
         let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": { "args": arguments } });
-        let session = browser.ask("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
+        let session = browser.request("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("a session has an id"));
         browser
     }
 
-    fn ask(&self, method: &str, path: &str, body: &Value) -> Value {
-        let mut client = Client::new(self.address).answer_within(WITHIN);
-        let answer = client.request(method, path, &[("content-type", "application/json")], body.to_string().as_bytes());
-        let answer = answer.unwrap_or_else(|e| panic!("{method} {path}: {e:?}"));
-        assert_eq!(answer.status, 200, "{method} {path}: {answer}");
-        answer.json()["value"].clone()
+    fn request(&self, method: &str, path: &str, body: &Value) -> Value {
+        let mut client = Client::new(self.address).response_timeout(TIMEOUT);
+        let response =
+            client.request(method, path, &[("content-type", "application/json")], body.to_string().as_bytes());
+        let response = response.unwrap_or_else(|e| panic!("{method} {path}: {e:?}"));
+        assert_eq!(response.status, 200, "{method} {path}: {response}");
+        response.json()["value"].clone()
     }
 
     fn open(&self, url: &str) {
-        self.ask("POST", &format!("{}/url", self.session), &json!({ "url": url }));
+        self.request("POST", &format!("{}/url", self.session), &json!({ "url": url }));
     }
 
     /// Runs a function body in the page and returns its result.
     fn run(&self, script: &str) -> Value {
-        self.ask("POST", &format!("{}/execute/sync", self.session), &json!({ "script": script, "args": [] }))
+        self.request("POST", &format!("{}/execute/sync", self.session), &json!({ "script": script, "args": [] }))
     }
 
     fn text(&self, id: &str) -> String {
@@ -89,14 +90,14 @@ impl Browser {
     /// Waits until the element's text contains `expected`.
     #[track_caller]
     fn wait_for(&self, id: &str, expected: &str) {
-        wait::until(&format!("#{id} shows {expected:?}"), WITHIN, || self.text(id).contains(expected).then_some(()));
+        wait::until(&format!("#{id} shows {expected:?}"), TIMEOUT, || self.text(id).contains(expected).then_some(()));
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            self.ask("DELETE", &self.session, &json!({}));
+            self.request("DELETE", &self.session, &json!({}));
         }
         let _ = self.driver.kill();
         let _ = self.driver.wait();
@@ -105,7 +106,7 @@ impl Drop for Browser {
 
 #[test]
 fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
-    let mut options = Options::calm();
+    let mut options = Options::long_timeouts();
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let mut cluster = Cluster::start_with(3, options);
     let dir = tempfile::tempdir().expect("a directory");
@@ -115,13 +116,16 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
     let address = cluster.client(node).address();
     browser.open(&format!("http://{address}/_/"));
     browser.wait_for("leader", &format!("Node {leader}"));
-    wait::until("the page says that all is well", WITHIN, || (browser.text("verdict") == "Healthy").then_some(()));
+    wait::until("the page says that all is well", TIMEOUT, || (browser.text("verdict") == "Healthy").then_some(()));
     browser.wait_for("quorum", "3 of 3; the quorum is 2. The cluster tolerates the loss of 1 voter.");
 
     // A voter without disk space is reachable, but can't be part of a quorum for writes. Only the leader knows that.
     let third = 6 - leader - node;
     cluster.kill(third);
-    cluster.restart_as(third, &[cluster.arguments(third, false), vec!["--disk-free-min=1000000GiB".into()]].concat());
+    cluster.restart_with_args(
+        third,
+        &[cluster.arguments(third, false), vec!["--disk-free-min=1000000GiB".into()]].concat(),
+    );
     browser.open(&format!("http://{}/_/", cluster.address(leader)));
     browser.wait_for("problems", &format!("Node {third} is low on disk space"));
     browser.wait_for("quorum", "The cluster cannot tolerate");
@@ -138,7 +142,7 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
         form.querySelector('textarea').value = 'from the page';
         form.querySelector('button').click();";
     browser.run(script);
-    wait::until("the page has written", WITHIN, || {
+    wait::until("the page has written", TIMEOUT, || {
         (cluster.client(leader).get("/kv/tried").ok()?.body == b"from the page").then_some(())
     });
 
@@ -149,7 +153,7 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
     let token = made.expect("a response").json()["token"].as_str().expect("a token").to_owned();
     browser.run(&format!("document.getElementById('token').value = '{token}'"));
     browser.run(script);
-    wait::until("the page shows what the token may do", WITHIN, || {
+    wait::until("the page shows what the token may do", TIMEOUT, || {
         browser.text("modules").contains("403").then_some(())
     });
     browser.run(
@@ -161,7 +165,7 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
     for value in ["from the page", "from elsewhere"] {
         assert!(cluster.client(leader).put("/kv/tried", value.as_bytes()).expect("a response").is_success());
         let shown = format!("200 {value}");
-        wait::until("the page follows the value", WITHIN, || browser.text("modules").contains(&shown).then_some(()));
+        wait::until("the page follows the value", TIMEOUT, || browser.text("modules").contains(&shown).then_some(()));
     }
 
     cluster.kill(leader);
@@ -175,7 +179,7 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
     // The admin port also shows stored data.
     let status = cluster.client(node).get("/_/status").expect("a response").json();
     browser.open(&format!("http://{}/_/", status["admin_address"].as_str().expect("it has one")));
-    wait::until("operators see the store", WITHIN, || {
+    wait::until("operators see the store", TIMEOUT, || {
         browser.run("document.querySelector('#browse button').click()");
         browser.text("entries").contains("tried").then_some(())
     });
@@ -183,7 +187,7 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
     let deployed =
         raftlet_tests::process::run(&["module", "deploy", &module, "--at", "/sql", "--dir", &data], wait::LONG);
     assert!(deployed.status.success(), "{deployed:?}");
-    wait::until("operators can run a query", WITHIN, || {
+    wait::until("operators can run a query", TIMEOUT, || {
         browser.run(
             "const { at, sql } = document.getElementById('query'); at.value = '/sql'; \
              sql.value = `select 9223372036854775807, '<b>'`; document.querySelector('#query button').click()",
@@ -203,12 +207,12 @@ fn the_page_follows_the_cluster_through_failover_and_quorum_loss() {
 
 #[test]
 fn the_page_shows_indexes_resources_traffic_quotas_and_lag() {
-    let mut options = Options::calm();
+    let mut options = Options::long_timeouts();
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let cluster = Cluster::start_with(1, options);
     let deploy = |args: &[&str]| {
         let data = cluster.data(1);
-        let done = run(&[&["module", "deploy"], args, &["--dir", data.to_str().expect("UTF-8")]].concat(), WITHIN);
+        let done = run(&[&["module", "deploy"], args, &["--dir", data.to_str().expect("UTF-8")]].concat(), TIMEOUT);
         assert!(done.status.success(), "{done:?}");
     };
     let hostile = paths::guest("hostile");
@@ -226,9 +230,9 @@ fn the_page_shows_indexes_resources_traffic_quotas_and_lag() {
     browser.wait_for("sizes", "95\u{a0}KiB of 100\u{a0}KiB");
     browser.wait_for("memory", "MiB of ");
     browser.wait_for("disk", "free on the file system");
-    let program = browser.text("program");
-    assert!(program.contains("· wasmtime 48 ·") && !program.contains("settings"), "{program}");
-    wait::until("the page shows the term and the commit index", WITHIN, || {
+    let version_text = browser.text("program");
+    assert!(version_text.contains("· wasmtime 48 ·") && !version_text.contains("settings"), "{version_text}");
+    wait::until("the page shows the term and the commit index", TIMEOUT, || {
         let status = cluster.status(1)?;
         let expected = [status.term, status.last_log_index?, status.applied_index?].map(|number| number.to_string());
         (["term", "commit", "applied"].map(|id| browser.text(id)) == expected).then_some(())
@@ -240,20 +244,20 @@ fn the_page_shows_indexes_resources_traffic_quotas_and_lag() {
         legend.as_str().expect("text").replace("p50", "").replace("p99", "").contains(|c| matches!(c, '1'..='9'))
     };
     for chart in ["writes", "write-latency"] {
-        wait::until(&format!("{chart} shows writes"), WITHIN, || {
+        wait::until(&format!("{chart} shows writes"), TIMEOUT, || {
             assert!(client.put("/kv/a", b"1").expect("a response").is_success());
             is_active(chart).then_some(())
         });
     }
     assert!(!is_active("reads") && !is_active("read-latency"), "the page's own requests are not reads");
     for chart in ["reads", "read-latency"] {
-        wait::until(&format!("{chart} shows reads"), WITHIN, || {
+        wait::until(&format!("{chart} shows reads"), TIMEOUT, || {
             assert_eq!(client.get("/kv/a").expect("a response").status, 200);
             is_active(chart).then_some(())
         });
     }
     assert!(!is_active("errors"), "no request has failed");
-    wait::until("the chart of errors shows rejected writes", WITHIN, || {
+    wait::until("the chart of errors shows rejected writes", TIMEOUT, || {
         assert_eq!(client.put("/kv/beyond-quota", &[b'x'; 10 << 10]).expect("a response").status, 507);
         is_active("errors").then_some(())
     });
@@ -270,16 +274,16 @@ fn the_page_shows_indexes_resources_traffic_quotas_and_lag() {
 
     let phone = json!({ "width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": true });
     let emulate = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": phone });
-    browser.ask("POST", &format!("{}/goog/cdp/execute", browser.session), &emulate);
+    browser.request("POST", &format!("{}/goog/cdp/execute", browser.session), &emulate);
     assert_eq!(browser.run("return document.documentElement.scrollWidth"), 360, "the page fits a phone");
 
     // This write never finishes, so its module stays behind it and all later entries. The other module does not.
     let mut stuck = TcpStream::connect(cluster.address(1)).expect("a connection");
     stuck.write_all(b"POST /slow/loop HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n").expect("it is sent");
     let lag = || cluster.client(1).get("/_/status").expect("a response").json()["module_lag"].clone();
-    wait::until("one module lags", WITHIN, || (lag()["/slow"] != 0).then_some(()));
+    wait::until("one module lags", TIMEOUT, || (lag()["/slow"] != 0).then_some(()));
     assert!(client.put("/kv/a", b"2").expect("a response").is_success());
-    wait::until("the page shows each module's lag", WITHIN, || {
+    wait::until("the page shows each module's lag", TIMEOUT, || {
         let shown =
             browser.run("return [...document.querySelectorAll('#sizes td:last-child')].map((cell) => cell.innerText)");
         let behind = lag()["/slow"].as_u64().filter(|behind| *behind >= 2)?;
@@ -298,7 +302,7 @@ fn an_event_source_has_the_last_value() {
         let put = cluster.client(2).put("/kv/a", value.to_string().as_bytes()).expect("a response");
         assert!(put.is_success(), "{put}");
     }
-    wait::until("the page has the last value", WITHIN, || {
+    wait::until("the page has the last value", TIMEOUT, || {
         (browser.run("return seen.at(-1)").as_str() == Some("49")).then_some(())
     });
     let seen = browser.run("return seen.map(Number)");
@@ -313,39 +317,39 @@ fn pages_on_different_nodes_chat_over_websocket() {
     let dir = tempfile::tempdir().expect("a directory");
     let browser = Browser::start(dir.path());
     browser.open(&format!("http://{}/", cluster.client(1).address()));
-    let heard = |text: &str| {
-        wait::until(text, WITHIN, || browser.text("messages").lines().any(|line| line == text).then_some(()));
+    let wait_for_message = |text: &str| {
+        wait::until(text, TIMEOUT, || browser.text("messages").lines().any(|line| line == text).then_some(()));
     };
     let line = json!({ "name": "bob", "text": "hello" }).to_string();
     let headers = [("content-type", "application/json")];
-    let said = cluster.client(2).request("POST", "/rooms/lobby", &headers, line.as_bytes()).expect("a response");
-    assert_eq!(said.status, 204, "{said}");
-    heard("bob: hello");
+    let response = cluster.client(2).request("POST", "/rooms/lobby", &headers, line.as_bytes()).expect("a response");
+    assert_eq!(response.status, 204, "{response}");
+    wait_for_message("bob: hello");
     let form = "document.getElementById('name').value = 'ann';
         document.getElementById('text').value = 'hi <b>bob</b>';
         document.querySelector('button').click();";
     browser.run(form);
-    heard("ann: hi <b>bob</b>");
+    wait_for_message("ann: hi <b>bob</b>");
     browser.open(&format!("http://{}/", cluster.client(3).address()));
-    heard("ann: hi <b>bob</b>");
+    wait_for_message("ann: hi <b>bob</b>");
 }
 
 #[test]
 fn a_page_imports_its_modules_client() {
-    let mut options = Options { module: Some(paths::guest("chat")), ..Options::calm() };
+    let mut options = Options { module: Some(paths::guest("chat")), ..Options::long_timeouts() };
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let cluster = Cluster::start_with(1, options);
     let module = paths::guest("chat");
     let module = module.to_str().expect("a plain path");
     let dir = cluster.data(1);
     let deploy = ["module", "deploy", module, "--at", "/talk", "--host", "talk.localhost", "--dir"];
-    let done = run(&[&deploy[..], &[dir.to_str().expect("a plain path")]].concat(), WITHIN);
+    let done = run(&[&deploy[..], &[dir.to_str().expect("a plain path")]].concat(), TIMEOUT);
     assert!(done.status.success(), "{done:?}");
     let dir = tempfile::tempdir().expect("a directory");
     let browser = Browser::start(dir.path());
     let port = cluster.address(1).port();
-    for (page, place) in [("127.0.0.1", "/"), ("127.0.0.1", "/talk/"), ("talk.localhost", "/")] {
-        let url = format!("http://{page}:{port}{place}");
+    for (page, base_path) in [("127.0.0.1", "/"), ("127.0.0.1", "/talk/"), ("talk.localhost", "/")] {
+        let url = format!("http://{page}:{port}{base_path}");
         browser.open(&url);
         browser.run(&format!(
             "const script = document.createElement('script');
@@ -357,9 +361,10 @@ fn a_page_imports_its_modules_client() {
                 for await (const lines of chat.followRoomsByRoom('a b')) heard.push(...lines.map(({{ text }}) => text));`;
             document.body.append(script);"
         ));
-        let heard = || browser.run("return (window.heard ?? []).at(-1) ?? null").as_str().map(str::to_owned);
-        wait::until("the page hears itself", WITHIN, || (heard()? == url).then_some(()));
-        let room = if page == "talk.localhost" { "/talk/rooms/a%20b".into() } else { format!("{place}rooms/a%20b") };
+        let last_message = || browser.run("return (window.heard ?? []).at(-1) ?? null").as_str().map(str::to_owned);
+        wait::until("the page hears itself", TIMEOUT, || (last_message()? == url).then_some(()));
+        let room =
+            if page == "talk.localhost" { "/talk/rooms/a%20b".into() } else { format!("{base_path}rooms/a%20b") };
         let lines = cluster.client(1).get(&room).expect("a response").json();
         assert_eq!(lines.as_array().expect("lines").last().expect("one")["text"], url, "its own module has it");
     }
@@ -368,7 +373,7 @@ fn a_page_imports_its_modules_client() {
 #[test]
 fn the_page_shows_a_modules_text_as_text() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut options = Options { module: Some(hostile::module(dir.path(), 1)), ..Options::calm() };
+    let mut options = Options { module: Some(hostile::module(dir.path(), 1)), ..Options::long_timeouts() };
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let cluster = Cluster::start_with(1, options);
     assert!(cluster.client(1).put("/", &[0; hostile::SCHEDULES]).expect("a response").is_success());
@@ -380,7 +385,7 @@ fn the_page_shows_a_modules_text_as_text() {
         [(&*cluster.address(1).to_string(), &["modules", "sizes"][..]), (admin, &["modules", "log"])]
     {
         browser.open(&format!("http://{address}/_/"));
-        wait::until("the page shows the text", WITHIN, || {
+        wait::until("the page shows the text", TIMEOUT, || {
             parts.iter().all(|part| browser.text(part).contains(markup)).then_some(())
         });
         let seen = browser.run("return [document.images.length, document.scripts.length, 'injected' in window]");

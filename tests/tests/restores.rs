@@ -16,7 +16,7 @@ use raftlet_tests::{Client, Cluster, Launcher, clocks, etcd, http, paths, wait};
 use serde_json::{Value, json};
 
 fn start(nodes: u64) -> Cluster {
-    start_with(nodes, Options::calm())
+    start_with(nodes, Options::long_timeouts())
 }
 
 fn start_with(nodes: u64, mut options: Options) -> Cluster {
@@ -27,7 +27,7 @@ fn start_with(nodes: u64, mut options: Options) -> Cluster {
     cluster
 }
 
-fn ask(client: &mut Client, path: &str, request: &Value) -> Value {
+fn post(client: &mut Client, path: &str, request: &Value) -> Value {
     let response = client.request("POST", path, &[], request.to_string().as_bytes()).expect("a response");
     assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
     response.json()
@@ -40,11 +40,11 @@ fn number(text: &Value) -> u64 {
 /// Returns the revision.
 fn put(client: &mut Client, key: &str, value: &[u8]) -> u64 {
     let request = json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(value) });
-    number(&ask(client, "/a/v3/kv/put", &request)["header"]["revision"])
+    number(&post(client, "/a/v3/kv/put", &request)["header"]["revision"])
 }
 
 fn get(client: &mut Client, at: &str, key: &str) -> (Vec<u8>, Value) {
-    let mut found = ask(client, &format!("{at}/v3/kv/range"), &json!({ "key": STANDARD.encode(key) }));
+    let mut found = post(client, &format!("{at}/v3/kv/range"), &json!({ "key": STANDARD.encode(key) }));
     (STANDARD.decode(found["kvs"][0]["value"].as_str().unwrap_or_default()).expect("base64"), found["header"].take())
 }
 
@@ -88,7 +88,7 @@ fn a_restored_tenant_ends_its_watches_and_reuses_no_revision() {
         assert!(value == b"saved" && number(&header["revision"]) > seen && header["cluster_id"] == id, "{header}");
         assert!((seen + 1..1 << 53).contains(&put(&mut client, "k", b"new")));
         let stale = json!({ "compare": [{ "key": "aw==", "target": "MOD", "mod_revision": seen }] });
-        assert_eq!(ask(&mut client, "/a/v3/kv/txn", &stale)["succeeded"], Value::Null);
+        assert_eq!(post(&mut client, "/a/v3/kv/txn", &stale)["succeeded"], Value::Null);
     }
     cluster.cli(&["module", "restore", text(&file), "--at", "/copy"]);
     let [root, copy] = ["", "/copy"].map(|at| get(&mut client, at, "k").1["cluster_id"].take());
@@ -171,12 +171,12 @@ fn restoring_a_cluster_twice_from_one_backup_reuses_no_revision() {
     let warned = cluster.try_cli(&["module", "restore", text(&old), "--at", "/old"]);
     assert!(warned.status.success() && warned.stderr.contains("because it was built before 0.4.0"), "{warned:?}");
 
-    let kept = tempfile::tempdir().expect("a directory");
-    let backup = kept.path().join("all.snapshot");
+    let backup_dir = tempfile::tempdir().expect("a directory");
+    let backup = backup_dir.path().join("all.snapshot");
     std::fs::copy(&file, &backup).expect("copied");
     drop(cluster);
     // What a killed restore leaves behind doesn't block the next one, which here fails for its settings.
-    let dir = kept.path().join("node");
+    let dir = backup_dir.path().join("node");
     std::fs::create_dir_all(dir.join("log")).expect("created");
     for file in ["restore.partial", "cluster-key.json"] {
         std::fs::write(dir.join(file), "").expect("written");
@@ -224,9 +224,9 @@ fn a_large_backup_is_restored_while_leadership_changes() {
     (0..VALUES).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
     put(&mut client, "0", b"lost");
-    let whole = cluster.directory().join("whole.snapshot");
-    cluster.cli(&["snapshot", "save", text(&whole)]);
-    let whole_bytes = whole.metadata().expect("a file").len();
+    let cluster_backup = cluster.directory().join("whole.snapshot");
+    cluster.cli(&["snapshot", "save", text(&cluster_backup)]);
+    let cluster_backup_bytes = cluster_backup.metadata().expect("a file").len();
 
     cluster.cli(&["module", "deploy", "--at", "/a", "--limit", "store_bytes_max=10MiB"]);
     let restore = ["module", "restore", text(&file), "--at", "/a"];
@@ -253,11 +253,11 @@ fn a_large_backup_is_restored_while_leadership_changes() {
         });
         let all = cluster.directory().join("all.snapshot");
         cluster.cli(&["snapshot", "save", text(&all)]);
-        let excess = all.metadata().expect("a file").len().saturating_sub(whole_bytes);
+        let excess = all.metadata().expect("a file").len().saturating_sub(cluster_backup_bytes);
         assert!(excess < 2 << 20, "the upload adds {excess} bytes to a backup of the cluster");
         for _ in 0..3 {
             cluster.cli(&["node", "transfer-leadership"]);
-            ask(&mut client, "/v3/kv/put", &json!({ "key": "aw==" }));
+            post(&mut client, "/v3/kv/put", &json!({ "key": "aw==" }));
         }
     });
     for at in [0, VALUES - 1] {
@@ -272,12 +272,12 @@ fn a_restore_is_rejected_if_the_tenant_fails_to_keep_its_users() {
     let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
     for role in 0..400 {
-        ask(&mut client, "/a/v3/auth/role/add", &json!({ "name": role.to_string() }));
+        post(&mut client, "/a/v3/auth/role/add", &json!({ "name": role.to_string() }));
     }
-    ask(&mut client, "/a/v3/auth/role/add", &json!({ "name": "root" }));
-    ask(&mut client, "/a/v3/auth/user/add", &json!({ "name": "root", "options": { "no_password": true } }));
-    ask(&mut client, "/a/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }));
-    ask(&mut client, "/a/v3/auth/enable", &json!({}));
+    post(&mut client, "/a/v3/auth/role/add", &json!({ "name": "root" }));
+    post(&mut client, "/a/v3/auth/user/add", &json!({ "name": "root", "options": { "no_password": true } }));
+    post(&mut client, "/a/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }));
+    post(&mut client, "/a/v3/auth/enable", &json!({}));
     let mut is_open =
         || client.request("POST", "/a/v3/kv/put", &[], br#"{"key":"aw=="}"#).expect("a response").is_success();
     for (fuel, succeeds) in [(500_000, false), (100_000_000, true)] {
@@ -314,7 +314,7 @@ fn a_restore_does_not_bring_back_a_tenant_that_is_removed_meanwhile() {
 
 #[test]
 fn a_tenant_is_created_even_if_the_upload_of_its_code_has_expired() {
-    let cluster = start_with(1, Options { clocks: true, ..Options::calm() });
+    let cluster = start_with(1, Options { clocks: true, ..Options::long_timeouts() });
     let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
     (0..30).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
@@ -331,12 +331,12 @@ fn a_tenant_is_created_even_if_the_upload_of_its_code_has_expired() {
 }
 
 #[test]
-fn a_backup_leaves_the_log_its_disk_reserve() {
+fn backup_respects_disk_reserve() {
     let mut cluster = start(1);
     let file = cluster.directory().join("a.snapshot");
     (0..3).for_each(|at| _ = put(&mut cluster.client(1), &at.to_string(), &value(at)));
     cluster.kill(1);
-    cluster.restart_as(1, &[cluster.arguments(1, false), vec!["--disk-free-min=1000000GiB".into()]].concat());
+    cluster.restart_with_args(1, &[cluster.arguments(1, false), vec!["--disk-free-min=1000000GiB".into()]].concat());
     wait::until("the node responds", wait::LONG, || {
         cluster.try_cli(&["module", "list"]).status.success().then_some(())
     });
@@ -345,8 +345,8 @@ fn a_backup_leaves_the_log_its_disk_reserve() {
 }
 
 #[test]
-fn a_restore_leaves_no_voter_behind() {
-    let cluster = start_with(3, Options { proxied: true, ..Options::calm() });
+fn restore_is_paced_by_slowest_voter() {
+    let cluster = start_with(3, Options { proxied: true, ..Options::long_timeouts() });
     let (mut client, file) = (cluster.client(1), cluster.directory().join("a.snapshot"));
     (0..40).for_each(|at| _ = put(&mut client, &at.to_string(), &value(at)));
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
@@ -369,13 +369,13 @@ fn a_restore_leaves_no_voter_behind() {
 }
 
 #[test]
-fn each_tenant_has_scheduled_and_encrypted_backups_of_its_own() {
+fn tenants_have_separate_scheduled_and_encrypted_backups() {
     let identity = age::x25519::Identity::generate();
     let cluster = start(1);
     let (directory, key) = (tempfile::tempdir().expect("a directory"), cluster.directory().join("key.txt"));
     std::fs::write(&key, identity.to_string().expose_secret()).expect("written");
-    let (place, mut client) = (text(directory.path()), cluster.client(1));
-    let save = |more: &[&str]| cluster.cli(&[&["snapshot", "save", place, "--keep", "2"], more].concat());
+    let (destination, mut client) = (text(directory.path()), cluster.client(1));
+    let save = |more: &[&str]| cluster.cli(&[&["snapshot", "save", destination, "--keep", "2"], more].concat());
     save(&[]);
     save(&["--at", "/"]);
     for value in ["1", "2", "3"] {
@@ -383,21 +383,21 @@ fn each_tenant_has_scheduled_and_encrypted_backups_of_its_own() {
         save(&["--at", "/a", "--recipient", &identity.to_public().to_string()]);
     }
     let count = |more: &[&str]| {
-        run(&[&["snapshot", "list", place], more].concat(), wait::LONG).stdout.matches(".snapshot").count()
+        run(&[&["snapshot", "list", destination], more].concat(), wait::LONG).stdout.matches(".snapshot").count()
     };
     assert_eq!([count(&[]), count(&["--at", "/"]), count(&["--at", "/a"])], [1, 1, 2]);
 
     put(&mut client, "k", b"lost");
     for (more, cause) in [(["--at", "/b"], "no backup of the module at /b"), (["--at", "/a"], "--identity")] {
-        let rejected = cluster.try_cli(&[&["module", "restore", place], &more[..]].concat());
+        let rejected = cluster.try_cli(&[&["module", "restore", destination], &more[..]].concat());
         assert!(rejected.stderr.contains(cause), "{rejected:?}");
     }
-    cluster.cli(&["module", "restore", place, "--at", "/a", "--identity", text(&key)]);
+    cluster.cli(&["module", "restore", destination, "--at", "/a", "--identity", text(&key)]);
     assert_eq!(get(&mut client, "/a", "k").0, b"3");
 }
 
 #[test]
-fn invalid_settings_are_rejected_at_every_entrance() {
+fn invalid_settings_are_rejected_by_deploy_and_startup() {
     let cluster = start(1);
     for command in [&["--at", "/a"][..], &["etcd", "--at", "/new"], &["--at", "/a", "--dry-run"]] {
         let rejected =

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use raftlet_client::{Client, Task};
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
-use raftlet_tests::keyed::{KEY, insist_with};
+use raftlet_tests::keyed::{KEY, retry_with_headers};
 use raftlet_tests::process::run;
 use raftlet_tests::{Cluster, paths, seed, wait};
 use serde_json::{Value, json};
@@ -45,7 +45,7 @@ impl Visitor {
             headers.extend([(KEY, key.as_str()), ("content-type", "application/json")]);
         }
         let body = if method == "GET" { String::new() } else { body.to_string() };
-        insist_with(&self.nodes, self.rng.usize(0..self.nodes.len()), method, path, &headers, body.as_bytes())
+        retry_with_headers(&self.nodes, self.rng.usize(0..self.nodes.len()), method, path, &headers, body.as_bytes())
     }
 
     /// Returns the cookie's value.
@@ -73,10 +73,10 @@ fn token(cluster: &Cluster, name: &str, more: [&str; 2]) -> String {
 }
 
 /// Whether a file of the directory has this.
-fn has(directory: &Path, text: &str) -> bool {
+fn any_file_contains(directory: &Path, text: &str) -> bool {
     std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path()).any(|path| {
         let found = |bytes: Vec<u8>| memchr::memmem::find(&bytes, text.as_bytes()).is_some();
-        if path.is_dir() { has(&path, text) } else { std::fs::read(&path).is_ok_and(found) }
+        if path.is_dir() { any_file_contains(&path, text) } else { std::fs::read(&path).is_ok_and(found) }
     })
 }
 
@@ -173,9 +173,12 @@ fn each_seat_is_sold_once_and_no_log_contains_a_credential() {
         let directory = cluster.data(id);
         for (number, cookie) in cookies.iter().enumerate() {
             let (session, signature) = cookie.split_at(32);
-            assert!(has(&directory, session), "a command has its session");
-            assert!(!has(&directory, signature), "node {id} has a cookie");
-            assert!(!has(&directory, &password(&format!("customer-{number}"))), "node {id} has a password");
+            assert!(any_file_contains(&directory, session), "a command has its session");
+            assert!(!any_file_contains(&directory, signature), "node {id} has a cookie");
+            assert!(
+                !any_file_contains(&directory, &password(&format!("customer-{number}"))),
+                "node {id} has a password"
+            );
         }
     }
 }

@@ -11,17 +11,17 @@ use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::{Finished, Process, Signal, run};
 use raftlet_tests::{needs, paths, wait};
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 /// A cluster of one node.
-struct Alone {
+struct SingleNode {
     directory: tempfile::TempDir,
     listen: Reserved,
     _process: Process,
 }
 
-impl Alone {
-    fn start(host: &str, more: &[&str]) -> Alone {
+impl SingleNode {
+    fn start(host: &str, more: &[&str]) -> SingleNode {
         let directory = tempfile::tempdir().expect("a directory");
         let port = || Reserved::any().expect("a free port");
         let (listen, peer) = (port(), port());
@@ -36,13 +36,13 @@ impl Alone {
         args.extend(["--admin-listen".into(), format!("{host}:0").into()]);
         args.extend(more.iter().map(Into::into));
         let process = Process::start_in("node", directory.path(), &args, &[], Signal::KILL);
-        let alone = Alone { directory, listen, _process: process };
-        wait::until("the node is ready", WITHIN, || {
-            let status = alone.raftlet(&["cluster", "status", "--json"]);
+        let node = SingleNode { directory, listen, _process: process };
+        wait::until("the node is ready", TIMEOUT, || {
+            let status = node.raftlet(&["cluster", "status", "--json"]);
             // The CA certificate is written during the bootstrap.
-            (status.stdout.contains("\"role\":\"leader\"") && alone.dir().join("ca.pem").exists()).then_some(())
+            (status.stdout.contains("\"role\":\"leader\"") && node.dir().join("ca.pem").exists()).then_some(())
         });
-        alone
+        node
     }
 
     fn dir(&self) -> std::path::PathBuf {
@@ -52,28 +52,28 @@ impl Alone {
     /// A command that finds the node by its directory.
     fn raftlet(&self, command: &[&str]) -> Finished {
         let dir: &Path = &self.dir();
-        run(&[command, &["--dir", dir.to_str().expect("a plain path")]].concat(), WITHIN)
+        run(&[command, &["--dir", dir.to_str().expect("a plain path")]].concat(), TIMEOUT)
     }
 
     fn client(&self, token: &str) -> Client {
         let authority = fs::read(self.dir().join("ca.pem")).expect("the authority");
         let client = Client::builder([format!("https://{}", self.listen.address())]).authorities(authority);
         let client = if token.is_empty() { client } else { client.token(token) };
-        client.deadline(WITHIN).build().expect("a client")
+        client.deadline(TIMEOUT).build().expect("a client")
     }
 }
 
-fn status(answer: Result<raftlet_client::Reply, Error>) -> u16 {
-    match answer {
+fn status(response: Result<raftlet_client::Reply, Error>) -> u16 {
+    match response {
         Ok(reply) => reply.status(),
-        Err(Error::Rejected(refusal)) => refusal.status.unwrap_or(0),
+        Err(Error::Rejected(rejection)) => rejection.status.unwrap_or(0),
         Err(error) => panic!("{error}"),
     }
 }
 
 #[test]
 fn a_token_grants_its_role_and_path_until_it_is_revoked() {
-    let node = Alone::start("127.0.0.1", &["--tls", "--tokens"]);
+    let node = SingleNode::start("127.0.0.1", &["--tls", "--tokens"]);
     let made = node.raftlet(&["token", "create", "--name", "ci", "--role", "write", "--path", "/kv/ci/"]);
     let token = made.stdout.trim().to_owned();
     assert!(token.starts_with("raftlet_"), "{made:?}");
@@ -102,20 +102,20 @@ fn a_token_grants_its_role_and_path_until_it_is_revoked() {
     for client in ["batched", "direct"] {
         let secured = ["--token", load.trim(), "--ca", ca.to_str().expect("a plain path")];
         let bench = ["bench", "--url", &url, "--client", client, "--ops", "500", "--clients", "5", "--verify"];
-        let done = run(&[&bench[..], &secured].concat(), WITHIN);
+        let done = run(&[&bench[..], &secured].concat(), TIMEOUT);
         assert!(done.status.success(), "{}", done.stderr);
     }
     // A client with the new file trusts nodes with old and with new certificates.
     let before = fs::read_to_string(&ca).expect("the authority");
     assert!(node.raftlet(&["node", "rekey"]).status.success());
-    wait::until("the file has both authorities", WITHIN, || {
+    wait::until("the file has both authorities", TIMEOUT, || {
         let now = fs::read_to_string(&ca).ok()?;
         (now != before && now.matches("BEGIN CERTIFICATE").count() == 2).then_some(())
     });
     assert_eq!(status(runtime.block_on(async { node.client(&token).get("/kv/ci/a").await })), 200);
     for authorities in 3..5 {
         assert!(node.raftlet(&["node", "rekey"]).status.success());
-        wait::until("the file has the new authority too", WITHIN, || {
+        wait::until("the file has the new authority too", TIMEOUT, || {
             (fs::read_to_string(&ca).ok()?.matches("BEGIN CERTIFICATE").count() == authorities).then_some(())
         });
         assert_eq!(status(runtime.block_on(async { node.client(&token).get("/kv/ci/a").await })), 200);
@@ -133,11 +133,11 @@ fn a_token_grants_its_role_and_path_until_it_is_revoked() {
 
 #[test]
 fn a_public_module_needs_no_token() {
-    let node = Alone::start("127.0.0.1", &["--tokens"]);
-    let ask =
+    let node = SingleNode::start("127.0.0.1", &["--tokens"]);
+    let put_status =
         |target: &str| raftlet_tests::Client::new(node.listen.address()).put(target, b"1").expect("an answer").status;
-    assert_eq!(ask("/kv/a"), 401);
-    wait::until("the node is ready", WITHIN, || {
+    assert_eq!(put_status("/kv/a"), 401);
+    wait::until("the node is ready", TIMEOUT, || {
         let ready = raftlet_tests::Client::new(node.listen.address()).get("/_/ready").ok()?;
         (ready.status == 200).then_some(())
     });
@@ -146,19 +146,19 @@ fn a_public_module_needs_no_token() {
         assert!(deployed.status.success(), "{deployed:?}");
     };
     deploy(&["--at", "/open", "--public", "--host", "open.example"]);
-    assert_eq!([ask("/open/kv/a"), ask("http://open.example/kv/b")], [201, 201]);
-    assert_eq!([ask("/kv/a"), ask("/_/batch")], [401, 401]);
+    assert_eq!([put_status("/open/kv/a"), put_status("http://open.example/kv/b")], [201, 201]);
+    assert_eq!([put_status("/kv/a"), put_status("/_/batch")], [401, 401]);
     assert!(node.raftlet(&["module", "list"]).stdout.contains("/open is public"));
     let client = |module: &str| {
-        let answer = raftlet_tests::Client::new(node.listen.address()).get(&format!("{module}/_/client.js"));
-        answer.expect("an answer").status
+        let response = raftlet_tests::Client::new(node.listen.address()).get(&format!("{module}/_/client.js"));
+        response.expect("an answer").status
     };
     assert_eq!([client("/open"), client("http://open.example"), client("")], [200, 200, 401]);
     deploy(&["--public"]);
-    assert_eq!([client(""), ask("/_/batch")], [200, 401]);
+    assert_eq!([client(""), put_status("/_/batch")], [200, 401]);
     deploy(&["--public=false"]);
     deploy(&["--at", "/open", "--public=false"]);
-    assert_eq!([ask("/open/kv/a"), ask("http://open.example/kv/b")], [401, 401]);
+    assert_eq!([put_status("/open/kv/a"), put_status("http://open.example/kv/b")], [401, 401]);
 }
 
 /// Certificates as openssl makes them.
@@ -182,21 +182,21 @@ fn a_client_may_renew_its_certificate() {
         let signed = "-CA ca.pem -CAkey ca.key -copy_extensions copyall -days 7";
         openssl(directory, &format!("x509 -req -in {file}.csr -out {file}.pem {signed}"));
     };
-    let node = Alone::start(
+    let node = SingleNode::start(
         "127.0.0.1",
         &["--tls", "--tokens", "--client-ca", directory.join("ca.pem").to_str().expect("plain")],
     );
     let status = |file: &str, path: &str| {
         let url = format!("https://{}{path}", node.listen.address());
         let authority = node.dir().join("ca.pem");
-        let asked = Command::new("curl")
+        let output = Command::new("curl")
             .args(["--silent", "--output", "/dev/null", "--write-out", "%{http_code}", "--upload-file", "ca.pem"])
             .args(["--cert", &format!("{file}.pem"), "--key", &format!("{file}.key"), &url])
             .arg("--cacert")
             .arg(authority)
             .current_dir(directory)
             .output();
-        String::from_utf8(asked.expect("curl starts").stdout).expect("digits")
+        String::from_utf8(output.expect("curl starts").stdout).expect("digits")
     };
     sign("first", "app");
     assert_eq!(status("first", "/kv/app/a"), "401", "the authority alone lets nobody in");
@@ -214,14 +214,14 @@ fn a_client_may_renew_its_certificate() {
 
 #[test]
 fn a_non_loopback_address_requires_tls_and_tokens_by_default() {
-    let node = Alone::start("0.0.0.0", &[]);
+    let node = SingleNode::start("0.0.0.0", &[]);
     let plain = raftlet_tests::Client::new(node.listen.address()).get("/kv/a").expect("an answer");
     assert!(plain.status == 400 && String::from_utf8_lossy(&plain.body).contains("HTTPS"), "{plain}");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     assert_eq!(runtime.block_on(async { status(node.client("").get("/kv/a").await) }), 401);
     assert!(node.raftlet(&["module", "list"]).stdout.contains("kv"));
-    let open = Alone::start("0.0.0.0", &["--insecure"]);
-    wait::until("anybody can write", WITHIN, || {
+    let open = SingleNode::start("0.0.0.0", &["--insecure"]);
+    wait::until("anybody can write", TIMEOUT, || {
         raftlet_tests::Client::new(open.listen.address()).put("/kv/a", b"1").ok()?.is_success().then_some(())
     });
 }
@@ -230,7 +230,7 @@ fn a_non_loopback_address_requires_tls_and_tokens_by_default() {
 #[test]
 fn prometheus_scrapes_metrics_over_tls() {
     needs::require(&[needs::PROMETHEUS]);
-    let node = Alone::start("127.0.0.1", &["--tls", "--tokens"]);
+    let node = SingleNode::start("127.0.0.1", &["--tls", "--tokens"]);
     let made = node.raftlet(&["token", "create", "--name", "prometheus", "--role", "read"]);
     let directory = node.directory.path();
     fs::write(directory.join("token"), made.stdout.trim()).expect("written");
@@ -250,7 +250,7 @@ fn prometheus_scrapes_metrics_over_tls() {
         format!("--storage.tsdb.path={}", directory.join("metrics").display()),
         format!("--web.listen-address={}", port.address()),
     ];
-    let _prometheus = Process::start_program(
+    let _prometheus = Process::start_binary(
         Path::new("prometheus"),
         "prometheus",
         directory,
@@ -258,10 +258,10 @@ fn prometheus_scrapes_metrics_over_tls() {
         &[],
         Signal::KILL,
     );
-    wait::until("Prometheus has the node's metrics", WITHIN, || {
-        let answer = raftlet_tests::Client::new(port.address()).get("/api/v1/query?query=raftlet_ready").ok()?;
+    wait::until("Prometheus has the node's metrics", TIMEOUT, || {
+        let response = raftlet_tests::Client::new(port.address()).get("/api/v1/query?query=raftlet_ready").ok()?;
         // 503 while it starts.
-        let metrics = (answer.status == 200).then(|| answer.json())?;
+        let metrics = (response.status == 200).then(|| response.json())?;
         let found = &metrics["data"]["result"][0];
         (found["metric"]["cluster"] == "shop" && found["value"][1] == "1").then_some(())
     });
@@ -270,23 +270,23 @@ fn prometheus_scrapes_metrics_over_tls() {
 #[test]
 fn a_module_sees_the_groups_of_a_token() {
     let module = paths::guest("counter2");
-    let node = Alone::start("127.0.0.1", &["--tokens", "--module", module.to_str().expect("a plain path")]);
+    let node = SingleNode::start("127.0.0.1", &["--tokens", "--module", module.to_str().expect("a plain path")]);
     let create = |name: &str, groups: &[&str]| {
         node.raftlet(&[&["token", "create", "--name", name, "--role", "read"], groups].concat())
     };
     let made = create("ann", &["--group", "staff", "--group", "refunds"]);
     assert!(made.status.success(), "{made:?}");
-    let refused = create("bob", &["--group", "staff,refunds"]);
-    assert!(!refused.status.success() && refused.stderr.contains("a group's name"), "{refused:?}");
-    let ask = || {
+    let rejected = create("bob", &["--group", "staff,refunds"]);
+    assert!(!rejected.status.success() && rejected.stderr.contains("a group's name"), "{rejected:?}");
+    let get_groups = || {
         let authorization = format!("Bearer {}", made.stdout.trim());
         let headers = [("authorization", &*authorization), ("raftlet-groups", "owners")];
-        let answer = raftlet_tests::Client::new(node.listen.address()).request("GET", "/groups", &headers, b"");
-        answer
+        let response = raftlet_tests::Client::new(node.listen.address()).request("GET", "/groups", &headers, b"");
+        response
             .ok()
-            .filter(|answer| answer.status == 200)
-            .map(|answer| String::from_utf8_lossy(&answer.body).trim().to_owned())
+            .filter(|response| response.status == 200)
+            .map(|response| String::from_utf8_lossy(&response.body).trim().to_owned())
     };
-    assert_eq!(wait::until("the module answers", WITHIN, ask), "refunds staff");
+    assert_eq!(wait::until("the module answers", TIMEOUT, get_groups), "refunds staff");
     assert!(node.raftlet(&["token", "list"]).stdout.contains("refunds,staff"));
 }

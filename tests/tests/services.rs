@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
-use raftlet_tests::keyed::insist_json;
+use raftlet_tests::keyed::retry_json;
 use raftlet_tests::{Cluster, needs, paths, seed, wait};
 use serde_json::{Value, json};
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 fn start(module: &str) -> Cluster {
     Cluster::start_with(3, Options { module: Some(paths::guest(module)), ..Options::default() })
@@ -36,7 +36,7 @@ impl Caller {
     fn send(&self, line: &str, body: &Value) -> Response {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let number = self.sent.fetch_add(1, Relaxed);
-        insist_json(&self.nodes, number as usize, method, path, &format!("{}-{number}", self.name), body)
+        retry_json(&self.nodes, number as usize, method, path, &format!("{}-{number}", self.name), body)
     }
 }
 
@@ -72,9 +72,9 @@ fn every_job_of_a_queue_is_done() {
                     if id % 10 == 0 && job["attempt"] == 1 {
                         continue;
                     }
-                    let answer =
+                    let response =
                         worker.send(&format!("DELETE /queues/mail/jobs/{id}?attempt={}", job["attempt"]), &Value::Null);
-                    if answer.status == 204 {
+                    if response.status == 204 {
                         *done.lock().unwrap().entry(job["job"].as_u64().expect("a number")).or_default() += 1;
                     }
                 }
@@ -84,7 +84,7 @@ fn every_job_of_a_queue_is_done() {
             assert_eq!(producer.send("POST /queues/mail/jobs", &json!(number)).status, 201);
         }
         kill_leaders(&mut cluster, 3);
-        wait::until("all jobs are done", WITHIN, || (done.lock().unwrap().len() as u64 == JOBS).then_some(()));
+        wait::until("all jobs are done", TIMEOUT, || (done.lock().unwrap().len() as u64 == JOBS).then_some(()));
     });
     assert!(done.lock().unwrap().values().all(|times| *times == 1), "a job was done twice");
 }
@@ -138,9 +138,9 @@ fn a_rate_limit_is_exact_across_nodes() {
         for client in &clients {
             scope.spawn(|| {
                 for _ in 0..BURST / 2 {
-                    let answer = client.send("POST /limits/mail/ann", &Value::Null);
-                    assert!(matches!(answer.status, 200 | 429), "{answer}");
-                    granted.fetch_add(u64::from(answer.status == 200), Relaxed);
+                    let response = client.send("POST /limits/mail/ann", &Value::Null);
+                    assert!(matches!(response.status, 200 | 429), "{response}");
+                    granted.fetch_add(u64::from(response.status == 200), Relaxed);
                 }
             });
         }
@@ -206,7 +206,7 @@ fn cron_makes_each_call_while_leaders_and_workers_are_killed() {
     let mut worker = Worker::start(&cluster);
     for _ in 0..3 {
         let seen = keys.lock().unwrap().len();
-        wait::until("more calls", WITHIN, || (keys.lock().unwrap().len() >= seen + 2).then_some(()));
+        wait::until("more calls", TIMEOUT, || (keys.lock().unwrap().len() >= seen + 2).then_some(()));
         if rng.bool() {
             kill_leaders(&mut cluster, 1);
         }
@@ -214,7 +214,7 @@ fn cron_makes_each_call_while_leaders_and_workers_are_killed() {
         worker = Worker::start(&cluster);
     }
     assert_eq!(client.send("DELETE /jobs/tick", &Value::Null).status, 204);
-    wait::until("nothing is left to call", WITHIN, || {
+    wait::until("nothing is left to call", TIMEOUT, || {
         (cluster.client(1).get("/calls").ok().filter(|calls| calls.status == 200)?.json() == json!([])).then_some(())
     });
     drop(worker);

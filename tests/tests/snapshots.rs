@@ -3,9 +3,11 @@
 use std::fs;
 use std::path::PathBuf;
 
-use raftlet_tests::cluster::{Options, START_WITHIN};
-use raftlet_tests::snapshots::{PROGRESS_WITHIN, VALUE_BYTES, files, flip_a_byte, metric, purged, value, whole};
-use raftlet_tests::{Cluster, Fate, Load, seed, wait};
+use raftlet_tests::cluster::{Options, START_TIMEOUT};
+use raftlet_tests::snapshots::{
+    PROGRESS_TIMEOUT, VALUE_BYTES, files, flip_byte, metric, purged, usable_snapshots, value,
+};
+use raftlet_tests::{Cluster, Load, WriteOutcome, seed, wait};
 
 /// The least that may be set is 64 KiB.
 const LOG_BYTES: usize = 256 << 10;
@@ -26,20 +28,20 @@ fn path(number: usize) -> String {
 fn write_until_snapshots(cluster: &Cluster, from: usize, count: u64) -> usize {
     let before: Vec<_> = cluster.ids().map(|id| built(cluster, id)).collect();
     let mut number = from;
-    wait::until("all nodes have made snapshots", PROGRESS_WITHIN, || {
+    wait::until("all nodes have made snapshots", PROGRESS_TIMEOUT, || {
         write(cluster, number);
         number += 1;
-        let made = |id: u64| built(cluster, id) >= before[id as usize - 1] + count;
-        cluster.ids().all(made).then_some(number)
+        let has_enough = |id: u64| built(cluster, id) >= before[id as usize - 1] + count;
+        cluster.ids().all(has_enough).then_some(number)
     })
 }
 
 fn write(cluster: &Cluster, number: usize) {
     let node = 1 + (number as u64 % cluster.ids().count() as u64);
     let mut client = cluster.client(node);
-    wait::until("a write is acknowledged", PROGRESS_WITHIN, || {
+    wait::until("a write is acknowledged", PROGRESS_TIMEOUT, || {
         let result = client.put(&path(number), &value(number));
-        (Fate::of(&result) == Fate::Acknowledged).then_some(())
+        (WriteOutcome::of(&result) == WriteOutcome::Acknowledged).then_some(())
     });
 }
 
@@ -60,12 +62,12 @@ fn assert_values(cluster: &Cluster, count: usize) {
 }
 
 #[test]
-fn a_restart_begins_with_the_snapshot_and_nothing_is_lost() {
+fn restart_loads_snapshot_and_loses_nothing() {
     let mut cluster = start(3);
     let count = write_until_snapshots(&cluster, 0, 3);
     let digest = cluster.wait_converged();
     for id in cluster.ids() {
-        assert_eq!(whole(&cluster.data(id)).len(), 2, "two are kept on node {id}");
+        assert_eq!(usable_snapshots(&cluster.data(id)).len(), 2, "two are kept on node {id}");
         assert!(cluster.status(id).unwrap().snapshot_index > Some(1));
         assert_eq!(metric(&cluster, id, "raftlet_snapshots_failed_total"), 0);
     }
@@ -74,7 +76,7 @@ fn a_restart_begins_with_the_snapshot_and_nothing_is_lost() {
     // The digest chain goes over every write and reply since the beginning; new terms add entries, but no link to it.
     assert_eq!(cluster.wait_converged(), digest);
     for id in cluster.ids() {
-        cluster.wait_said(id, 0, "the state was read from");
+        cluster.wait_for_log(id, 0, "the state was read from");
         assert!(cluster.status(id).unwrap().snapshot_index.is_some());
     }
     assert_values(&cluster, count);
@@ -91,7 +93,7 @@ fn a_damaged_snapshot_is_set_aside_and_the_older_one_used() {
     let digest = cluster.wait_converged();
     cluster.kill_all();
     for id in cluster.ids() {
-        flip_a_byte(&whole(&cluster.data(id))[0]);
+        flip_byte(&usable_snapshots(&cluster.data(id))[0]);
     }
     cluster.restart_all();
     assert_eq!(cluster.wait_converged(), digest);
@@ -99,7 +101,7 @@ fn a_damaged_snapshot_is_set_aside_and_the_older_one_used() {
     for id in cluster.ids() {
         let damaged = files(&cluster.data(id), |name| name.starts_with("damaged-"));
         let name = damaged[0].file_name().unwrap().to_str().unwrap();
-        cluster.wait_said(id, 0, name);
+        cluster.wait_for_log(id, 0, name);
     }
 }
 
@@ -108,7 +110,7 @@ fn purged_node() -> (Cluster, PathBuf) {
     let cluster = start(1);
     // The log is purged up to the older of two.
     write_until_snapshots(&cluster, 0, 3);
-    wait::until("the log is purged", PROGRESS_WITHIN, || (purged(&cluster, 1) > 0).then_some(()));
+    wait::until("the log is purged", PROGRESS_TIMEOUT, || (purged(&cluster, 1) > 0).then_some(()));
     let data = cluster.data(1);
     (cluster, data)
 }
@@ -117,8 +119,8 @@ fn purged_node() -> (Cluster, PathBuf) {
 fn a_node_without_a_usable_snapshot_refuses_to_start_and_names_the_files() {
     let (mut cluster, data) = purged_node();
     assert!(cluster.terminate(1).success());
-    let snapshots = whole(&data);
-    snapshots.iter().for_each(|path| flip_a_byte(path));
+    let snapshots = usable_snapshots(&data);
+    snapshots.iter().for_each(|path| flip_byte(path));
     cluster.restart(1);
     assert!(!cluster.wait_exit(1).success());
     let log = cluster.log(1);
@@ -131,11 +133,11 @@ fn a_node_without_a_usable_snapshot_refuses_to_start_and_names_the_files() {
     cluster.restart(1);
     assert!(!cluster.wait_exit(1).success());
     // With one of them repaired it starts.
-    let aside = files(&data, |name| name.starts_with("damaged-"));
-    let name = aside[0].file_name().unwrap().to_str().unwrap().strip_prefix("damaged-").unwrap().to_owned();
+    let damaged = files(&data, |name| name.starts_with("damaged-"));
+    let name = damaged[0].file_name().unwrap().to_str().unwrap().strip_prefix("damaged-").unwrap().to_owned();
     let repaired = data.join("snapshots").join(name);
-    fs::rename(&aside[0], &repaired).unwrap();
-    flip_a_byte(&repaired);
+    fs::rename(&damaged[0], &repaired).unwrap();
+    flip_byte(&repaired);
     cluster.restart(1);
     cluster.wait_ready(1);
 }
@@ -152,8 +154,8 @@ fn the_log_is_purged_behind_the_older_snapshot() {
     let applied = cluster.status(1).unwrap().applied_index.unwrap();
     // Two more: from then on the older one is behind this.
     write_until_snapshots(&cluster, number, 2);
-    wait::until("the log is purged", PROGRESS_WITHIN, || (purged(&cluster, 1) >= applied).then_some(()));
-    let kept = whole(&cluster.data(1));
+    wait::until("the log is purged", PROGRESS_TIMEOUT, || (purged(&cluster, 1) >= applied).then_some(()));
+    let kept = usable_snapshots(&cluster.data(1));
     let bytes: u64 = kept.iter().map(|path| fs::metadata(path).unwrap().len()).sum();
     assert!(kept.len() == 2 && bytes < 2 * (KEYS * VALUE_BYTES + LOG_BYTES) as u64, "{bytes} bytes of snapshots");
 }
@@ -181,12 +183,12 @@ fn a_crash_at_any_step_of_a_snapshot_loses_nothing() {
         println!("{step} on node {victim}");
         cluster.terminate(victim);
         let setting = if at_start { format!("{step}=return") } else { format!("{step}={}*off->return", rng.u8(0..3)) };
-        cluster.set_variable(victim, "FAILPOINTS", &setting);
+        cluster.set_env(victim, "FAILPOINTS", &setting);
         cluster.restart(victim);
-        wait::until(&format!("node {victim} dies at {step}"), PROGRESS_WITHIN + START_WITHIN, || {
+        wait::until(&format!("node {victim} dies at {step}"), PROGRESS_TIMEOUT + START_TIMEOUT, || {
             let others = cluster.ids().find(|id| *id != victim).unwrap();
             let put = cluster.client(others).put(&path(count), &value(count));
-            if Fate::of(&put) == Fate::Acknowledged {
+            if WriteOutcome::of(&put) == WriteOutcome::Acknowledged {
                 count += 1;
             }
             cluster.exited(victim)
@@ -207,19 +209,19 @@ fn a_crash_at_any_step_of_a_snapshot_loses_nothing() {
 fn a_full_disk_stops_no_node() {
     let mut cluster = start(1);
     write(&cluster, 0);
-    for (step, how) in [("snapshot.begin", "enospc"), ("snapshot.block", "enospc"), ("snapshot.before-sync", "eio")] {
+    for (step, error) in [("snapshot.begin", "enospc"), ("snapshot.block", "enospc"), ("snapshot.before-sync", "eio")] {
         assert!(cluster.terminate(1).success());
-        cluster.set_variable(1, "FAILPOINTS", &format!("{step}=return({how})"));
+        cluster.set_env(1, "FAILPOINTS", &format!("{step}=return({error})"));
         let from = cluster.log(1).len();
         cluster.restart(1);
         cluster.wait_ready(1);
         let mut number = 1;
-        wait::until("a snapshot fails", PROGRESS_WITHIN, || {
+        wait::until("a snapshot fails", PROGRESS_TIMEOUT, || {
             write(&cluster, number);
             number += 1;
             (metric(&cluster, 1, "raftlet_snapshots_failed_total") > 0).then_some(())
         });
-        cluster.wait_said(1, from, "can't take a snapshot");
+        cluster.wait_for_log(1, from, "can't take a snapshot");
         assert!(files(&cluster.data(1), |name| name.ends_with(".building")).is_empty(), "something is left of it");
         write(&cluster, number);
     }
@@ -232,15 +234,15 @@ fn snapshots_under_load_and_kills() {
     let mut cluster = Cluster::start_with(3, Options { args, ..Options::default() });
     let load = Load::start(&cluster, 8, &mut rng);
     for _ in 0..4 {
-        load.wait_for_more(rng.u64(100..400), PROGRESS_WITHIN);
+        load.wait_for_more(rng.u64(100..400), PROGRESS_TIMEOUT);
         cluster.kill_all();
         cluster.restart_all();
     }
-    load.wait_for_more(50, PROGRESS_WITHIN);
+    load.wait_for_more(50, PROGRESS_TIMEOUT);
     cluster.kill_all();
     let ledger = load.stop();
     cluster.restart_all();
     cluster.wait_converged();
     ledger.verify(&cluster);
-    assert!(cluster.ids().all(|id| !whole(&cluster.data(id)).is_empty()));
+    assert!(cluster.ids().all(|id| !usable_snapshots(&cluster.data(id)).is_empty()));
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::sample::{self, Sample};
-use raftlet_tests::steady::{Steady, Trouble};
+use raftlet_tests::steady::{FailedRequest, SteadyLoad};
 use raftlet_tests::{Cluster, seed, settings};
 
 const SECONDS_DEFAULT: u64 = 18;
@@ -24,7 +24,7 @@ const VALUE_BYTES: usize = 256;
 /// A run of at least this length restarts a node every minute, and has enough samples to be evaluated.
 const LONG: Duration = Duration::from_secs(300);
 /// Memory, disk and latency are judged in runs of at least this length.
-const JUDGED: Duration = Duration::from_secs(600);
+const RESOURCE_CHECK_MIN: Duration = Duration::from_secs(600);
 /// After a node is ready again its clients' last requests to it, and one election, may still fail.
 const GRACE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ struct Row {
     p50: Duration,
     p99: Duration,
     max: Duration,
-    troubles: usize,
+    failures: usize,
     /// A node was being restarted.
     restarting: bool,
     nodes: Vec<Option<Node>>,
@@ -73,11 +73,11 @@ fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
         windows: Mutex::default(),
         over: AtomicBool::new(false),
     };
-    let load = Steady::start(&cluster, CLIENTS, VALUE_BYTES, &mut rng);
-    let (rows, troubles) = std::thread::scope(|scope| {
+    let load = SteadyLoad::start(&cluster, CLIENTS, VALUE_BYTES, &mut rng);
+    let (rows, failures) = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| shared.watch(&load));
         // However this ends, the sampler must: the scope waits for it.
-        let over = Over(&shared);
+        let over = StopOnDrop(&shared);
         restarts(&mut cluster, &shared, length, period);
         drop(over);
         sampler.join().expect("the sampler did not panic")
@@ -87,20 +87,20 @@ fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
     expected.verify(&cluster);
     cluster.wait_converged();
 
-    let summary = report(&rows, &troubles);
-    let outside: Vec<&Trouble> = troubles.iter().filter(|t| !shared.allows(t)).collect();
+    let summary = report(&rows, &failures);
+    let outside: Vec<&FailedRequest> = failures.iter().filter(|t| !shared.allows(t)).collect();
     assert!(
         outside.is_empty(),
         "{} requests failed while no node was being restarted: {:#?}",
         outside.len(),
         &outside[..outside.len().min(10)]
     );
-    judge(&rows, length, &summary);
+    assert_resources_flat(&rows, length, &summary);
 }
 
-struct Over<'a>(&'a Shared);
+struct StopOnDrop<'a>(&'a Shared);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.over.store(true, Ordering::Release);
     }
@@ -108,7 +108,7 @@ impl Drop for Over<'_> {
 
 /// A restart of the next node every `period`.
 fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Duration) {
-    let began = Instant::now();
+    let started = Instant::now();
     for turn in 1.. {
         let due = period * turn;
         // The last restart is followed by a whole quiet period. A long run has no restarts in its last third, because a
@@ -117,7 +117,7 @@ fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Du
         if due > last {
             break;
         }
-        std::thread::sleep(due.saturating_sub(began.elapsed()));
+        std::thread::sleep(due.saturating_sub(started.elapsed()));
         // One further in each round of three, so that the third, which is killed, is another node each time.
         let id = 1 + u64::from(turn - 1 + (turn - 1) / 3) % NODES;
         let killed = turn % 3 == 0;
@@ -138,22 +138,22 @@ fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Du
             window.1 = Some(Instant::now());
         }
     }
-    std::thread::sleep(length.saturating_sub(began.elapsed()));
+    std::thread::sleep(length.saturating_sub(started.elapsed()));
 }
 
 impl Shared {
     /// One row each second until the end, and all that went wrong.
-    fn watch(&self, load: &Steady) -> (Vec<Row>, Vec<Trouble>) {
-        let began = Instant::now();
-        let (mut rows, mut troubles) = (Vec::new(), Vec::new());
+    fn watch(&self, load: &SteadyLoad) -> (Vec<Row>, Vec<FailedRequest>) {
+        let started = Instant::now();
+        let (mut rows, mut failures) = (Vec::new(), Vec::new());
         while !self.over.load(Ordering::Acquire) {
             let second = rows.len() as u64 + 1;
-            std::thread::sleep((TICK * second as u32).saturating_sub(began.elapsed()));
-            let mut tally = load.take();
-            tally.latencies.sort_unstable();
+            std::thread::sleep((TICK * second as u32).saturating_sub(started.elapsed()));
+            let mut stats = load.take();
+            stats.latencies.sort_unstable();
             let at = |share: f64| {
-                let last = tally.latencies.len().saturating_sub(1);
-                tally.latencies.get((last as f64 * share).round() as usize).copied().unwrap_or_default()
+                let last = stats.latencies.len().saturating_sub(1);
+                stats.latencies.get((last as f64 * share).round() as usize).copied().unwrap_or_default()
             };
             let pids = lock(&self.pids).clone();
             let node = |(pid, directory): (Option<u32>, &PathBuf)| {
@@ -162,22 +162,22 @@ impl Shared {
             let now = Instant::now();
             rows.push(Row {
                 second,
-                writes: tally.latencies.len(),
+                writes: stats.latencies.len(),
                 p50: at(0.5),
                 p99: at(0.99),
                 max: at(1.0),
-                troubles: tally.troubles.len(),
+                failures: stats.failures.len(),
                 restarting: self.is_window(now.checked_sub(TICK).unwrap_or(now), now),
                 nodes: pids.into_iter().zip(&self.directories).map(node).collect(),
             });
-            troubles.append(&mut tally.troubles);
+            failures.append(&mut stats.failures);
         }
-        (rows, troubles)
+        (rows, failures)
     }
 
     /// Something may fail if any part of it falls into a restart or a little after it.
-    fn allows(&self, trouble: &Trouble) -> bool {
-        self.is_window(trouble.began, trouble.ended)
+    fn allows(&self, failure: &FailedRequest) -> bool {
+        self.is_window(failure.started, failure.ended)
     }
 
     fn is_window(&self, from: Instant, to: Instant) -> bool {
@@ -192,7 +192,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// Writes the table and returns the summary, which it also prints.
-fn report(rows: &[Row], troubles: &[Trouble]) -> String {
+fn report(rows: &[Row], failures: &[FailedRequest]) -> String {
     let directory = std::env::var_os("RAFTLET_SOAK_OUT")
         .map_or_else(|| PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("soak"), PathBuf::from);
     fs::create_dir_all(&directory).expect("the directory can be made");
@@ -201,9 +201,9 @@ fn report(rows: &[Row], troubles: &[Trouble]) -> String {
         let _ = write!(csv, ",rss_bytes_{id},descriptors_{id},threads_{id},disk_bytes_{id}");
     }
     for row in rows {
-        let Row { second, writes, p50, p99, max, troubles, restarting, nodes } = row;
+        let Row { second, writes, p50, p99, max, failures, restarting, nodes } = row;
         let (p50, p99, max) = (p50.as_micros(), p99.as_micros(), max.as_micros());
-        let _ = write!(csv, "\n{second},{writes},{p50},{p99},{max},{troubles},{}", u8::from(*restarting));
+        let _ = write!(csv, "\n{second},{writes},{p50},{p99},{max},{failures},{}", u8::from(*restarting));
         for node in nodes {
             let _ = match node {
                 Some(Node { sample: s, disk_bytes }) => {
@@ -214,7 +214,7 @@ fn report(rows: &[Row], troubles: &[Trouble]) -> String {
         }
     }
     csv.push('\n');
-    let summary = summary(rows, troubles);
+    let summary = summary(rows, failures);
     println!("{summary}");
     fs::write(directory.join("soak.csv"), csv).expect("the table can be written");
     fs::write(directory.join("summary.txt"), &summary).expect("the summary can be written");
@@ -222,13 +222,13 @@ fn report(rows: &[Row], troubles: &[Trouble]) -> String {
     summary
 }
 
-fn summary(rows: &[Row], troubles: &[Trouble]) -> String {
+fn summary(rows: &[Row], failures: &[FailedRequest]) -> String {
     let writes: usize = rows.iter().map(|r| r.writes).sum();
     let mut text = format!(
         "{} s, {writes} writes acknowledged ({} a second), {} requests refused or broken\n",
         rows.len(),
         writes / rows.len().max(1),
-        troubles.len()
+        failures.len()
     );
     let us = |pick: fn(&Row) -> Duration| move |row: &Row| Some(pick(row).as_micros() as u64);
     let mut line = |name: String, (early, late): (u64, u64)| {
@@ -263,7 +263,7 @@ fn quarters(rows: &[Row], pick: impl Fn(&Row) -> Option<u64>) -> (u64, u64) {
     (median(1), median(3))
 }
 
-fn judge(rows: &[Row], length: Duration, summary: &str) {
+fn assert_resources_flat(rows: &[Row], length: Duration, summary: &str) {
     assert!(rows.iter().any(|r| r.writes > 0), "nothing was written");
     let flat = |what: &str, (early, late): (u64, u64), percent: u64, more: u64| {
         assert!(late <= early + early * percent / 100 + more, "{what} grew from {early} to {late}\n{summary}");
@@ -272,12 +272,12 @@ fn judge(rows: &[Row], length: Duration, summary: &str) {
         let figure = |at: usize| quarters(rows, |row| row.nodes[id].as_ref().map(FIGURES[at].1));
         flat(&format!("node {}: descriptors", id + 1), figure(1), 10, CLIENTS as u64);
         flat(&format!("node {}: threads", id + 1), figure(2), 10, 8);
-        if length >= JUDGED {
+        if length >= RESOURCE_CHECK_MIN {
             flat(&format!("node {}: memory", id + 1), figure(0), 25, 64 << 20);
             flat(&format!("node {}: disk", id + 1), figure(3), 50, 256 << 20);
         }
     }
-    if length >= JUDGED {
+    if length >= RESOURCE_CHECK_MIN {
         flat("the median latency", quarters(rows, |r| Some(r.p50.as_micros() as u64)), 50, 5_000);
     }
 }

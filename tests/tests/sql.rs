@@ -25,9 +25,9 @@ fn csv(cluster: &Cluster, sql: &str) -> String {
 }
 
 #[track_caller]
-fn fails(cluster: &Cluster, command: &[&str], why: &str) {
+fn assert_fails(cluster: &Cluster, command: &[&str], reason: &str) {
     let failed = cluster.try_cli(command);
-    assert!(!failed.status.success() && failed.stderr.contains(why), "no {why:?} in {failed:?}");
+    assert!(!failed.status.success() && failed.stderr.contains(reason), "no {reason:?} in {failed:?}");
 }
 
 /// Pipes a script into the shell.
@@ -56,9 +56,9 @@ fn migrations_are_applied_by_deployments_and_restores_or_change_nothing() {
     cluster.cli(&["sql", "--write", "create trigger index_book after delete on books begin select 1; end"]);
     let deploy = ["module", "deploy", "--set", "VERSION=2", "--dry-run"];
     for command in [&deploy[..], &deploy[..4]] {
-        fails(&cluster, command, "the migration 0003_search.sql failed: trigger index_book already exists");
+        assert_fails(&cluster, command, "the migration 0003_search.sql failed: trigger index_book already exists");
     }
-    fails(&cluster, &["sql", "select * from search"], "no such table: search");
+    assert_fails(&cluster, &["sql", "select * from search"], "no such table: search");
     assert_eq!(cluster.client(2).get("/books").expect("a response").json()[0]["title"], "Emma");
 
     cluster.cli(&["sql", "--write", "drop trigger index_book"]);
@@ -92,18 +92,18 @@ fn migrations_are_applied_by_deployments_and_restores_or_change_nothing() {
 }
 
 #[test]
-fn a_file_is_imported_whole_or_not_at_all_and_exported() {
+fn import_is_atomic_and_export_is_valid() {
     let cluster = start(3, "library");
     let file = path(&cluster, "theirs.db");
     // It stays open, so that its rows are only in the write-ahead log.
-    let theirs = Connection::open(&file).expect("it is created");
+    let source = Connection::open(&file).expect("it is created");
     let fill = "pragma page_size = 1024; pragma journal_mode = wal; create table books (id integer primary key, title, author);
         insert into books values (1, 'Dracula', zeroblob(5000)); update books set author = 'Bram Stoker';
         pragma cache_size = 1; begin; insert into books values (2, 'uncommitted', randomblob(500000))";
-    theirs.execute_batch(fill).expect("it is valid");
-    fails(&cluster, &["sql", "import", &file], "table books already exists; if the file already has");
-    fails(&cluster, &["sql", "import", &file, "--baseline", "2"], "the file lacks the column loans.book");
-    fails(&cluster, &["sql", "import", &file, "--baseline", "7"], "no migration with the number 7");
+    source.execute_batch(fill).expect("it is valid");
+    assert_fails(&cluster, &["sql", "import", &file], "table books already exists; if the file already has");
+    assert_fails(&cluster, &["sql", "import", &file, "--baseline", "2"], "the file lacks the column loans.book");
+    assert_fails(&cluster, &["sql", "import", &file, "--baseline", "7"], "no migration with the number 7");
     assert_eq!(csv(&cluster, LIBRARY), MIGRATED);
     assert!(
         cluster.cli(&["sql", "import", &file, "--baseline", "1"]).ends_with("applied 0002_loans.sql, 0003_search.sql")
@@ -113,26 +113,26 @@ fn a_file_is_imported_whole_or_not_at_all_and_exported() {
     let exported = path(&cluster, "ours.db");
     cluster.cli(&["sql", "export", &exported]);
     let check = "select title || integrity_check from books, pragma_integrity_check";
-    let found = Connection::open(&exported).and_then(|ours| ours.query_one(check, [], |row| row.get(0)));
+    let found = Connection::open(&exported).and_then(|database| database.query_one(check, [], |row| row.get(0)));
     assert_eq!(found, Ok("Draculaok".to_owned()));
 
     let bytes = fs::read(&exported).expect("it is there");
     let at = memchr::memmem::find(&bytes, b"DraculaBram").expect("the row is there") / 1024 * 1024;
     let damaged = [&bytes[..at], &[0xff; 16], &bytes[at + 16..]].concat();
-    for (content, why) in
+    for (content, reason) in
         [(&damaged[..], "integrity check"), (&bytes[..bytes.len() - 1024], "truncated"), (b"create", "not a SQLite")]
     {
         fs::write(&exported, content).expect("it can be written");
-        fails(&cluster, &["sql", "import", &exported], why);
+        assert_fails(&cluster, &["sql", "import", &exported], reason);
     }
     let import_after = |change: &str| {
         fs::write(&exported, &bytes).expect("it can be written");
         Connection::open(&exported).and_then(|file| file.execute_batch(change)).expect("it is valid");
         cluster.try_cli(&["sql", "import", &exported])
     };
-    for (known, own) in [("(reader)", "(reader collate own)"), ("fts5", "vec0")] {
+    for (original, replacement) in [("(reader)", "(reader collate own)"), ("fts5", "vec0")] {
         let rejected = import_after(&format!(
-            "pragma writable_schema = on; update sqlite_schema set sql = replace(sql, '{known}', '{own}')"
+            "pragma writable_schema = on; update sqlite_schema set sql = replace(sql, '{original}', '{replacement}')"
         ));
         assert!(!rejected.status.success() && rejected.stderr.contains("needs an extension"), "{rejected:?}");
     }
@@ -143,7 +143,7 @@ fn a_file_is_imported_whole_or_not_at_all_and_exported() {
     cluster.cli(&["module", "deploy", "--limit", "store_bytes_max=1000"]);
     fs::write(&exported, [&bytes[..28], &[0; 4], &bytes[32..]].concat()).expect("it can be written");
     cluster.cli(&["sql", "import", &exported]);
-    fails(&cluster, &["sql", "--write", "insert into books values (3, 'x', randomblob(50000))"], "quota");
+    assert_fails(&cluster, &["sql", "--write", "insert into books values (3, 'x', randomblob(50000))"], "quota");
     assert_eq!(csv(&cluster, LIBRARY), format!("{MIGRATED}\nDracula"));
     cluster.wait_converged();
 }
@@ -151,7 +151,7 @@ fn a_file_is_imported_whole_or_not_at_all_and_exported() {
 #[test]
 fn the_shell_reads_by_default_and_stops_a_script_at_its_first_error() {
     let cluster = start(1, "sql");
-    fails(&cluster, &["sql", "select 1; create table t (a)"], "only run with --write");
+    assert_fails(&cluster, &["sql", "select 1; create table t (a)"], "only run with --write");
     let script = "\u{feff}create table t (a unique);\r\n.mode json\ninsert into t values (1), (';\n') returning a;
         begin;\ninsert into t values (2);\ninsert into t values (1);\ncommit;\ndrop table t;";
     let Output { status, stdout, stderr } = shell(&cluster, script);
@@ -188,15 +188,15 @@ fn the_shell_reads_by_default_and_stops_a_script_at_its_first_error() {
     assert!(!cluster.cli(&["sql", "select char(27) || '[2J'"]).contains('\u{1b}'));
 
     let endless = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n";
-    fails(&cluster, &["sql", endless], "higher --limit fuel_per_batch");
-    fails(
+    assert_fails(&cluster, &["sql", endless], "higher --limit fuel_per_batch");
+    assert_fails(
         &cluster,
         &["sql", "with n as (values (1), (2), (3), (4), (5), (6)) select zeroblob(950000) from n, n m"],
         "larger than 32 MiB",
     );
 
     cluster.cli(&["module", "deploy", "kv", "--at", "/kv"]);
-    fails(&cluster, &["sql", "--at", "/kv", "select 1"], "doesn't use SQL");
+    assert_fails(&cluster, &["sql", "--at", "/kv", "select 1"], "doesn't use SQL");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn javascript_and_the_client_of_rqlite_work() {
     let cluster = start(1, "sql");
     cluster.cli(&["module", "deploy", paths::guest("sql-js").to_str().expect("text"), "--at", "/js"]);
     for (arguments, at) in [(&["rqlite.js"][..], ""), (&["--import", "raftlet/register", "--test"], "/js")] {
-        let mut node = Command::new(needs::program(needs::NODE, "node"));
+        let mut node = Command::new(needs::binary(needs::NODE, "node"));
         node.args(arguments).current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("sql"));
         let done = node.env("RAFTLET_URL", format!("http://{}{at}", cluster.address(1))).output().expect("it runs");
         assert!(
@@ -219,7 +219,7 @@ fn javascript_and_the_client_of_rqlite_work() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_node_starts_although_the_address_space_only_just_fits_a_pool() {
+fn node_starts_with_barely_enough_address_space_for_pool() {
     for gib in [22, 25, 195] {
         let directory = tempfile::tempdir().expect("it is created");
         // `bench` starts temporary nodes, which inherit the limit.

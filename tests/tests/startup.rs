@@ -5,22 +5,22 @@ use std::ffi::OsString;
 use std::fs;
 use std::time::Duration;
 
-use raftlet_tests::cluster::{CALM, Options};
-use raftlet_tests::newcomer::Newcomer;
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
+use raftlet_tests::newcomer::JoiningNode;
 use raftlet_tests::process::run;
-use raftlet_tests::snapshots::{assert_values, flip_a_byte, leave_behind, purged, whole};
-use raftlet_tests::{Cluster, Fate, paths, released, slots, wait};
+use raftlet_tests::snapshots::{assert_values, flip_byte, purged, usable_snapshots, write_until_purged};
+use raftlet_tests::{Cluster, WriteOutcome, paths, released, slots, wait};
 
 /// How long to watch for what must not happen.
-const OBSERVED: Duration = Duration::from_secs(2);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(2);
 
 fn options() -> Options {
-    let args = CALM.iter().chain(&["--snapshot-log-bytes=256KiB", "--admin-listen=127.0.0.1:0"]);
+    let args = LONG_TIMEOUTS.iter().chain(&["--snapshot-log-bytes=256KiB", "--admin-listen=127.0.0.1:0"]);
     Options { args: args.map(Into::into).collect(), ..Options::default() }
 }
 
 /// The command line of a node that has no ID and no `--peers`.
-fn anonymous(cluster: &Cluster, id: u64, more: &str) -> Vec<OsString> {
+fn args_without_id(cluster: &Cluster, id: u64, more: &str) -> Vec<OsString> {
     let (listen, peer) = (cluster.address(id), cluster.peer_address(id));
     let line = format!("node start --listen {listen} --peer-listen {peer} {more} --dir");
     line.split(' ').map(Into::into).chain([cluster.data(id).into()]).chain(options().args).collect()
@@ -36,23 +36,24 @@ fn no_node_is_ready_or_acknowledges_a_write_until_the_bootstrap_ends() {
         let mut cluster = Cluster::prepare(3, options(), Some(slots::take()));
         let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
         let start = |cluster: &mut Cluster, id| match with_seeds {
-            true => cluster.restart_as(id, &anonymous(cluster, id, &format!("--seeds {seeds}"))),
+            true => cluster.restart_with_args(id, &args_without_id(cluster, id, &format!("--seeds {seeds}"))),
             false => cluster.restart(id),
         };
-        let assert_closed = |cluster: &Cluster, id| {
-            wait::never(&format!("node {id} serving (seeds: {with_seeds})"), OBSERVED, || {
-                let mut client = cluster.client(id).answer_within(OBSERVED);
+        let assert_not_serving = |cluster: &Cluster, id| {
+            wait::never(&format!("node {id} serving (seeds: {with_seeds})"), OBSERVATION_PERIOD, || {
+                let mut client = cluster.client(id).response_timeout(OBSERVATION_PERIOD);
                 let ready = client.get("/_/ready").ok().filter(|ready| ready.status == 200);
                 let write = client.put("/kv/early", b"1");
-                (ready.is_some() || Fate::of(&write) == Fate::Acknowledged).then(|| format!("{ready:?} {write:?}"))
+                (ready.is_some() || WriteOutcome::of(&write) == WriteOutcome::Acknowledged)
+                    .then(|| format!("{ready:?} {write:?}"))
             });
         };
         // They die when they are about to join.
         let failpoint = if with_seeds { "log.create-begun=return" } else { "joining.joined=return" };
-        [2, 3].into_iter().for_each(|id| cluster.set_variable(id, "FAILPOINTS", failpoint));
+        [2, 3].into_iter().for_each(|id| cluster.set_env(id, "FAILPOINTS", failpoint));
         cluster.ids().for_each(|id| start(&mut cluster, id));
         cluster.wait_exit(2);
-        assert_closed(&cluster, 1);
+        assert_not_serving(&cluster, 1);
         if with_seeds {
             let created = cluster.try_cli(&["token", "create", "--name=early", "--role=read"]);
             assert!(created.stderr.contains("still starting; nothing has changed"), "{created:?}");
@@ -60,8 +61,8 @@ fn no_node_is_ready_or_acknowledges_a_write_until_the_bootstrap_ends() {
 
         start(&mut cluster, 2);
         cluster.wait_exit(3);
-        cluster.wait_said(1, 0, "the voters are now nodes 1, 2");
-        assert_closed(&cluster, 2);
+        cluster.wait_for_log(1, 0, "the voters are now nodes 1, 2");
+        assert_not_serving(&cluster, 2);
 
         start(&mut cluster, 3);
         cluster.wait_ready(2);
@@ -73,26 +74,26 @@ fn no_node_is_ready_or_acknowledges_a_write_until_the_bootstrap_ends() {
 #[test]
 fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
     // A bootstrap node of the last release serves clients itself.
-    for first in [paths::raftlet()].into_iter().chain(released::can_run().then(released::program)) {
+    for first in [paths::raftlet()].into_iter().chain(released::can_run().then(released::binary)) {
         let mut cluster = Cluster::prepare(4, Options::with_admin(), Some(slots::take()));
         let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
         let start = |cluster: &mut Cluster, id| {
-            let mut args = anonymous(cluster, id, &format!("--seeds {seeds}"));
-            args.retain(|arg| !CALM.iter().any(|calm| arg == calm));
-            cluster.restart_as(id, &args);
+            let mut args = args_without_id(cluster, id, &format!("--seeds {seeds}"));
+            args.retain(|arg| !LONG_TIMEOUTS.iter().any(|flag| arg == flag));
+            cluster.restart_with_args(id, &args);
         };
         let write = |cluster: &Cluster, id| {
             wait::until(&format!("node {id} accepts a write"), wait::LONG, || {
-                (Fate::of(&cluster.client(id).put("/kv/key", b"1")) == Fate::Acknowledged).then_some(())
+                (WriteOutcome::of(&cluster.client(id).put("/kv/key", b"1")) == WriteOutcome::Acknowledged).then_some(())
             });
         };
-        cluster.set_program(1, &first);
-        cluster.set_variable(4, "FAILPOINTS", "log.create-begun=return");
+        cluster.set_binary(1, &first);
+        cluster.set_env(4, "FAILPOINTS", "log.create-begun=return");
         cluster.ids().for_each(|id| start(&mut cluster, id));
         cluster.wait_exit(4);
         cluster.kill(1);
         write(&cluster, 2);
-        cluster.set_program(1, &paths::raftlet());
+        cluster.set_binary(1, &paths::raftlet());
         // The second time, it is the leader before it restarts.
         for _ in 0..2 {
             start(&mut cluster, 1);
@@ -103,7 +104,7 @@ fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
         }
         [1, 4].into_iter().for_each(|id| start(&mut cluster, id));
         cluster.wait_ready(4);
-        cluster.wait_said(1, 0, "bootstrap finished");
+        cluster.wait_for_log(1, 0, "bootstrap finished");
     }
 }
 
@@ -111,9 +112,10 @@ fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
 fn the_bootstrap_node_accepts_writes_after_a_recovery() {
     let mut cluster = Cluster::prepare(3, options(), Some(slots::take()));
     let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
-    let start =
-        |cluster: &mut Cluster, id| cluster.restart_as(id, &anonymous(cluster, id, &format!("--seeds {seeds}")));
-    cluster.set_variable(3, "FAILPOINTS", "log.create-begun=return");
+    let start = |cluster: &mut Cluster, id| {
+        cluster.restart_with_args(id, &args_without_id(cluster, id, &format!("--seeds {seeds}")))
+    };
+    cluster.set_env(3, "FAILPOINTS", "log.create-begun=return");
     cluster.ids().for_each(|id| start(&mut cluster, id));
     cluster.wait_exit(3);
     cluster.kill_all();
@@ -132,8 +134,8 @@ fn a_member_restarts_while_another_is_being_replaced_at_its_address() {
     fs::remove_dir_all(cluster.data(3)).expect("its directory");
     let join = format!("--join {}", invitation(&cluster.cli(&["node", "replace", "3"])));
     // The new node dies after it was admitted, so both stay members.
-    cluster.set_variable(3, "FAILPOINTS", "log.open=return");
-    cluster.restart_as(3, &anonymous(&cluster, 3, &join));
+    cluster.set_env(3, "FAILPOINTS", "log.open=return");
+    cluster.restart_with_args(3, &args_without_id(&cluster, 3, &join));
     cluster.wait_exit(3);
     wait::until("node 2 has stored the new member", wait::LONG, || {
         fs::read_to_string(cluster.data(2).join("members.json")).ok()?.contains("\"4\"").then_some(())
@@ -148,23 +150,23 @@ fn a_member_restarts_while_another_is_being_replaced_at_its_address() {
 
 #[test]
 fn a_follower_gets_the_snapshot_of_a_leader_that_has_moved() {
-    for learns_of_the_move in [true, false] {
+    for knows_new_address in [true, false] {
         let mut cluster = Cluster::start_with(3, options());
-        if !learns_of_the_move {
+        if !knows_new_address {
             cluster.kill(3);
         }
         cluster.kill(2);
         cluster.move_peer_port(2);
         cluster.restart_without_peers(2);
         cluster.wait_ready(2);
-        if learns_of_the_move {
+        if knows_new_address {
             cluster.wait_converged();
             cluster.kill(3);
         }
         cluster.transfer_leadership(2);
-        let count = leave_behind(&cluster, 3, 2, 0);
+        let count = write_until_purged(&cluster, 3, 2, 0);
         cluster.restart_all();
-        cluster.wait_said(3, 0, "from node 2 is installed");
+        cluster.wait_for_log(3, 0, "from node 2 is installed");
         assert_values(&mut cluster.client(3), count);
     }
 }
@@ -173,27 +175,27 @@ fn a_follower_gets_the_snapshot_of_a_leader_that_has_moved() {
 fn a_follower_gets_the_snapshot_of_a_leader_that_joined_in_its_absence() {
     let mut cluster = Cluster::start_with(3, options());
     cluster.kill(3);
-    let mut new = Newcomer::new(&paths::raftlet(), cluster.directory(), "new");
+    let mut new = JoiningNode::new(&paths::raftlet(), cluster.directory(), "new");
     let printed = cluster.cli(&["node", "invite"]);
-    let count = leave_behind(&cluster, 3, 1, 0);
+    let count = write_until_purged(&cluster, 3, 1, 0);
     // Its log begins with a snapshot, so node 3 needs one from it.
-    new.run(&[&CALM[..], &["--join", invitation(&printed)]].concat());
+    new.run(&[&LONG_TIMEOUTS[..], &["--join", invitation(&printed)]].concat());
     new.wait_ready();
     wait::until("it leads", wait::LONG, || {
         cluster.try_cli(&["node", "transfer-leadership", "4"]).status.success().then_some(())
     });
     cluster.restart_all();
-    cluster.wait_said(3, 0, "from node 4 is installed");
+    cluster.wait_for_log(3, 0, "from node 4 is installed");
     assert_values(&mut cluster.client(3), count);
 }
 
 #[test]
 fn a_node_reloads_its_state_from_peers_that_have_all_moved() {
     let mut cluster = Cluster::start_with(3, options());
-    let count = leave_behind(&cluster, 0, 1, 0);
+    let count = write_until_purged(&cluster, 0, 1, 0);
     assert!(purged(&cluster, 3) > 0);
     cluster.kill(3);
-    whole(&cluster.data(3)).iter().for_each(|path| flip_a_byte(path));
+    usable_snapshots(&cluster.data(3)).iter().for_each(|path| flip_byte(path));
     for id in [2, 1] {
         cluster.transfer_leadership(3 - id);
         cluster.kill(id);
@@ -202,7 +204,7 @@ fn a_node_reloads_its_state_from_peers_that_have_all_moved() {
         cluster.wait_ready(id);
     }
     cluster.restart_all();
-    cluster.wait_said(3, 0, "received the state up to entry");
+    cluster.wait_for_log(3, 0, "received the state up to entry");
     assert_values(&mut cluster.client(3), count);
 }
 
@@ -210,7 +212,7 @@ fn a_node_reloads_its_state_from_peers_that_have_all_moved() {
 fn a_leader_replaces_a_snapshot_that_is_truncated_or_missing() {
     let mut cluster = Cluster::start_with(3, options());
     let truncate = |cluster: &Cluster| {
-        for path in whole(&cluster.data(1)) {
+        for path in usable_snapshots(&cluster.data(1)) {
             // A snapshot that was still being written may have replaced it.
             drop(fs::File::options().write(true).open(path).and_then(|file| file.set_len(1_000)));
         }
@@ -219,11 +221,11 @@ fn a_leader_replaces_a_snapshot_that_is_truncated_or_missing() {
     let mut count = 0;
     for damage in [&truncate as &dyn Fn(&Cluster), &remove] {
         cluster.kill(3);
-        count = leave_behind(&cluster, 3, 1, count);
+        count = write_until_purged(&cluster, 3, 1, count);
         damage(&cluster);
         cluster.restart_all();
         assert_values(&mut cluster.client(3), count);
-        assert!(!whole(&cluster.data(1)).is_empty());
+        assert!(!usable_snapshots(&cluster.data(1)).is_empty());
     }
     // A backup is the node's snapshot too, if nothing was logged since.
     let backup = cluster.directory().join("backup").display().to_string();
@@ -238,7 +240,7 @@ fn the_exit_of_a_removed_node_is_not_a_crash() {
     // It notices its removal after the election timeout.
     let mut cluster = Cluster::start_with(3, Options::with_admin());
     cluster.kill(3);
-    cluster.set_variable(3, "FAILPOINTS", "apply.stuck=return");
+    cluster.set_env(3, "FAILPOINTS", "apply.stuck=return");
     cluster.restart_all();
     assert!(cluster.client(1).put("/kv/a", b"failpoint:stuck").expect("a response").is_success());
     let index = cluster.status(1).and_then(|status| status.last_log_index);

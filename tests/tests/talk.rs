@@ -13,7 +13,7 @@ use raftlet_tests::{Cluster, needs, paths, wait};
 use serde_json::json;
 use tempfile::TempDir;
 
-const WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
 
 /// The client's calls other than the bidirectional stream.
 const CALLS: &str = r#"
@@ -65,30 +65,30 @@ fn chat() -> PathBuf {
 }
 
 /// `client.py` in a terminal.
-struct Talker {
-    program: Child,
-    says: ChildStdin,
-    hears: Receiver<String>,
+struct ChatClient {
+    process: Child,
+    stdin: ChildStdin,
+    lines: Receiver<String>,
 }
 
-impl Talker {
-    fn start(stubs: &Path, node: SocketAddr, name: &str) -> Talker {
-        let mut program = python(stubs);
-        program.arg(chat().join("client.py")).args([&node.to_string(), "a", name]);
-        let mut program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python starts");
-        let (says, heard) = (program.stdin.take().expect("piped"), program.stdout.take().expect("piped"));
-        let (send, hears) = channel();
+impl ChatClient {
+    fn start(stubs: &Path, node: SocketAddr, name: &str) -> ChatClient {
+        let mut process = python(stubs);
+        process.arg(chat().join("client.py")).args([&node.to_string(), "a", name]);
+        let mut process = process.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python starts");
+        let (stdin, stdout) = (process.stdin.take().expect("piped"), process.stdout.take().expect("piped"));
+        let (send, lines) = channel();
         std::thread::spawn(move || {
-            BufReader::new(heard).lines().map_while(Result::ok).try_for_each(|line| send.send(line))
+            BufReader::new(stdout).lines().map_while(Result::ok).try_for_each(|line| send.send(line))
         });
-        Talker { program, says, hears }
+        ChatClient { process, stdin, lines }
     }
 }
 
-impl Drop for Talker {
+impl Drop for ChatClient {
     fn drop(&mut self) {
-        let _ = self.program.kill();
-        let _ = self.program.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
@@ -102,32 +102,32 @@ fn stubs_generated_by_protoc_call_a_module() {
 
     let leader = cluster.leader();
     let others: Vec<u64> = cluster.ids().filter(|node| *node != leader).collect();
-    let mut talkers: Vec<Talker> = ["ann", "bob"]
+    let mut clients: Vec<ChatClient> = ["ann", "bob"]
         .into_iter()
         .zip(&others)
-        .map(|(name, node)| Talker::start(stubs.path(), cluster.client(*node).address(), name))
+        .map(|(name, node)| ChatClient::start(stubs.path(), cluster.client(*node).address(), name))
         .collect();
-    let say = |talkers: &mut Vec<Talker>, who: usize, text: &str| {
-        writeln!(talkers[who].says, "{text}").expect("it reads");
+    let say = |clients: &mut Vec<ChatClient>, who: usize, text: &str| {
+        writeln!(clients[who].stdin, "{text}").expect("it reads");
         let name = ["ann", "bob"][who];
-        for talker in talkers {
-            assert_eq!(talker.hears.recv_timeout(WITHIN).expect("it is heard"), format!("{name}: {text}"));
+        for client in clients {
+            assert_eq!(client.lines.recv_timeout(TIMEOUT).expect("it is heard"), format!("{name}: {text}"));
         }
     };
     for (who, text) in [(0, "hello"), (1, "hi"), (0, "how are you?")] {
-        say(&mut talkers, who, text);
+        say(&mut clients, who, text);
     }
     // Their nodes stay, and follow the next leader.
     cluster.kill(leader);
     cluster.leader();
-    let posted = wait::until("a message", WITHIN, || {
+    let posted = wait::until("a message", TIMEOUT, || {
         let line = json!({ "name": "eve", "text": "from elsewhere" }).to_string();
         let headers = [("content-type", "application/json"), ("idempotency-key", "eve")];
-        let answer = cluster.client(others[0]).request("POST", "/rooms/a", &headers, line.as_bytes()).ok()?;
-        (answer.status != 503 && answer.status != 504).then_some(answer)
+        let response = cluster.client(others[0]).request("POST", "/rooms/a", &headers, line.as_bytes()).ok()?;
+        (response.status != 503 && response.status != 504).then_some(response)
     });
     assert_eq!(posted.status, 204, "{posted}");
-    for talker in &talkers {
-        assert_eq!(talker.hears.recv_timeout(WITHIN).expect("it is heard"), "eve: from elsewhere");
+    for client in &clients {
+        assert_eq!(client.lines.recv_timeout(TIMEOUT).expect("it is heard"), "eve: from elsewhere");
     }
 }

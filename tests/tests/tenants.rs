@@ -18,7 +18,7 @@ fn start(more: &[&str]) -> Cluster {
 }
 
 /// Retries an operator's command until it succeeds, because the leader may just have changed.
-fn operate(cluster: &Cluster, command: &[&str]) -> String {
+fn cli(cluster: &Cluster, command: &[&str]) -> String {
     let dir = cluster.data(1);
     let command = [command, &["--dir", dir.to_str().expect("a plain path")]].concat();
     let mut last = None;
@@ -40,24 +40,24 @@ fn log_lines_name_their_module() {
     let cluster = start(&[]);
     let hostile = raftlet_tests::paths::guest("hostile");
     for at in ["/team-a", "/team-b"] {
-        operate(&cluster, &["module", "deploy", hostile.to_str().expect("text"), "--at", at]);
+        cli(&cluster, &["module", "deploy", hostile.to_str().expect("text"), "--at", at]);
     }
-    let token = operate(&cluster, &["token", "create", "--name", "a", "--role", "write"]);
+    let token = cli(&cluster, &["token", "create", "--name", "a", "--role", "write"]);
     let access = format!("Bearer {}", token.trim());
-    let said = cluster.client(1).request("POST", "/team-b/log", &[("authorization", &access)], b"the line of b");
-    assert_eq!(said.expect("an answer").status, 204);
-    let logs = operate(&cluster, &["module", "logs"]);
+    let response = cluster.client(1).request("POST", "/team-b/log", &[("authorization", &access)], b"the line of b");
+    assert_eq!(response.expect("an answer").status, 204);
+    let logs = cli(&cluster, &["module", "logs"]);
     let line = logs.lines().find(|line| line.contains("the line of b")).expect("it is there");
     assert!(line.contains("at=\"/team-b\""), "{line}");
 }
 
 /// A module's private values: two random numbers, a derived key and a seed.
-fn own(cluster: &Cluster, node: u64, method: &str, path: &str) -> [String; 4] {
-    let said = wait::until("the module answers", wait::LONG, || {
+fn private_values(cluster: &Cluster, node: u64, method: &str, path: &str) -> [String; 4] {
+    let body = wait::until("the module answers", wait::LONG, || {
         let reply = cluster.client(node).request(method, path, &[], b"").ok()?;
         (reply.status == 200).then(|| String::from_utf8(reply.body).expect("text"))
     });
-    let lines: Vec<String> = said.lines().map(Into::into).collect();
+    let lines: Vec<String> = body.lines().map(Into::into).collect();
     lines.try_into().expect("four lines")
 }
 
@@ -68,12 +68,16 @@ fn random_numbers_and_derived_keys_differ_between_modules() {
         Options { args: vec!["--admin-listen".into(), "127.0.0.1:0".into()], ..Options::default() },
     );
     let hostile = raftlet_tests::paths::guest("hostile");
-    let deploy = |at| operate(&cluster, &["module", "deploy", hostile.to_str().expect("text"), "--at", at]);
+    let deploy = |at| cli(&cluster, &["module", "deploy", hostile.to_str().expect("text"), "--at", at]);
     deploy("/team-a");
     deploy("/team-b");
-    let [a, b, again] = ["/team-a/own", "/team-b/own", "/team-a/own"].map(|path| own(&cluster, 1, "POST", path));
-    let drawn: BTreeSet<&String> = [&a, &b, &again].into_iter().flat_map(|own| [&own[0], &own[1], &own[3]]).collect();
-    assert_eq!(drawn.len(), 9, "{drawn:?}");
+    let [a, b, again] =
+        ["/team-a/own", "/team-b/own", "/team-a/own"].map(|path| private_values(&cluster, 1, "POST", path));
+    let random_values: BTreeSet<&String> = [&a, &b, &again]
+        .into_iter()
+        .flat_map(|private_values| [&private_values[0], &private_values[1], &private_values[3]])
+        .collect();
+    assert_eq!(random_values.len(), 9, "{random_values:?}");
     assert!(a[2] == again[2] && a[2] != b[2]);
     for node in cluster.ids() {
         let stored = cluster.client(node).get("/team-a/get/own").expect("an answer");
@@ -82,67 +86,74 @@ fn random_numbers_and_derived_keys_differ_between_modules() {
             again.join("\n"),
             "node {node} has computed the same"
         );
-        let [asked, other] = [(); 2].map(|()| own(&cluster, node, "GET", "/team-a/own"));
+        let [queried, other] = [(); 2].map(|()| private_values(&cluster, node, "GET", "/team-a/own"));
         assert!(
-            asked[0] != other[0] && asked[0] != again[0] && asked[3] != other[3],
-            "node {node}: {asked:?} {other:?}"
+            queried[0] != other[0] && queried[0] != again[0] && queried[3] != other[3],
+            "node {node}: {queried:?} {other:?}"
         );
-        assert_eq!(asked[2], a[2], "node {node}");
+        assert_eq!(queried[2], a[2], "node {node}");
     }
     // The key differs for the next tenant, and for all modules after a rotation of the cluster key.
-    operate(&cluster, &["module", "remove", "--at", "/team-b"]);
+    cli(&cluster, &["module", "remove", "--at", "/team-b"]);
     deploy("/team-b");
-    assert_ne!(own(&cluster, 2, "GET", "/team-b/own")[2], b[2]);
+    assert_ne!(private_values(&cluster, 2, "GET", "/team-b/own")[2], b[2]);
     cluster.kill_all();
     cluster.restart_all();
-    assert_eq!(own(&cluster, 3, "GET", "/team-a/own")[2], a[2], "after a restart");
-    operate(&cluster, &["node", "rekey"]);
+    assert_eq!(private_values(&cluster, 3, "GET", "/team-a/own")[2], a[2], "after a restart");
+    cli(&cluster, &["node", "rekey"]);
     let renewed: Vec<String> = cluster
         .ids()
         .map(|node| {
             wait::until("the node has the new secret", wait::LONG, || {
-                Some(own(&cluster, node, "GET", "/team-a/own")[2].clone()).filter(|key| *key != a[2])
+                Some(private_values(&cluster, node, "GET", "/team-a/own")[2].clone()).filter(|key| *key != a[2])
             })
         })
         .collect();
     assert!(renewed.iter().all(|key| *key == renewed[0]));
     cluster.wait_converged();
     let backup = cluster.data(1).with_extension("backup").to_str().expect("text").to_owned();
-    operate(&cluster, &["snapshot", "save", &backup]);
+    cli(&cluster, &["snapshot", "save", &backup]);
     let mut restored = Cluster::prepare(1, Options::default(), None);
     let mut args = restored.arguments(1, false);
     args.extend(["--restore", &backup].map(Into::into));
-    restored.restart_as(1, &args);
+    restored.restart_with_args(1, &args);
     restored.wait_ready(1);
-    assert_ne!(own(&restored, 1, "GET", "/team-a/own")[2], renewed[0]);
+    assert_ne!(private_values(&restored, 1, "GET", "/team-a/own")[2], renewed[0]);
 }
 
 #[test]
 fn a_tenants_operator_can_access_only_its_own_module() {
     let cluster = start(&[]);
-    let etcd = |at| operate(&cluster, &["module", "deploy", "etcd", "--at", at]);
+    let etcd = |at| cli(&cluster, &["module", "deploy", "etcd", "--at", at]);
     etcd("/team-b");
     let token = |role, path, name| {
-        let made = operate(&cluster, &["token", "create", "--name", name, "--role", role, "--path", path]);
+        let made = cli(&cluster, &["token", "create", "--name", name, "--role", role, "--path", path]);
         made.trim().to_owned()
     };
-    let boss = token("admin", "/team-a/", "a-boss");
+    let operator_token = token("admin", "/team-a/", "a-boss");
     let status = wait::until("the node knows the token", wait::LONG, || {
-        let headers = [("authorization", &*format!("Bearer {boss}"))];
+        let headers = [("authorization", &*format!("Bearer {operator_token}"))];
         cluster.client(1).request("GET", "/_/status", &headers, b"").ok().filter(|page| page.status == 200)
     });
     let admin = status.json()["admin_address"].as_str().expect("it has one").to_owned();
-    let ask = |command: &[&str]| run(&[command, &["--admin", &admin, "--token", &boss]].concat(), wait::LONG);
-    let done = |command: &[&str]| {
-        wait::until("it is done", wait::LONG, || Some(ask(command)).filter(|done| done.status.success())).stdout
+    let tenant_cli =
+        |command: &[&str]| run(&[command, &["--admin", &admin, "--token", &operator_token]].concat(), wait::LONG);
+    let assert_succeeds = |command: &[&str]| {
+        wait::until("it is done", wait::LONG, || {
+            Some(tenant_cli(command)).filter(|assert_succeeds| assert_succeeds.status.success())
+        })
+        .stdout
     };
-    let refused = |command: &[&str], why: &str| {
-        let refused = ask(command);
-        assert!(!refused.status.success() && refused.stderr.contains(why), "{command:?}: {refused:?}");
+    let assert_fails = |command: &[&str], reason: &str| {
+        let assert_fails = tenant_cli(command);
+        assert!(
+            !assert_fails.status.success() && assert_fails.stderr.contains(reason),
+            "{command:?}: {assert_fails:?}"
+        );
     };
-    done(&["module", "deploy", "kv", "--at", "/team-a"]);
-    done(&["module", "deploy", "kv", "--at", "/team-a", "--set", "A=b"]);
-    for (command, why) in [
+    assert_succeeds(&["module", "deploy", "kv", "--at", "/team-a"]);
+    assert_succeeds(&["module", "deploy", "kv", "--at", "/team-a", "--set", "A=b"]);
+    for (command, reason) in [
         (&["module", "deploy", "kv", "--at", "/team-b"][..], "--at /team-a"),
         (&["module", "deploy", "kv"], "--at /team-a"),
         (&["module", "deploy", "kv", "--at", "/team-a/more"], "only the cluster's operators"),
@@ -157,28 +168,31 @@ fn a_tenants_operator_can_access_only_its_own_module() {
         (&["snapshot", "save", "never.snapshot"], "--at /team-a"),
         (&["snapshot", "save", "never.snapshot", "--at", "/team-b"], "--at /team-a"),
     ] {
-        refused(command, why);
+        assert_fails(command, reason);
     }
-    refused(&["cluster", "status"], "--url");
-    let removal = ask(&["module", "remove", "--at", "/team-a/absent"]);
+    assert_fails(&["cluster", "status"], "--url");
+    let removal = tenant_cli(&["module", "remove", "--at", "/team-a/absent"]);
     assert!(!removal.stderr.contains("modules for --at"), "no other path would help: {removal:?}");
     let writer = token("write", "/", "writer");
     put(&cluster, &writer, "/team-a/kv/a", "as it was");
     let file = cluster.data(1).with_extension("of-a").to_str().expect("text").to_owned();
-    done(&["snapshot", "save", &file, "--at", "/team-a", "--force"]);
+    assert_succeeds(&["snapshot", "save", &file, "--at", "/team-a", "--force"]);
     let as_cluster = run(&["snapshot", "restore", &file, "--id", "1", "--dir", &format!("{file}.cluster")], wait::LONG);
     assert!(as_cluster.stdout.contains("a backup of the module at /team-a only"), "{as_cluster:?}");
     assert!(!fs::read(&file).expect("it is saved").windows(7).any(|part| part == b"/team-b"));
     put(&cluster, &writer, "/team-a/kv/a", "a mistake");
     put(&cluster, &writer, "/team-a/kv/b", "a mistake");
-    done(&["module", "restore", &file, "--at", "/team-a"]);
-    refused(&["module", "restore", &file, "--at", "/team-b"], "--at /team-a");
-    let refusal = run(
+    assert_succeeds(&["module", "restore", &file, "--at", "/team-a"]);
+    assert_fails(&["module", "restore", &file, "--at", "/team-b"], "--at /team-a");
+    let rejection = run(
         &["module", "restore", &file, "--at", "/team-b", "--dir", cluster.data(1).to_str().expect("text")],
         wait::LONG,
     );
-    assert!(refusal.stderr.contains("the backup belongs to") && refusal.stderr.contains("\"etcd\""), "{refusal:?}");
-    operate(&cluster, &["module", "restore", &file, "--at", "/copy"]);
+    assert!(
+        rejection.stderr.contains("the backup belongs to") && rejection.stderr.contains("\"etcd\""),
+        "{rejection:?}"
+    );
+    cli(&cluster, &["module", "restore", &file, "--at", "/copy"]);
     for node in cluster.ids() {
         let mut client = cluster.client(node);
         let mut get = |path: &str| {
@@ -190,7 +204,7 @@ fn a_tenants_operator_can_access_only_its_own_module() {
         assert_eq!(get("/team-a/kv/a").body, b"as it was", "node {node}");
         assert_eq!((get("/team-a/kv/b").status, get("/copy/kv/a").body), (404, b"as it was".to_vec()), "node {node}");
     }
-    let modules: Value = serde_json::from_str(&done(&["module", "list", "--json"])).expect("JSON");
+    let modules: Value = serde_json::from_str(&assert_succeeds(&["module", "list", "--json"])).expect("JSON");
     assert_eq!(modules.as_array().map(Vec::len), Some(1), "{modules}");
     let reader = token("read", "/team-b/", "b-reader");
     for path in ["/_/status", "/_/metrics", "/_/openapi.json", "/_/overview"] {
@@ -204,34 +218,35 @@ fn a_tenants_operator_can_access_only_its_own_module() {
 }
 
 #[test]
-fn a_full_module_can_be_emptied_and_the_others_notice_nothing() {
-    const ROOM: usize = 200_000;
+fn full_module_can_be_emptied_without_affecting_others() {
+    const QUOTA_BYTES: usize = 200_000;
     let cluster = start(&[]);
-    let limit = format!("store_bytes_max={ROOM}");
+    let limit = format!("store_bytes_max={QUOTA_BYTES}");
     for (module, at) in [("kv", "/team-a"), ("etcd", "/team-e")] {
-        operate(&cluster, &["module", "deploy", module, "--at", at, "--public", "--limit", &limit]);
+        cli(&cluster, &["module", "deploy", module, "--at", at, "--public", "--limit", &limit]);
     }
-    operate(&cluster, &["module", "deploy", "kv", "--at", "/team-b", "--public"]);
-    let ask = |method: &str, path: &str, body: &str| {
+    cli(&cluster, &["module", "deploy", "kv", "--at", "/team-b", "--public"]);
+    let request = |method: &str, path: &str, body: &str| {
         wait::until("it is answered", wait::LONG, || {
             let reply = cluster.client(1).request(method, path, &[], body.as_bytes()).ok()?;
             (reply.status != 503).then_some(reply)
         })
     };
-    let value = "v".repeat(ROOM / 10);
-    let fill = |path: &str| (0..20).map(|at| ask("PUT", &format!("{path}/kv/{at}"), &value).status).collect::<Vec<_>>();
+    let value = "v".repeat(QUOTA_BYTES / 10);
+    let fill =
+        |path: &str| (0..20).map(|at| request("PUT", &format!("{path}/kv/{at}"), &value).status).collect::<Vec<_>>();
     let filled = fill("/team-a");
     assert!(filled[0] < 300 && filled[19] == 507, "{filled:?}");
-    let refused = ask("PUT", "/team-a/kv/19", &value).json();
-    assert_eq!((&refused["type"], &refused["outcome"]), (&json!("/_/problems/store-full"), &json!("rejected")));
+    let rejected = request("PUT", "/team-a/kv/19", &value).json();
+    assert_eq!((&rejected["type"], &rejected["outcome"]), (&json!("/_/problems/store-full"), &json!("rejected")));
     assert!(fill("/team-b").iter().all(|status| *status < 300));
-    assert!(ask("DELETE", "/team-a/kv/0", "").is_success() && ask("PUT", "/team-a/kv/0", "small").is_success());
+    assert!(request("DELETE", "/team-a/kv/0", "").is_success() && request("PUT", "/team-a/kv/0", "small").is_success());
 
-    let etcd = |call: &str, body: Value| ask("POST", &format!("/team-e/v3/kv/{call}"), &body.to_string());
-    let answers = (0..20).map(|at| etcd("put", json!({ "key": format!("a{at:03}"), "value": value })));
-    let refused = answers.filter(|reply| reply.status != 200).collect::<Vec<_>>();
-    let last = refused.last().expect("it is full");
-    assert!(last.json()["message"].as_str().is_some_and(|why| why.contains("space exceeded")), "{last}");
+    let etcd = |call: &str, body: Value| request("POST", &format!("/team-e/v3/kv/{call}"), &body.to_string());
+    let responses = (0..20).map(|at| etcd("put", json!({ "key": format!("a{at:03}"), "value": value })));
+    let rejected = responses.filter(|reply| reply.status != 200).collect::<Vec<_>>();
+    let last = rejected.last().expect("it is full");
+    assert!(last.json()["message"].as_str().is_some_and(|reason| reason.contains("space exceeded")), "{last}");
     let deleted = etcd("deleterange", json!({ "key": "AA==", "range_end": "AA==" }));
     assert_eq!(deleted.status, 200, "deletions have room: {deleted}");
     let revision = deleted.json()["header"]["revision"].clone();
@@ -240,15 +255,15 @@ fn a_full_module_can_be_emptied_and_the_others_notice_nothing() {
         (etcd("put", json!({ "key": "AAAA", "value": value })).status == 200).then_some(())
     });
     // The limit stays with the path.
-    operate(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--set", "A=b"]);
-    let modules: Value = serde_json::from_str(&operate(&cluster, &["module", "list", "--json"])).expect("JSON");
+    cli(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--set", "A=b"]);
+    let modules: Value = serde_json::from_str(&cli(&cluster, &["module", "list", "--json"])).expect("JSON");
     let limits: Vec<&Value> =
         modules.as_array().expect("a list").iter().map(|module| &module["limits"]["store_bytes_max"]).collect();
-    assert_eq!(limits, [&Value::Null, &json!(ROOM), &Value::Null, &json!(ROOM)]);
+    assert_eq!(limits, [&Value::Null, &json!(QUOTA_BYTES), &Value::Null, &json!(QUOTA_BYTES)]);
 }
 
 /// Whether a file in this directory has these bytes.
-fn is_stored(directory: &Path, text: &str) -> bool {
+fn any_file_contains(directory: &Path, text: &str) -> bool {
     let has = |path: &Path| fs::read(path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text.as_bytes()).is_some());
     let mut directories: Vec<PathBuf> = vec![directory.into()];
     while let Some(directory) = directories.pop() {
@@ -265,9 +280,9 @@ fn is_stored(directory: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn a_password_is_in_no_file() {
+fn password_is_never_stored_in_plain_text() {
     let cluster = start(&[]);
-    operate(&cluster, &["module", "deploy", "etcd", "--at", "/team-a", "--public"]);
+    cli(&cluster, &["module", "deploy", "etcd", "--at", "/team-a", "--public"]);
     let json = [("content-type", "application/json")];
     let post = |node: u64, path: &str, headers: &[(&str, &str)], body: String| {
         wait::until("it is answered", wait::LONG, || {
@@ -290,7 +305,7 @@ fn a_password_is_in_no_file() {
     let lines = line("/team-a/v3/auth/user/add", "no JSON".into())
         + &line("/team-a/v3/auth/user/add", add("bob"))
         + &line("/team-a/v3/kv/put", json!({ "key": "a2V5", "value": "bWFya2Vk" }).to_string());
-    let token = operate(&cluster, &["token", "create", "--name", "a", "--role", "write"]);
+    let token = cli(&cluster, &["token", "create", "--name", "a", "--role", "write"]);
     let access = format!("Bearer {}", token.trim());
     let batch = post(2, "/_/batch", &[("content-type", "application/x-ndjson"), ("authorization", &access)], lines);
     let text = String::from_utf8_lossy(&batch.body);
@@ -299,10 +314,12 @@ fn a_password_is_in_no_file() {
         .map(|line| serde_json::from_str::<Value>(line).expect("JSON")["status"].as_u64().expect("one"))
         .collect();
     assert_eq!(statuses, [400, 200, 200], "{text}");
-    operate(&cluster, &["snapshot", "save", cluster.data(1).with_extension("saved").to_str().expect("text")]);
+    cli(&cluster, &["snapshot", "save", cluster.data(1).with_extension("saved").to_str().expect("text")]);
     for node in cluster.ids() {
-        wait::until("the log can be read so", wait::LONG, || is_stored(&cluster.data(node), "bWFya2Vk").then_some(()));
-        assert!(!is_stored(&cluster.data(node), password), "node {node}");
+        wait::until("the log can be read so", wait::LONG, || {
+            any_file_contains(&cluster.data(node), "bWFya2Vk").then_some(())
+        });
+        assert!(!any_file_contains(&cluster.data(node), password), "node {node}");
     }
 }
 
@@ -345,10 +362,9 @@ fn put(cluster: &Cluster, token: &str, path: &str, value: &str) {
 #[test]
 fn open_connections_close_on_every_node_when_access_ends() {
     let cluster = start(&[]);
-    operate(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--public"]);
-    let token =
-        |name: &str| operate(&cluster, &["token", "create", "--name", name, "--role", "write"]).trim().to_owned();
-    let (alice, boss) = (token("alice"), token("boss"));
+    cli(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--public"]);
+    let token = |name: &str| cli(&cluster, &["token", "create", "--name", name, "--role", "write"]).trim().to_owned();
+    let (alice, operator_token) = (token("alice"), token("boss"));
     let follow = |token: &str| -> Vec<Events> {
         cluster.ids().map(|node| Events::follow(cluster.client(node).address(), "/team-a/kv/a", token)).collect()
     };
@@ -359,21 +375,21 @@ fn open_connections_close_on_every_node_when_access_ends() {
             (cluster.client(id).request("GET", "/kv", &headers, b"").ok()?.status == 200).then_some(())
         });
     }
-    put(&cluster, &boss, "/team-a/kv/a", "nothing");
-    let (known, strangers) = (follow(&alice), follow(""));
-    operate(&cluster, &["token", "revoke", "alice"]);
-    put(&cluster, &boss, "/team-a/kv/a", "first");
-    for mut events in known {
+    put(&cluster, &operator_token, "/team-a/kv/a", "nothing");
+    let (authenticated_streams, anonymous_streams) = (follow(&alice), follow(""));
+    cli(&cluster, &["token", "revoke", "alice"]);
+    put(&cluster, &operator_token, "/team-a/kv/a", "first");
+    for mut events in authenticated_streams {
         assert_eq!(events.until("event: "), "event: end\n");
         assert!(events.until("data: ").contains("has been revoked"));
     }
-    let mut strangers = strangers;
-    strangers.iter_mut().for_each(|events| assert_eq!(events.until("data: "), "data: first\n"));
+    let mut anonymous_streams = anonymous_streams;
+    anonymous_streams.iter_mut().for_each(|events| assert_eq!(events.until("data: "), "data: first\n"));
 
-    operate(&cluster, &["module", "remove", "--at", "/team-a"]);
-    operate(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--public=false"]);
-    put(&cluster, &boss, "/team-a/kv/a", "secret");
-    for mut events in strangers {
+    cli(&cluster, &["module", "remove", "--at", "/team-a"]);
+    cli(&cluster, &["module", "deploy", "kv", "--at", "/team-a", "--public=false"]);
+    put(&cluster, &operator_token, "/team-a/kv/a", "secret");
+    for mut events in anonymous_streams {
         let last = loop {
             let line = events.until("");
             assert!(!line.contains("secret"), "{line}");
@@ -400,17 +416,17 @@ fn members(node: &mut Client, url: &str) -> Vec<String> {
 fn etcd_member_urls_match_the_url_that_the_client_used() {
     let cluster = start(&[]);
     for (path, name) in [("/team-a", "a.example"), ("/team-b", "b.example")] {
-        operate(&cluster, &["module", "deploy", "etcd", "--at", path, "--public", "--host", name]);
+        cli(&cluster, &["module", "deploy", "etcd", "--at", path, "--public", "--host", name]);
     }
     for id in cluster.ids() {
         let mut node = cluster.client(id);
-        let own = cluster.addresses().iter().map(|node| format!("http://{node}/team-b")).collect();
-        for (url, told) in [
+        let node_urls = cluster.addresses().iter().map(|node| format!("http://{node}/team-b")).collect();
+        for (url, expected) in [
             ("http://a.example:2379/v3/cluster/member/list", vec!["http://a.example:2379".to_owned(); 3]),
             ("http://b.example/v3/cluster/member/list", vec!["http://b.example".to_owned(); 3]),
-            ("/team-b/v3/cluster/member/list", own),
+            ("/team-b/v3/cluster/member/list", node_urls),
         ] {
-            wait::until("all members are known", wait::LONG, || (members(&mut node, url) == told).then_some(()));
+            wait::until("all members are known", wait::LONG, || (members(&mut node, url) == expected).then_some(()));
         }
     }
 }
@@ -423,18 +439,18 @@ fn a_node_accepts_the_host_name_of_its_client_url() {
 }
 
 #[test]
-fn a_module_can_have_an_origin_of_its_own() {
+fn host_only_module_is_not_served_by_path() {
     let cluster = start(&[]);
     let deploy = ["module", "deploy", "kv", "--at", "/own", "--public", "--host", "own.example", "--host-only"];
-    operate(&cluster, &deploy);
+    cli(&cluster, &deploy);
     for id in cluster.ids() {
         let mut node = cluster.client(id);
         let mut status = |target: &str| node.get(target).expect("an answer").status;
         wait::until("the node has the module", wait::LONG, || (status("http://own.example/kv") == 200).then_some(()));
         assert_eq!(status("/own/kv"), 403);
     }
-    assert!(operate(&cluster, &["module", "list"]).contains("/own is served only through its host name"));
-    let listed: Value = serde_json::from_str(&operate(&cluster, &["module", "list", "--json"])).expect("JSON");
+    assert!(cli(&cluster, &["module", "list"]).contains("/own is served only through its host name"));
+    let listed: Value = serde_json::from_str(&cli(&cluster, &["module", "list", "--json"])).expect("JSON");
     let own = listed.as_array().expect("modules").iter().find(|module| module["path"] == "/own").expect("it is there");
     assert_eq!((&own["hosts"], &own["host_only"]), (&json!(["own.example"]), &json!(true)));
 }

@@ -7,17 +7,19 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use raftlet_tests::cluster::{CALM, Options};
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
 use raftlet_tests::process::{Finished, run};
-use raftlet_tests::snapshots::{assert_values, files, flip_a_byte, leave_behind, partial_bytes, purged, whole, write};
-use raftlet_tests::{Client, Cluster, Fate, Launcher, Load, clocks, seed, slots, wait};
+use raftlet_tests::snapshots::{
+    assert_values, files, flip_byte, partial_bytes, purged, usable_snapshots, write, write_until_purged,
+};
+use raftlet_tests::{Client, Cluster, Launcher, Load, WriteOutcome, clocks, seed, slots, wait};
 use serde_json::Value;
 
-const WITHIN: Duration = wait::LONG;
-const COMMAND_WITHIN: Duration = wait::LONG;
+const TIMEOUT: Duration = wait::LONG;
+const COMMAND_TIMEOUT: Duration = wait::LONG;
 const DAY_MS: i64 = 86_400_000;
 /// The chunk size of a transfer (`raft/src/snapshots/serving.rs`).
-const PIECE_BYTES: u64 = 256 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes per second. A transfer in these tests takes a few seconds.
 const SLOW: u64 = 512 << 10;
 
@@ -27,7 +29,7 @@ fn start(nodes: u64, more: &[&str]) -> Cluster {
 
 fn options(more: &[&str]) -> Options {
     let always = ["--snapshot-log-bytes", "256KiB", "--admin-listen", "127.0.0.1:0"];
-    Options { args: CALM.iter().chain(&always).chain(more).map(Into::into).collect(), ..Options::default() }
+    Options { args: LONG_TIMEOUTS.iter().chain(&always).chain(more).map(Into::into).collect(), ..Options::default() }
 }
 
 fn status(client: &mut Client) -> Value {
@@ -43,17 +45,17 @@ fn admin(cluster: &Cluster, id: u64) -> String {
 }
 
 #[track_caller]
-fn done<A: Into<OsString> + Clone>(args: &[A]) -> Finished {
-    let finished = run(args, COMMAND_WITHIN);
+fn assert_succeeds<A: Into<OsString> + Clone>(args: &[A]) -> Finished {
+    let finished = run(args, COMMAND_TIMEOUT);
     assert!(finished.status.success(), "{} {}", finished.status, finished.stderr);
     finished
 }
 
 #[track_caller]
-fn refused<A: Into<OsString> + Clone>(args: &[A], words: &[&str]) {
-    let finished = run(args, COMMAND_WITHIN);
+fn assert_fails<A: Into<OsString> + Clone>(args: &[A], expected: &[&str]) {
+    let finished = run(args, COMMAND_TIMEOUT);
     assert!(finished.status.code().is_some_and(|c| c != 0), "{} {}", finished.status, finished.stdout);
-    for word in words {
+    for word in expected {
         assert!(finished.stderr.contains(word), "no {word:?} in: {}", finished.stderr);
     }
 }
@@ -75,16 +77,16 @@ fn a_node_that_was_down_for_too_long_gets_the_snapshot() {
     write(&cluster, 1, 0..20);
     let (up, down) = cluster.leader_and_follower();
     cluster.kill(down);
-    let count = leave_behind(&cluster, down, up, 20);
+    let count = write_until_purged(&cluster, down, up, 20);
     // Its clients are served as before, and writes go on while it fetches.
     let load = Load::start(&cluster, 4, &mut seed::rng("a_node_that_was_down_for_too_long_gets_the_snapshot"));
     cluster.restart(down);
     cluster.wait_ready(down);
-    load.wait_for_more(50, WITHIN);
+    load.wait_for_more(50, TIMEOUT);
     let ledger = load.stop();
     cluster.wait_converged();
-    cluster.wait_said(down, 0, "was received and verified");
-    cluster.wait_said(down, 0, "is installed");
+    cluster.wait_for_log(down, 0, "was received and verified");
+    cluster.wait_for_log(down, 0, "is installed");
     assert_values(&mut cluster.client(down), count);
     ledger.verify(&cluster);
     // And it starts from what it got.
@@ -99,24 +101,24 @@ fn a_snapshot_with_parts_is_transferred_reloaded_saved_and_restored() {
     let mut cluster = start(3, &[]);
     let (up, down) = cluster.leader_and_follower();
     cluster.kill(down);
-    done(&["module", "deploy", "kv", "--at", "/idle", "--admin", &admin(&cluster, up)]);
+    assert_succeeds(&["module", "deploy", "kv", "--at", "/idle", "--admin", &admin(&cluster, up)]);
     let idle = vec![7; 400 << 10];
     assert!(cluster.client(up).put("/idle/kv/large", &idle).expect("an answer").is_success());
-    let count = leave_behind(&cluster, down, up, 0);
+    let count = write_until_purged(&cluster, down, up, 0);
     let check = |mut client: Client| {
         assert_values(&mut client, count);
         assert!(client.get("/idle/kv/large").expect("an answer").body == idle);
     };
     assert!(!files(&cluster.data(up), |name| name.ends_with(".parts")).is_empty());
     cluster.restart(down);
-    cluster.wait_said(down, 0, "is installed");
+    cluster.wait_for_log(down, 0, "is installed");
     cluster.kill_all();
     cluster.restart_all();
     cluster.wait_converged();
     cluster.ids().for_each(|id| check(cluster.client(id)));
     let directory = tempfile::tempdir().expect("a directory");
     let file = text(&directory.path().join("all.snapshot"));
-    done(&["snapshot", "save", &file, "--admin", &admin(&cluster, up)]);
+    assert_succeeds(&["snapshot", "save", &file, "--admin", &admin(&cluster, up)]);
     drop(cluster);
     let mut launcher = Launcher::new(1);
     launcher.start(&["--restore", &file]);
@@ -129,24 +131,24 @@ fn an_interrupted_transfer_resumes() {
     let mut cluster = start(3, &[]);
     let (up, down) = cluster.leader_and_follower();
     cluster.kill(down);
-    let count = leave_behind(&cluster, down, up, 0);
-    wait::until("it died while it fetched the newest snapshot", WITHIN, || {
-        cluster.set_variable(down, "FAILPOINTS", "transfer.chunk=2*off->return");
+    let count = write_until_purged(&cluster, down, up, 0);
+    wait::until("it died while it fetched the newest snapshot", TIMEOUT, || {
+        cluster.set_env(down, "FAILPOINTS", "transfer.chunk=2*off->return");
         cluster.restart(down);
         cluster.wait_exit(down);
-        assert_eq!(partial_bytes(&cluster.data(down)), Some(3 * PIECE_BYTES));
+        assert_eq!(partial_bytes(&cluster.data(down)), Some(3 * CHUNK_BYTES));
         // The leader may first offer an older snapshot, whose transfer correctly starts from the beginning.
-        let newest = whole(&cluster.data(up)).swap_remove(0);
+        let newest = usable_snapshots(&cluster.data(up)).swap_remove(0);
         let partial = format!("{}.partial", newest.file_name().expect("a file").display());
         (!files(&cluster.data(down), |name| name == partial).is_empty()).then_some(())
     });
     // Died once more, with all of it here and not yet verified.
-    cluster.set_variable(down, "FAILPOINTS", "transfer.before-adopt=return");
+    cluster.set_env(down, "FAILPOINTS", "transfer.before-adopt=return");
     cluster.restart(down);
     cluster.wait_exit(down);
     cluster.restart_all();
     cluster.wait_converged();
-    cluster.wait_said(down, 0, &format!("resuming at {} of", 3 * PIECE_BYTES));
+    cluster.wait_for_log(down, 0, &format!("resuming at {} of", 3 * CHUNK_BYTES));
     assert_values(&mut cluster.client(down), count);
 }
 
@@ -158,8 +160,8 @@ fn a_crash_during_the_installation_loses_nothing() {
     for step in ["transfer.after-adopt", "transfer.before-install", "transfer.after-install"] {
         let (up, down) = cluster.leader_and_follower();
         cluster.kill(down);
-        count = leave_behind(&cluster, down, up, count);
-        cluster.set_variable(down, "FAILPOINTS", &format!("{step}=return"));
+        count = write_until_purged(&cluster, down, up, count);
+        cluster.set_env(down, "FAILPOINTS", &format!("{step}=return"));
         cluster.restart(down);
         cluster.wait_exit(down);
         cluster.restart_all();
@@ -173,14 +175,14 @@ fn the_next_leader_continues_a_transfer_when_the_first_dies() {
     let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
     let (first, down) = cluster.leader_and_follower();
     cluster.kill(down);
-    let count = leave_behind(&cluster, down, first, 0);
+    let count = write_until_purged(&cluster, down, first, 0);
     cluster.restart(down);
-    wait::until("a part of the snapshot is there", WITHIN, || {
-        partial_bytes(&cluster.data(down)).filter(|bytes| *bytes >= PIECE_BYTES)
+    wait::until("a part of the snapshot is there", TIMEOUT, || {
+        partial_bytes(&cluster.data(down)).filter(|bytes| *bytes >= CHUNK_BYTES)
     });
     let ready = cluster.client(down).get("/_/ready").expect("an answer");
-    let said = String::from_utf8_lossy(&ready.body).into_owned();
-    assert!(ready.status == 503 && said.contains("is fetching a snapshot from node"), "it is not ready: {ready}");
+    let body = String::from_utf8_lossy(&ready.body).into_owned();
+    assert!(ready.status == 503 && body.contains("is fetching a snapshot from node"), "it is not ready: {ready}");
     cluster.kill(first);
     cluster.wait_ready(down);
     assert_ne!(cluster.leader(), first);
@@ -193,61 +195,61 @@ fn the_next_leader_continues_a_transfer_when_the_first_dies() {
 }
 
 #[test]
-fn a_node_whose_snapshots_are_damaged_takes_its_state_from_a_peer() {
+fn node_with_damaged_snapshots_fetches_state_from_peer() {
     let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
     let (up, bad) = cluster.leader_and_follower();
     let mut count = 0;
-    wait::until("the node has purged its log", WITHIN, || {
+    wait::until("the node has purged its log", TIMEOUT, || {
         write(&cluster, up, count..count + 20);
         count += 20;
-        (whole(&cluster.data(bad)).len() == 2 && count >= 120 && purged(&cluster, bad) > 0).then_some(())
+        (usable_snapshots(&cluster.data(bad)).len() == 2 && count >= 120 && purged(&cluster, bad) > 0).then_some(())
     });
     let digest = cluster.wait_converged();
     cluster.kill(bad);
-    let damaged = whole(&cluster.data(bad));
-    damaged.iter().for_each(|path| flip_a_byte(path));
+    let damaged = usable_snapshots(&cluster.data(bad));
+    damaged.iter().for_each(|path| flip_byte(path));
     cluster.restart(bad);
     // Meanwhile it is alive, and reports what it is doing.
-    wait::until("it says how far it is", WITHIN, || {
-        let answer = cluster.client(bad).get("/_/ready").ok()?;
-        let body = String::from_utf8_lossy(&answer.body).into_owned();
-        (answer.status == 503 && body.contains("reloading the state from node") && body.contains(" %")).then_some(())
+    wait::until("it says how far it is", TIMEOUT, || {
+        let response = cluster.client(bad).get("/_/ready").ok()?;
+        let body = String::from_utf8_lossy(&response.body).into_owned();
+        (response.status == 503 && body.contains("reloading the state from node") && body.contains(" %")).then_some(())
     });
     assert_eq!(cluster.client(bad).get("/_/health").expect("it is alive").status, 200);
-    let refusal = cluster.client(bad).put("/kv/early", b"x");
-    assert_eq!(Fate::of(&refusal), Fate::Rejected);
+    let rejection = cluster.client(bad).put("/kv/early", b"x");
+    assert_eq!(WriteOutcome::of(&rejection), WriteOutcome::Rejected);
     cluster.wait_ready(bad);
     assert_eq!(cluster.wait_converged(), digest);
-    cluster.wait_said(bad, 0, "fetching the state from a peer; the vote and the log are kept");
+    cluster.wait_for_log(bad, 0, "fetching the state from a peer; the vote and the log are kept");
     for path in damaged {
         let name = format!("damaged-{}", path.file_name().unwrap_or_default().to_string_lossy());
-        cluster.wait_said(bad, 0, &name);
+        cluster.wait_for_log(bad, 0, &name);
         assert!(path.with_file_name(&name).exists(), "{name} is not kept for study");
     }
     assert_values(&mut cluster.client(bad), count);
 }
 
 #[test]
-fn a_node_that_rejoins_has_a_peers_state_and_its_own_vote_and_log() {
+fn rejoining_node_takes_peer_state_and_keeps_its_vote_and_log() {
     let mut cluster = start(3, &[]);
     let (up, node) = cluster.leader_and_follower();
     write(&cluster, up, 0..60);
     let dir = text(&cluster.data(node));
-    refused(&["node", "rejoin", "--dir", &dir], &["in use"]);
+    assert_fails(&["node", "rejoin", "--dir", &dir], &["in use"]);
     let digest = cluster.wait_converged();
     assert!(cluster.terminate(node).success());
     let quarantine = cluster.data(node).join("quarantine.json");
     let value = r#"{"index":7,"ours":"aa","theirs":"bb","time_ms":1,"what":"chain"}"#;
     let text = format!(r#"{{"crc32":2738162045,"value":{value}}}"#);
     fs::write(&quarantine, text).expect("a file");
-    let told = done(&["node", "rejoin", "--dir", &dir]).stdout;
+    let stdout = assert_succeeds(&["node", "rejoin", "--dir", &dir]).stdout;
     assert!(
-        told.contains(&format!("node {node} is marked")) && told.contains("At least one peer must be running"),
-        "{told}"
+        stdout.contains(&format!("node {node} is marked")) && stdout.contains("At least one peer must be running"),
+        "{stdout}"
     );
     // The mark and the quarantine stay until the state is durable here.
     if cfg!(debug_assertions) {
-        cluster.set_variable(node, "FAILPOINTS", "transfer.after-adopt=return");
+        cluster.set_env(node, "FAILPOINTS", "transfer.after-adopt=return");
         cluster.restart(node);
         cluster.wait_exit(node);
         assert!(quarantine.exists() && cluster.data(node).join("rejoin").exists());
@@ -256,7 +258,7 @@ fn a_node_that_rejoins_has_a_peers_state_and_its_own_vote_and_log() {
     cluster.wait_ready(node);
     assert_eq!(cluster.wait_converged(), digest);
     assert!(!quarantine.exists() && !cluster.data(node).join("rejoin").exists());
-    cluster.wait_said(node, 0, "the state up to entry");
+    cluster.wait_for_log(node, 0, "the state up to entry");
     assert_values(&mut cluster.client(node), 60);
     // A second start is an ordinary one.
     let reloads = |cluster: &Cluster| cluster.log(node).matches("fetching the state from a peer").count();
@@ -268,25 +270,25 @@ fn a_node_that_rejoins_has_a_peers_state_and_its_own_vote_and_log() {
 }
 
 #[test]
-fn a_backup_of_a_working_cluster_becomes_a_new_one() {
-    let mut rng = seed::rng("a_backup_of_a_working_cluster_becomes_a_new_one");
+fn backup_under_load_restores_into_new_cluster() {
+    let mut rng = seed::rng("backup_under_load_restores_into_new_cluster");
     let cluster = start(3, &[]);
     let before = Load::start(&cluster, 6, &mut rng);
-    before.wait_for_more(200, WITHIN);
+    before.wait_for_more(200, TIMEOUT);
     let acknowledged = before.stop();
     let during = Load::start(&cluster, 6, &mut rng);
-    during.wait_for_more(50, WITHIN);
+    during.wait_for_more(50, TIMEOUT);
     let revision = put_revision(&mut cluster.client(1), "last");
     let file = cluster.directory().join("backup.snapshot");
     // From a follower, which must have all that any node has acknowledged.
-    let saved = done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, cluster.follower())]);
-    during.wait_for_more(50, WITHIN);
+    let saved = assert_succeeds(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, cluster.follower())]);
+    during.wait_for_more(50, TIMEOUT);
     drop(during);
     assert!(saved.stdout.contains("saved "), "{}", saved.stdout);
-    let shown = done(&["snapshot", "verify", &text(&file), "--json"]).stdout;
-    let shown: Value = serde_json::from_str(&shown).expect("JSON");
-    assert!(shown["keys"].as_u64().expect("keys") > 250, "{shown}");
-    assert!(shown["first_command"].as_u64().expect("a number") > revision, "{shown}");
+    let summary = assert_succeeds(&["snapshot", "verify", &text(&file), "--json"]).stdout;
+    let summary: Value = serde_json::from_str(&summary).expect("JSON");
+    assert!(summary["keys"].as_u64().expect("keys") > 250, "{summary}");
+    assert!(summary["first_command"].as_u64().expect("a number") > revision, "{summary}");
 
     let mut new = Cluster::prepare(3, options(&[]), None);
     let arguments = new.arguments(1, false);
@@ -294,7 +296,7 @@ fn a_backup_of_a_working_cluster_becomes_a_new_one() {
     let peers = arguments[peers + 1].to_str().expect("text").to_owned();
     let own = peers.split(',').next().and_then(|p| p.strip_prefix("1=")).expect("the first node").to_owned();
     let dir = text(&new.data(1));
-    done(&["snapshot", "restore", &text(&file), "--dir", &dir, "--id", "1", "--address", &own]);
+    assert_succeeds(&["snapshot", "restore", &text(&file), "--dir", &dir, "--id", "1", "--address", &own]);
     new.restart_all();
     new.wait_converged();
     acknowledged.verify(&new);
@@ -317,20 +319,20 @@ fn concurrent_backups_to_one_file_do_not_corrupt_it() {
     client.put("/kv/large", &vec![7; 900_000]).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("latest.snapshot").into_os_string().into_string().unwrap();
-    let save = || done(&["snapshot", "save", &file, "--force", "--admin", &admin(&cluster, 1)]);
+    let save = || assert_succeeds(&["snapshot", "save", &file, "--force", "--admin", &admin(&cluster, 1)]);
     for _ in 0..5 {
         std::thread::scope(|scope| [0, 1].map(|_| scope.spawn(save)).map(|save| save.join().unwrap()));
-        done(&["snapshot", "verify", &file]);
+        assert_succeeds(&["snapshot", "verify", &file]);
     }
 }
 
 /// The time that the state in a snapshot's file has, in days from now.
 #[track_caller]
 fn days_ahead(file: &Path) -> i64 {
-    let shown = done(&["snapshot", "verify", &text(file), "--json"]).stdout;
-    let shown: Value = serde_json::from_str(&shown).expect("JSON");
+    let summary = assert_succeeds(&["snapshot", "verify", &text(file), "--json"]).stdout;
+    let summary: Value = serde_json::from_str(&summary).expect("JSON");
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_millis() as i64;
-    (shown["time_ms"].as_i64().expect("a time") - now) / DAY_MS
+    (summary["time_ms"].as_i64().expect("a time") - now) / DAY_MS
 }
 
 #[test]
@@ -340,7 +342,7 @@ fn a_wrong_clock_at_the_bootstrap_does_not_set_the_clusters_time() {
     cluster.restart_all();
     write(&cluster, 1, 0..5);
     let file = cluster.directory().join("founded.snapshot");
-    done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
+    assert_succeeds(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
     assert_eq!(days_ahead(&file), 0);
 }
 
@@ -350,20 +352,20 @@ fn a_restore_can_correct_the_clock() {
     clocks::set(cluster.directory(), 1, 400 * DAY_MS);
     cluster.restart_all();
     let key = [("idempotency-key", "one")];
-    let kept = cluster.client(1).request("PUT", "/kv/a", &key, b"first").expect("an answer");
-    assert!(kept.is_success(), "{kept}");
+    let written = cluster.client(1).request("PUT", "/kv/a", &key, b"first").expect("an answer");
+    assert!(written.is_success(), "{written}");
     let file = cluster.directory().join("ahead.snapshot");
-    done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
+    assert_succeeds(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
     // The machine's clock is corrected. The cluster's clock can't go back, which the node reports.
     clocks::set(cluster.directory(), 1, 0);
-    cluster.wait_said(1, 0, "the cluster's clock is 1year");
-    let shown = run(&["cluster", "status", "--url", &format!("http://{}", cluster.address(1))], COMMAND_WITHIN);
-    assert!(shown.status.success() && shown.stdout.contains("nothing expires until"), "{shown:?}");
+    cluster.wait_for_log(1, 0, "the cluster's clock is 1year");
+    let output = run(&["cluster", "status", "--url", &format!("http://{}", cluster.address(1))], COMMAND_TIMEOUT);
+    assert!(output.status.success() && output.stdout.contains("nothing expires until"), "{output:?}");
     for (more, days) in [(vec![], 399), (vec!["--reset-clock"], 0)] {
         let dir = cluster.directory().join(format!("restored-{days}"));
         let command = ["snapshot", "restore", &text(&file), "--id", "1", "--dir", &text(&dir)];
-        done(&[&command[..], &more].concat());
-        let restored = whole(&dir);
+        assert_succeeds(&[&command[..], &more].concat());
+        let restored = usable_snapshots(&dir);
         assert_eq!(days_ahead(&restored[0]), days, "{more:?}");
     }
 }
@@ -374,7 +376,7 @@ fn the_launcher_restores_a_whole_cluster() {
     write(&cluster, 1, 0..20);
     let directory = tempfile::tempdir().expect("a directory");
     let file = text(&directory.path().join("one.snapshot"));
-    done(&["snapshot", "save", &file, "--admin", &admin(&cluster, 1)]);
+    assert_succeeds(&["snapshot", "save", &file, "--admin", &admin(&cluster, 1)]);
     // It has the slot that the launcher takes.
     drop(cluster);
     let mut launcher = Launcher::new(3);
@@ -384,14 +386,17 @@ fn the_launcher_restores_a_whole_cluster() {
     }
     let admin = status(&mut launcher.client(1))["admin_address"].as_str().unwrap_or_default().to_owned();
     assert!(launcher.stdout().contains(&admin) && admin.starts_with("127.0.0.1:"), "{}", launcher.stdout());
-    launcher.end_by(|process| process.signal(raftlet_tests::process::Signal::TERM));
+    launcher.stop_with(|process| process.signal(raftlet_tests::process::Signal::TERM));
     let dir = text(&launcher.dir());
     let port = launcher.port().to_string();
-    refused(&["cluster", "start", "--dir", &dir, "--port", &port, "--restore", &file], &["already contains a cluster"]);
+    assert_fails(
+        &["cluster", "start", "--dir", &dir, "--port", &port, "--restore", &file],
+        &["already contains a cluster"],
+    );
     let absent = text(&directory.path().join("absent"));
     let bad = ["cluster", "start", "--dir", &absent, "--port", &port, "--restore", "/nowhere/x.snapshot"];
-    refused(&bad, &["/nowhere/x.snapshot"]);
-    refused(&["cluster", "start", "--restore", &file, "--module", "m.wasm"], &["m.wasm"]);
+    assert_fails(&bad, &["/nowhere/x.snapshot"]);
+    assert_fails(&["cluster", "start", "--restore", &file, "--module", "m.wasm"], &["m.wasm"]);
 }
 
 #[test]
@@ -404,20 +409,20 @@ fn outgoing_snapshots_respect_the_bandwidth_limit() {
     let bytes = made["bytes"].as_u64().expect("a number");
     assert!(bytes > 3 * SLOW, "the state is large enough to tell: {bytes}");
     let file = cluster.directory().join("slow.snapshot");
-    let began = Instant::now();
-    done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
+    let started = Instant::now();
+    assert_succeeds(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
     // The bandwidth limit applies to all chunks but the last.
-    let least = Duration::from_secs_f64((bytes - PIECE_BYTES) as f64 / SLOW as f64);
-    assert!(began.elapsed() >= least, "{bytes} bytes in {:?}", began.elapsed());
+    let least = Duration::from_secs_f64((bytes - CHUNK_BYTES) as f64 / SLOW as f64);
+    assert!(started.elapsed() >= least, "{bytes} bytes in {:?}", started.elapsed());
 }
 
 #[test]
-fn operators_have_a_listener_of_their_own() {
+fn admin_listener_is_separate_from_client_listener() {
     let cluster = start(1, &[]);
     let mut operator = Client::new(admin(&cluster, 1).parse().expect("an address"));
     for path in ["/", "/kv/a", "/_/status", "/_/snapshot/1"] {
         let found = operator.get(path).expect("an answer");
-        assert_eq!((found.status, found.refusal().is_some()), (404, true), "{path}: {found}");
+        assert_eq!((found.status, found.problem_outcome().is_some()), (404, true), "{path}: {found}");
     }
     assert_eq!(operator.get("/_/metrics").expect("an answer").status, 200);
     let found = operator.put("/_/snapshot", b"").expect("an answer");
@@ -433,32 +438,32 @@ fn operators_have_a_listener_of_their_own() {
 }
 
 #[test]
-fn a_file_that_is_not_a_snapshot_is_rejected_by_name() {
+fn non_snapshot_file_is_rejected_with_its_name() {
     let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a directory");
     let path = |name: &str| text(&directory.path().join(name));
-    refused(&["snapshot", "verify", &path("absent")], &["absent"]);
+    assert_fails(&["snapshot", "verify", &path("absent")], &["absent"]);
     fs::write(path("text"), "this is no snapshot, but it is long enough to be read as the beginning of one").expect("");
-    refused(&["snapshot", "verify", &path("text")], &["text is not a Raftlet backup"]);
+    assert_fails(&["snapshot", "verify", &path("text")], &["text is not a Raftlet backup"]);
     let bad = ["snapshot", "restore", &path("text"), "--dir", &path("new"), "--id", "1"];
-    refused(&bad, &["text is not a Raftlet backup"]);
+    assert_fails(&bad, &["text is not a Raftlet backup"]);
     assert!(!Path::new(&path("new")).exists(), "nothing is left of a refused restore");
-    refused(&["snapshot", "restore", &path("text"), "--dir", &path("new"), "--id", "0"], &["1 or higher"]);
-    refused(
+    assert_fails(&["snapshot", "restore", &path("text"), "--dir", &path("new"), "--id", "0"], &["1 or higher"]);
+    assert_fails(
         &["snapshot", "restore", &path("text"), "--dir", &path("new"), "--id", "1", "--address", "x"],
         &["HOST:PORT"],
     );
-    refused(
+    assert_fails(
         &["snapshot", "restore", &path("text"), "--dir", directory.path().to_str().expect(""), "--id", "1"],
         &["not empty"],
     );
-    refused(&["snapshot", "save", &path("text")], &["--force"]);
-    refused(&["snapshot", "save", directory.path().to_str().expect("")], &["directory"]);
-    refused(&["snapshot", "save", &path("new"), "--admin", "127.0.0.1:1"], &["can't connect"]);
+    assert_fails(&["snapshot", "save", &path("text")], &["--force"]);
+    assert_fails(&["snapshot", "save", directory.path().to_str().expect("")], &["directory"]);
+    assert_fails(&["snapshot", "save", &path("new"), "--admin", "127.0.0.1:1"], &["can't connect"]);
     assert!(!Path::new(&path("new")).exists() && !Path::new(&path("new.partial")).exists());
-    refused(&["snapshot", "save", &path("new"), "--admin", "127.0.0.1"], &["127.0.0.1"]);
-    refused(&["node", "rejoin", "--dir", &path("absent")], &["identity.json"]);
-    refused(&["node", "rejoin"], &["--dir"]);
+    assert_fails(&["snapshot", "save", &path("new"), "--admin", "127.0.0.1"], &["127.0.0.1"]);
+    assert_fails(&["node", "rejoin", "--dir", &path("absent")], &["identity.json"]);
+    assert_fails(&["node", "rejoin"], &["--dir"]);
 }
 
 #[test]
@@ -466,21 +471,21 @@ fn a_damaged_backup_and_a_backup_from_a_client_port_are_rejected() {
     let cluster = start(1, &[]);
     write(&cluster, 1, 0..10);
     let file = cluster.directory().join("good.snapshot");
-    done(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
+    assert_succeeds(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)]);
     let saved = fs::read(&file).expect("the file");
-    refused(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)], &["--force"]);
+    assert_fails(&["snapshot", "save", &text(&file), "--admin", &admin(&cluster, 1)], &["--force"]);
     let client = cluster.address(1).to_string();
-    refused(&["snapshot", "save", &text(&file), "--force", "--admin", &client], &["is a client port"]);
+    assert_fails(&["snapshot", "save", &text(&file), "--force", "--admin", &client], &["is a client port"]);
     assert_eq!(fs::read(&file).expect("the file"), saved, "a failed save leaves the old file");
-    done(&["snapshot", "save", &text(&file), "--force", "--admin", &admin(&cluster, 1)]);
+    assert_succeeds(&["snapshot", "save", &text(&file), "--force", "--admin", &admin(&cluster, 1)]);
     let (cut, bad) = (cluster.directory().join("cut.snapshot"), cluster.directory().join("bad.snapshot"));
     fs::write(&cut, &saved[..saved.len() - 1]).expect("a file");
     fs::write(&bad, &saved).expect("a file");
-    flip_a_byte(&bad);
+    flip_byte(&bad);
     let dir = text(&cluster.directory().join("new"));
     for file in [&cut, &bad] {
-        refused(&["snapshot", "verify", &text(file)], &[&text(file), "damaged"]);
-        refused(&["snapshot", "restore", &text(file), "--dir", &dir, "--id", "1"], &[&text(file), "damaged"]);
+        assert_fails(&["snapshot", "verify", &text(file)], &[&text(file), "damaged"]);
+        assert_fails(&["snapshot", "restore", &text(file), "--dir", &dir, "--id", "1"], &[&text(file), "damaged"]);
         assert!(!Path::new(&dir).exists());
     }
 }
@@ -490,10 +495,10 @@ fn a_node_that_cannot_catch_up_logs_the_remedy() {
     let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
     let (up, down) = (cluster.leader(), cluster.follower());
     let mut is_behind = false;
-    wait::until("it says why it doesn't get on", WITHIN, || {
+    wait::until("it says why it doesn't get on", TIMEOUT, || {
         if !is_behind {
             cluster.kill(down);
-            leave_behind(&cluster, down, up, 0);
+            write_until_purged(&cluster, down, up, 0);
             cluster.restart(down);
             is_behind = true;
         }

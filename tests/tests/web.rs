@@ -26,9 +26,9 @@ fn directory() -> PathBuf {
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&[&*output.stdout, &*output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{command:?}: {said}");
-    said
+    let text = String::from_utf8_lossy(&[&*output.stdout, &*output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{command:?}: {text}");
+    text
 }
 
 #[test]
@@ -49,8 +49,8 @@ fn clients_generated_from_a_modules_routes_work() {
     run(tool("openapi-typescript").args(["openapi.json", "--output", "api.d.ts"]));
     // The others are only compiled: what a file needs follows from its module's routes.
     for name in ["seats", "chat", "kv"] {
-        let own = run(Command::new(paths::raftlet()).args(["module", "client"]).arg(paths::guest(name)));
-        fs::write(directory.join(name).with_extension("ts"), own).expect("it can be written");
+        let source = run(Command::new(paths::raftlet()).args(["module", "client"]).arg(paths::guest(name)));
+        fs::write(directory.join(name).with_extension("ts"), source).expect("it can be written");
     }
     run(&mut tool("tsc"));
 
@@ -68,6 +68,6 @@ fn clients_generated_from_a_modules_routes_work() {
     cluster.kill(first);
     assert_eq!(lines.next().as_deref(), Some("done"));
     assert!(client.wait().expect("it is our child").success());
-    let said = run(Command::new("node").arg("generated.js").arg(&urls[1]).current_dir(&directory));
-    assert_eq!(said.trim(), r#"[true,{"free":0,"held":0,"confirmed":20},404]"#);
+    let output = run(Command::new("node").arg("generated.js").arg(&urls[1]).current_dir(&directory));
+    assert_eq!(output.trim(), r#"[true,{"free":0,"held":0,"confirmed":20},404]"#);
 }

@@ -57,18 +57,18 @@ impl Conditions {
     /// A header is malformed. Respond with status 400.
     pub fn of(if_match: &[&[u8]], if_none_match: &[&[u8]]) -> Result<Option<Self>, Malformed> {
         let (if_match, if_none_match) = (tags(if_match, "if-match")?, tags(if_none_match, "if-none-match")?);
-        let are_any = if_match.is_some() || if_none_match.is_some();
-        Ok(are_any.then_some(Conditions { if_match, if_none_match }))
+        let has_any = if_match.is_some() || if_none_match.is_some();
+        Ok(has_any.then_some(Conditions { if_match, if_none_match }))
     }
 
     /// Evaluates the preconditions in the order of RFC 9110 §13.2.2. `current` is the resource's `ETag` without its
     /// quotes, or `None` if the resource doesn't exist.
     pub fn judge(&self, current: Option<&[u8]>) -> Verdict {
         // If-Match compares strongly: a weak tag never matches (§8.8.3.2). If-None-Match compares weakly.
-        if self.if_match.as_ref().is_some_and(|tags| !tags.name(current, |tag| !tag.weak)) {
+        if self.if_match.as_ref().is_some_and(|tags| !tags.matches(current, |tag| !tag.weak)) {
             return Verdict::Failed;
         }
-        if self.if_none_match.as_ref().is_some_and(|tags| tags.name(current, |_| true)) {
+        if self.if_none_match.as_ref().is_some_and(|tags| tags.matches(current, |_| true)) {
             return Verdict::Unchanged;
         }
         Verdict::Pass
@@ -76,11 +76,11 @@ impl Conditions {
 }
 
 impl Tags {
-    fn name(&self, current: Option<&[u8]>, counts: impl Fn(&Tag) -> bool) -> bool {
+    fn matches(&self, current: Option<&[u8]>, is_comparable: impl Fn(&Tag) -> bool) -> bool {
         let Some(current) = current else { return false };
         match self {
             Tags::Any => true,
-            Tags::List(tags) => tags.iter().any(|tag| counts(tag) && tag.opaque == current),
+            Tags::List(tags) => tags.iter().any(|tag| is_comparable(tag) && tag.opaque == current),
         }
     }
 }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_read_by_the_grammar() {
+    fn tag_lists_are_parsed_by_rfc_grammar() {
         let opaque = |text: &[u8]| match parse(text) {
             Some(Tags::List(tags)) => tags.into_iter().map(|t| t.opaque).collect::<Vec<_>>(),
             other => panic!("{other:?}"),

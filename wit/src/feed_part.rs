@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_has_all_that_its_parts_say() {
+    fn header_round_trips() {
         let wakes = [(None, None), (Some(""), None), (Some("61,62-"), None), (Some(""), Some(7))];
         let part = |cursor, (changes_with, changes_at_ms)| FeedPart { name: "-1", cursor, changes_with, changes_at_ms };
         let parts: Vec<_> = ["", "a=b"].into_iter().flat_map(|cursor| wakes.map(|wake| part(cursor, wake))).collect();

@@ -38,7 +38,7 @@ fn read_all(bytes: &[u8]) -> (bool, bool) {
 }
 
 #[test]
-fn every_truncation_is_refused() {
+fn every_truncation_is_rejected() {
     // The root stands at the end, so what is cut off the end, or off the start, leaves pointers that lead nowhere.
     for cut in 0..batch().len() {
         assert!(Batch::access(&batch()[..cut]).is_err(), "first {cut} bytes");
@@ -52,7 +52,7 @@ fn every_truncation_is_refused() {
 }
 
 #[test]
-fn lengths_and_pointers_out_of_range_are_refused() {
+fn lengths_and_pointers_out_of_range_are_rejected() {
     for good in [batch(), replies()] {
         // The root: a relative pointer (i32) and a length (u32), both at the end.
         let (pointer, length) = (good.len() - 8, good.len() - 4);
@@ -70,7 +70,7 @@ fn lengths_and_pointers_out_of_range_are_refused() {
 }
 
 #[test]
-fn an_unknown_method_and_a_path_that_is_not_utf8_are_refused() {
+fn unknown_method_and_non_utf8_path_are_rejected() {
     let good = batch();
     let path = good.windows(25).position(|w| w == b"/a/path/longer/than/eight").unwrap();
     let mut bytes = good.clone();

@@ -72,7 +72,7 @@ fn the_records_have_the_published_sizes_and_no_alignment() {
 }
 
 #[test]
-fn what_was_archived_is_read_back_at_every_alignment() {
+fn archives_round_trip_at_every_alignment() {
     let (batch, replies) = (batch(), replies());
     for shift in 0..8 {
         let at = |bytes: Vec<u8>| [vec![0; shift], bytes].concat();

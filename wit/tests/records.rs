@@ -117,7 +117,7 @@ fn some_orders() -> impl Strategy<Value = Vec<Order>> {
 
 proptest! {
     #[test]
-    fn a_question_finds_what_a_sorted_list_has(
+    fn queries_match_sorted_list(
         orders in some_orders(),
         (low, high) in (-4..4_i64, -4..4_i64),
         (name, other) in ("[\0\u{1}abä]{0,2}", "[\0\u{1}abä]{0,2}"),
@@ -152,17 +152,17 @@ fn conditions_narrow_a_list_together() {
 }
 
 #[test]
-fn a_page_goes_on_where_its_record_was() {
+fn page_resumes_after_cursor() {
     let mut host = host(&[order(1, "a", 0), order(2, "b", 0), order(3, "c", 0), order(4, "d", 0)]);
     let page = host.call("GET /orders?limit=2", ()).json();
     assert_eq!((&page["items"][1]["id"], &page["next"]), (&json!(3), &json!("0003")));
     assert_eq!(host.call("GET /orders?limit=2&after=0003", ()).json()["items"][0]["id"], 2);
     // Nobody has such a key, or has it any more.
     assert_eq!(host.call("GET /orders?after=00027f", ()).json()["items"][0]["id"], 2);
-    for nonsense in ["x", "000", "0003%20", "%C3%A4"] {
-        let answer = host.call(&format!("GET /orders?after={nonsense}"), ());
+    for invalid in ["x", "000", "0003%20", "%C3%A4"] {
+        let response = host.call(&format!("GET /orders?after={invalid}"), ());
         assert_eq!(
-            (answer.status(), &answer.json()["detail"]),
+            (response.status(), &response.json()["detail"]),
             (400, &json!("after must be the cursor (next) of a previous page"))
         );
     }
@@ -170,19 +170,19 @@ fn a_page_goes_on_where_its_record_was() {
 
 #[test]
 #[should_panic(expected = "must follow directly after list()")]
-fn an_index_is_named_before_its_range() {
+fn index_must_be_selected_before_range() {
     let host = host(&[]);
     let _ = host.store().list::<Order>().range(1_u16..).by("name");
 }
 
 #[test]
 #[should_panic(expected = "a feed can't be reversed")]
-fn a_feed_goes_forward() {
+fn feed_cannot_be_reversed() {
     let _ = host(&[]).store().list::<Order>().reversed().feed(&Paging::default());
 }
 
 #[test]
-fn an_answer_costs_the_same_however_much_is_stored() {
+fn query_cost_is_independent_of_table_size() {
     let cost = |count: u16| {
         let orders: Vec<Order> = (0..count).map(|id| order(id, &format!("name {id:05}"), id.into())).collect();
         let host = host(&orders);

@@ -60,7 +60,7 @@ fn texts(replies: &[Reply]) -> Vec<&str> {
 }
 
 #[test]
-fn an_empty_run_is_all_positions_and_another_is_those_in_order() {
+fn run_selects_positions_and_empty_run_selects_all() {
     let batch = Batch { commands: vec![put("/a"), put("/b"), put("/c")] }.to_bytes();
     let run = |run: &[u32]| {
         let ctx = types::Context { log_index: 1, term: 1, time_ms: 0, leading_since_ms: 0, first_command: 10, seed: 0 };
@@ -94,10 +94,10 @@ fn rollback_undoes_one_command_and_only_that() {
 fn scans_go_both_ways_and_always_give_one_entry() {
     let mut host = TestHost::<Probe>::default();
     host.apply(["/a", "/a1", "/b", "/c"].map(put).to_vec());
-    let mut ask = |query: &str| texts(&[host.send(Request::new(Method::Get, query))])[0].to_string();
-    assert_eq!(ask("/?all"), "/a /a1 /b /c");
-    assert_eq!(ask("/?back"), "/c /b");
-    assert_eq!(ask("/?small"), "/a1");
+    let mut send = |query: &str| texts(&[host.send(Request::new(Method::Get, query))])[0].to_string();
+    assert_eq!(send("/?all"), "/a /a1 /b /c");
+    assert_eq!(send("/?back"), "/c /b");
+    assert_eq!(send("/?small"), "/a1");
     assert_eq!(texts(&host.apply(vec![put("/z?clear")])), ["2"]);
     assert_eq!(texts(&[host.send(Request::new(Method::Get, "/?all"))]), ["/b /c /z"]);
 }
@@ -126,15 +126,15 @@ fn a_query_sees_whether_it_is_a_head() {
 
 #[test]
 fn the_description_and_the_default_migration_come_from_the_constants() {
-    let about = <Probe as Guest>::describe();
-    assert_eq!((about.name.as_str(), about.version.as_str(), about.schema), ("probe", "1.2.3", 4));
-    assert_eq!((about.routes[0].method.as_str(), about.routes[0].path.as_str()), ("PATCH", "/x"));
+    let description = <Probe as Guest>::describe();
+    assert_eq!((description.name.as_str(), description.version.as_str(), description.schema), ("probe", "1.2.3", 4));
+    assert_eq!((description.routes[0].method.as_str(), description.routes[0].path.as_str()), ("PATCH", "/x"));
     assert_eq!(<Probe as Guest>::migrate(4, Vec::new()), Ok(None));
     assert_eq!(<Probe as Guest>::migrate(3, Vec::new()), Err("probe has no migration from schema 3 to 4".into()));
 }
 
 #[test]
-fn a_request_costs_the_same_however_much_is_stored() {
+fn request_cost_is_independent_of_store_size() {
     let mut host = TestHost::<Probe>::default();
     let mut cost = |keys: Range<u32>| {
         keys.for_each(|key| drop(host.send(put(&format!("/{key}?later")))));

@@ -32,7 +32,7 @@ pub struct Options {
 
 pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     if options.bless {
-        count(sh)?;
+        record_profile(sh)?;
     }
     build(sh).map(drop)
 }
@@ -44,7 +44,7 @@ pub fn build(sh: &Shell) -> Result<PathBuf> {
     // With its time, by which cargo sees whether it is another one.
     cmd!(sh, "cp --preserve=timestamps {PROFILE} {packed}").run()?;
     cmd!(sh, "xz --decompress --force {packed}").run()?;
-    let has_zig = is_there(sh, "cargo-zigbuild");
+    let has_zig = is_installed(sh, "cargo-zigbuild");
     if !has_zig {
         println!(
             "it needs this system's C library, or a newer one. `pip install cargo-zigbuild` makes one for glibc {GLIBC}"
@@ -54,18 +54,18 @@ pub fn build(sh: &Shell) -> Result<PathBuf> {
     let (command, target) = if has_zig { ("zigbuild", format!("{host}.{GLIBC}")) } else { ("build", host.clone()) };
     compile(sh, command, &target, &out.join("build"), &[&format!("-Cprofile-use={}", profile.display())])?;
     let built = out.join("build").join(host).join("dist/raftlet");
-    let program = out.join("raftlet");
-    sh.remove_path(&program)?; // may be a hard link to a file of cargo's
-    sh.copy_file(built, &program)?;
-    println!("built {}", program.display());
-    Ok(program)
+    let binary = out.join("raftlet");
+    sh.remove_path(&binary)?; // may be a hard link to a file of cargo's
+    sh.copy_file(built, &binary)?;
+    println!("built {}", binary.display());
+    Ok(binary)
 }
 
 /// Builds a statically linked binary, if the toolchain for it is installed.
 pub fn build_static(sh: &Shell) -> Result<Option<PathBuf>> {
     let target = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
     let library = PathBuf::from(cmd!(sh, "rustc --print target-libdir --target {target}").quiet().read()?);
-    if !library.exists() || !is_there(sh, "musl-gcc") {
+    if !library.exists() || !is_installed(sh, "musl-gcc") {
         println!("skipping the Alpine archive: it needs `rustup target add {target}` and Debian's musl-tools");
         return Ok(None);
     }
@@ -75,27 +75,33 @@ pub fn build_static(sh: &Shell) -> Result<Option<PathBuf>> {
     Ok(Some(directory.join(target).join("dist/raftlet")))
 }
 
-fn is_there(sh: &Shell, program: &str) -> bool {
+fn is_installed(sh: &Shell, program: &str) -> bool {
     cmd!(sh, "{program} --version").quiet().ignore_stdout().ignore_stderr().run().is_ok()
 }
 
 /// Writes `PROFILE`.
-fn count(sh: &Shell) -> Result<()> {
+fn record_profile(sh: &Shell) -> Result<()> {
     let directory = proof::target(sh).join("counting");
-    let (counts, profile) = (directory.join("counts"), directory.join("profile"));
-    let merge = merger(sh)?;
+    let (raw_profiles, profile) = (directory.join("counts"), directory.join("profile"));
+    let merge = llvm_profdata(sh)?;
     println!("=== instrumented build");
     let host = host(sh)?;
-    compile(sh, "build", &host, &directory.join("build"), &[&format!("-Cprofile-generate={}", counts.display())])?;
-    let counting = directory.join("build").join(host).join("dist/raftlet");
+    compile(
+        sh,
+        "build",
+        &host,
+        &directory.join("build"),
+        &[&format!("-Cprofile-generate={}", raw_profiles.display())],
+    )?;
+    let instrumented = directory.join("build").join(host).join("dist/raftlet");
     println!("=== profiling workloads (about two minutes)");
-    sh.remove_path(&counts)?;
+    sh.remove_path(&raw_profiles)?;
     for load in LOADS {
         let args = load.split(' ');
-        cmd!(sh, "{counting} bench {args...}").run()?;
+        cmd!(sh, "{instrumented} bench {args...}").run()?;
     }
-    bench::exercise_etcd_module(sh, &counting)?;
-    cmd!(sh, "{merge} merge --sparse --output {profile} {counts}").run()?;
+    bench::exercise_etcd_module(sh, &instrumented)?;
+    cmd!(sh, "{merge} merge --sparse --output {profile} {raw_profiles}").run()?;
     cmd!(sh, "xz --force -9 {profile}").run()?;
     sh.copy_file(directory.join("profile.xz"), PROFILE)?;
     println!("updated {PROFILE}; commit it");
@@ -119,15 +125,15 @@ fn compile(sh: &Shell, command: &str, target: &str, directory: &Path, flags: &[&
 }
 
 /// `llvm-profdata`, as new as rustc's LLVM: from rustup's component `llvm-tools`, or Debian's.
-fn merger(sh: &Shell) -> Result<PathBuf> {
+fn llvm_profdata(sh: &Shell) -> Result<PathBuf> {
     let sysroot = PathBuf::from(cmd!(sh, "rustc --print sysroot").quiet().read()?);
     let host = cmd!(sh, "rustc --print host-tuple").quiet().read()?;
     let component = sysroot.join("lib/rustlib").join(host).join("bin/llvm-profdata");
     if component.exists() {
         return Ok(component);
     }
-    let about = cmd!(sh, "rustc --version --verbose").quiet().read()?;
-    let version = about.lines().find_map(|line| line.strip_prefix("LLVM version: ")?.split('.').next());
+    let version_info = cmd!(sh, "rustc --version --verbose").quiet().read()?;
+    let version = version_info.lines().find_map(|line| line.strip_prefix("LLVM version: ")?.split('.').next());
     let version = version.context("rustc did not report its LLVM version")?;
     let program = format!("llvm-profdata-{version}");
     if cmd!(sh, "{program} --help").quiet().ignore_stdout().ignore_stderr().run().is_err() {

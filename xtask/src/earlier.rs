@@ -33,7 +33,7 @@ pub fn check_out(sh: &Shell, commit: &str, profile: &str) -> Result<Earlier> {
         println!("reusing the workspace's compiled dependencies");
         let listed = cmd!(sh, "git -C {source} ls-files -z").quiet().read()?;
         let files: BTreeSet<PathBuf> = listed.split('\0').filter(|file| !file.is_empty()).map(PathBuf::from).collect();
-        copy::take_over(&ours, &target.join(profile), &copy::packages(&source, &files)?)?;
+        copy::link_dependencies(&ours, &target.join(profile), &copy::packages(&source, &files)?)?;
     }
     Ok(Earlier { source, target })
 }

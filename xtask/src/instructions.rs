@@ -11,13 +11,13 @@ use xshell::{Shell, cmd};
 use crate::{needs, setup};
 
 /// The baseline.
-const ACCEPTED: &str = "host/benches/instructions.toml";
+const BASELINE: &str = "host/benches/instructions.toml";
 const BENCH: &str = "instructions";
 /// The prefix of the measured functions. The rest of the name is the step's.
 const MEASURED: &str = "measured_";
 const STEPS: [&str; 3] = ["apply", "seal", "log_codec"];
 /// The allowed increase over the baseline. It can be small, because counts vary by well under one percent.
-const WORSE_PERCENT_MAX: u64 = 5;
+const REGRESSION_PERCENT_MAX: u64 = 5;
 const OUT_DIR: &str = "target/instructions";
 
 type Counts = BTreeMap<String, u64>;
@@ -31,14 +31,14 @@ pub fn run(sh: &Shell, accept: bool) -> Result<()> {
     setup::require(sh, needs::VALGRIND)?;
     let counts = count(sh, &build(sh)?)?;
     if accept {
-        sh.write_file(ACCEPTED, to_toml(&counts))?;
+        sh.write_file(BASELINE, to_toml(&counts))?;
         counts.iter().for_each(|(step, count)| println!("{step:10} {count:>12}"));
-        println!("accepted; commit {ACCEPTED} with the change that explains it");
+        println!("accepted; commit {BASELINE} with the change that explains it");
         return Ok(());
     }
-    let text = sh.read_file(ACCEPTED).with_context(|| format!("{ACCEPTED} is missing; --accept writes it"))?;
-    let accepted = from_toml(&text).with_context(|| format!("{ACCEPTED} can't be read; --accept regenerates it"))?;
-    judge(&counts, &accepted)
+    let text = sh.read_file(BASELINE).with_context(|| format!("{BASELINE} is missing; --accept writes it"))?;
+    let baseline = from_toml(&text).with_context(|| format!("{BASELINE} can't be read; --accept regenerates it"))?;
+    compare(&counts, &baseline)
 }
 
 /// The bench binary, of the build that the tests use, so that nothing is compiled again.
@@ -53,8 +53,8 @@ fn build(sh: &Shell) -> Result<PathBuf> {
     let executable =
         messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()).find_map(|message| {
             let target = &message["target"];
-            let ours = target["name"] == BENCH && target["kind"][0] == "bench";
-            ours.then(|| message["executable"].as_str().map(PathBuf::from)).flatten()
+            let is_bench = target["name"] == BENCH && target["kind"][0] == "bench";
+            is_bench.then(|| message["executable"].as_str().map(PathBuf::from)).flatten()
         });
     executable.with_context(|| format!("cargo built no bench target {BENCH}"))
 }
@@ -86,28 +86,28 @@ fn sum(text: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix("totals:"))?.trim().parse().ok()
 }
 
-fn judge(counts: &Counts, accepted: &Counts) -> Result<()> {
-    let mut worse = Vec::new();
+fn compare(counts: &Counts, baseline: &Counts) -> Result<()> {
+    let mut regressions = Vec::new();
     for (step, count) in counts {
-        let Some(before) = accepted.get(step) else {
-            worse.push(format!("{step}: {count} instructions; no figure is accepted yet"));
+        let Some(before) = baseline.get(step) else {
+            regressions.push(format!("{step}: {count} instructions; no figure is accepted yet"));
             continue;
         };
         let percent = 100.0 * (*count as f64 / *before as f64 - 1.0);
         println!("{step:10} {count:>12} instructions, {percent:+.1} % of {before}");
-        if *count * 100 > *before * (100 + WORSE_PERCENT_MAX) {
-            worse.push(format!("{step}: {count} instructions, {percent:.1} % more than the accepted {before}"));
-        } else if *count * 100 < *before * (100 - WORSE_PERCENT_MAX) {
+        if *count * 100 > *before * (100 + REGRESSION_PERCENT_MAX) {
+            regressions.push(format!("{step}: {count} instructions, {percent:.1} % more than the accepted {before}"));
+        } else if *count * 100 < *before * (100 - REGRESSION_PERCENT_MAX) {
             println!("{step:10} has improved: run `cargo xtask instructions --accept` to update the baseline");
         }
     }
-    if worse.is_empty() {
+    if regressions.is_empty() {
         return Ok(());
     }
     bail!(
-        "{}\nThe allowed increase is {WORSE_PERCENT_MAX} %. `callgrind_annotate {OUT_DIR}/STEP.callgrind` shows \
+        "{}\nThe allowed increase is {REGRESSION_PERCENT_MAX} %. `callgrind_annotate {OUT_DIR}/STEP.callgrind` shows \
          where they are. If they are worth it, `cargo xtask instructions --accept`, and say why in the commit",
-        worse.join("\n")
+        regressions.join("\n")
     )
 }
 
@@ -138,25 +138,25 @@ mod tests {
     }
 
     #[test]
-    fn five_percent_more_pass_and_six_fail_with_the_figure_and_the_way_to_accept() {
-        assert!(judge(&counts(1_050), &counts(1_000)).is_ok());
-        assert!(judge(&counts(500), &counts(1_000)).is_ok());
-        let error = judge(&counts(1_060), &counts(1_000)).unwrap_err().to_string();
+    fn regression_over_five_percent_fails_with_count_and_hint() {
+        assert!(compare(&counts(1_050), &counts(1_000)).is_ok());
+        assert!(compare(&counts(500), &counts(1_000)).is_ok());
+        let error = compare(&counts(1_060), &counts(1_000)).unwrap_err().to_string();
         assert!(error.contains("1060 instructions, 6.0 % more than the accepted 1000"), "{error}");
         assert!(error.contains("--accept"), "{error}");
-        assert!(judge(&counts(1), &Counts::new()).is_err());
+        assert!(compare(&counts(1), &Counts::new()).is_err());
     }
 
     #[test]
-    fn what_is_accepted_can_be_read_and_nonsense_can_not() {
+    fn baseline_round_trips_and_invalid_baseline_is_rejected() {
         assert_eq!(from_toml(&to_toml(&counts(7))).unwrap(), counts(7));
-        for nonsense in ["apply = -1", "apply = 0", "apply = \"x\"", "apply"] {
-            assert!(from_toml(nonsense).is_err(), "{nonsense}");
+        for invalid in ["apply = -1", "apply = 0", "apply = \"x\"", "apply"] {
+            assert!(from_toml(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_count_is_the_sum_of_all_that_was_counted() {
+    fn count_is_read_from_callgrind_totals() {
         assert_eq!(sum("version: 1\nevents: Ir\nsummary: 9\n1 2\ntotals: 9\n"), Some(9));
         assert_eq!(sum("version: 1\n"), None);
     }

@@ -10,19 +10,19 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use xshell::Shell;
 
-use self::place::{Place, Verdict};
+use self::place::{CheckResult, Sandbox};
 
 pub mod copy;
 mod place;
 
-const LIST: &str = "tests/planted/bugs.toml";
+const MUTATIONS_FILE: &str = "tests/planted/bugs.toml";
 
 /// One entry of the list.
 #[derive(Debug)]
-struct Bug {
+struct Mutation {
     name: String,
     /// What would happen to users.
-    harm: String,
+    impact: String,
     edits: Vec<Edit>,
     /// The tests that must catch it: run in this order, until one fails.
     caught_by: Vec<Check>,
@@ -47,38 +47,38 @@ enum Check {
 
 pub fn run(sh: &Shell, only: Option<&str>) -> Result<()> {
     let root = sh.current_dir();
-    let mut bugs = read(&root)?;
+    let mut mutations = read(&root)?;
     if let Some(only) = only {
         let names: Vec<&str> = only.split(',').collect();
-        if let Some(unknown) = names.iter().find(|name| !bugs.iter().any(|bug| bug.name == **name)) {
-            bail!("{LIST} has no bug {unknown}");
+        if let Some(unknown) = names.iter().find(|name| !mutations.iter().any(|mutation| mutation.name == **name)) {
+            bail!("{MUTATIONS_FILE} has no bug {unknown}");
         }
-        bugs.retain(|bug| names.contains(&bug.name.as_str()));
+        mutations.retain(|mutation| names.contains(&mutation.name.as_str()));
     }
-    let place = Place::prepare(sh, &root)?;
-    let checks: BTreeSet<&Check> = bugs.iter().flat_map(|bug| &bug.caught_by).collect();
+    let sandbox = Sandbox::prepare(sh, &root)?;
+    let checks: BTreeSet<&Check> = mutations.iter().flat_map(|mutation| &mutation.caught_by).collect();
     println!("=== {} checks on the unmodified source", checks.len());
     for check in checks {
-        let log = place.log("clean");
-        match place.check(check, &log)? {
-            Verdict::Passed => {}
-            verdict => {
-                bail!("`{check}` {verdict} on the unmodified source, so it can't detect a bug. See {}", log.display())
+        let log = sandbox.log("clean");
+        match sandbox.check(check, &log)? {
+            CheckResult::Passed => {}
+            result => {
+                bail!("`{check}` {result} on the unmodified source, so it can't detect a bug. See {}", log.display())
             }
         }
     }
     let mut table = Vec::new();
-    for bug in &bugs {
-        println!("\n=== {}: {}", bug.name, bug.harm);
+    for mutation in &mutations {
+        println!("\n=== {}: {}", mutation.name, mutation.impact);
         let started = Instant::now();
-        place.plant(bug)?;
+        sandbox.apply(mutation)?;
         // A bug that can't be tested is reported at the end, and doesn't stop the others.
-        let caught = place.try_out(bug).unwrap_or_else(|e| {
+        let caught = sandbox.find_failing_check(mutation).unwrap_or_else(|e| {
             println!("not tested: {e:#}");
             None
         });
-        place.restore(bug)?;
-        table.push((&bug.name, caught, started.elapsed().as_secs()));
+        sandbox.restore(mutation)?;
+        table.push((&mutation.name, caught, started.elapsed().as_secs()));
     }
     println!("\n| bug | caught by | seconds |\n|---|---|---|");
     for (name, caught, seconds) in &table {
@@ -89,20 +89,22 @@ pub fn run(sh: &Shell, only: Option<&str>) -> Result<()> {
     if missed > 0 { bail!("{missed} planted bugs were not caught") } else { Ok(()) }
 }
 
-fn read(root: &Path) -> Result<Vec<Bug>> {
-    let text = fs::read_to_string(root.join(LIST)).with_context(|| format!("{LIST} can't be read"))?;
-    let table: toml::Table = text.parse().with_context(|| format!("{LIST} is not valid TOML"))?;
-    let bugs = table.get("bug").and_then(toml::Value::as_array).with_context(|| format!("{LIST} has no [[bug]]"))?;
-    bugs.iter().map(Bug::read).collect()
+fn read(root: &Path) -> Result<Vec<Mutation>> {
+    let text =
+        fs::read_to_string(root.join(MUTATIONS_FILE)).with_context(|| format!("{MUTATIONS_FILE} can't be read"))?;
+    let table: toml::Table = text.parse().with_context(|| format!("{MUTATIONS_FILE} is not valid TOML"))?;
+    let mutations =
+        table.get("bug").and_then(toml::Value::as_array).with_context(|| format!("{MUTATIONS_FILE} has no [[bug]]"))?;
+    mutations.iter().map(Mutation::read).collect()
 }
 
 fn text(value: &toml::Value, key: &str) -> Result<String> {
     let found = value.get(key).and_then(toml::Value::as_str);
-    Ok(found.with_context(|| format!("`{key}` is missing in {LIST}: {value:?}"))?.to_owned())
+    Ok(found.with_context(|| format!("`{key}` is missing in {MUTATIONS_FILE}: {value:?}"))?.to_owned())
 }
 
-impl Bug {
-    fn read(value: &toml::Value) -> Result<Bug> {
+impl Mutation {
+    fn read(value: &toml::Value) -> Result<Mutation> {
         let name = text(value, "name")?;
         let list = |key: &str| value.get(key).and_then(toml::Value::as_array);
         let checks = list("caught_by").with_context(|| format!("{name}: `caught_by` is missing"))?;
@@ -113,7 +115,7 @@ impl Bug {
             None => vec![Edit::read(value)?],
         };
         let caught_by: Vec<Check> = checks.collect::<Result<_>>().with_context(|| format!("in bug {name}"))?;
-        Ok(Bug { harm: text(value, "harm")?, name, edits, caught_by })
+        Ok(Mutation { impact: text(value, "harm")?, name, edits, caught_by })
     }
 }
 
@@ -126,7 +128,7 @@ impl Edit {
     fn apply(&self, source: &str) -> Result<String> {
         let found = source.matches(&self.find).count();
         if found != 1 {
-            bail!("{} has this text {found} times instead of once; update {LIST}:\n{}", self.file, self.find);
+            bail!("{} has this text {found} times instead of once; update {MUTATIONS_FILE}:\n{}", self.file, self.find);
         }
         Ok(source.replacen(&self.find, &self.replace, 1))
     }
@@ -188,46 +190,48 @@ mod tests {
 
     /// Fails as soon as a line that a bug replaces has changed.
     #[test]
-    fn every_planted_bug_fits_the_source() {
-        let bugs = read(&root()).unwrap();
-        assert!(bugs.len() >= 12, "{} bugs", bugs.len());
-        let names: BTreeSet<&str> = bugs.iter().map(|bug| bug.name.as_str()).collect();
-        assert_eq!(names.len(), bugs.len(), "each has a name of its own");
-        let mut wrong = Vec::new();
-        for (bug, edit) in bugs.iter().flat_map(|bug| bug.edits.iter().map(move |edit| (bug, edit))) {
+    fn every_mutation_applies_to_source() {
+        let mutations = read(&root()).unwrap();
+        assert!(mutations.len() >= 12, "{} bugs", mutations.len());
+        let names: BTreeSet<&str> = mutations.iter().map(|mutation| mutation.name.as_str()).collect();
+        assert_eq!(names.len(), mutations.len(), "each has a name of its own");
+        let mut errors = Vec::new();
+        for (mutation, edit) in
+            mutations.iter().flat_map(|mutation| mutation.edits.iter().map(move |edit| (mutation, edit)))
+        {
             let source = fs::read_to_string(root().join(&edit.file)).unwrap_or_default();
             match edit.apply(&source) {
-                Ok(planted) if planted == source => wrong.push(format!("{}: it changes nothing", bug.name)),
+                Ok(mutated) if mutated == source => errors.push(format!("{}: it changes nothing", mutation.name)),
                 Ok(_) => {}
-                Err(e) => wrong.push(format!("{}: {e}", bug.name)),
+                Err(e) => errors.push(format!("{}: {e}", mutation.name)),
             }
         }
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        assert!(errors.is_empty(), "{}", errors.join("\n"));
     }
 
     #[test]
-    fn every_bug_is_to_be_caught_by_a_test_that_is_there() {
-        for bug in read(&root()).unwrap() {
-            assert!(!bug.caught_by.is_empty(), "{}", bug.name);
-            for check in bug.caught_by {
+    fn every_mutation_names_existing_test() {
+        for mutation in read(&root()).unwrap() {
+            assert!(!mutation.caught_by.is_empty(), "{}", mutation.name);
+            for check in mutation.caught_by {
                 if let Check::System { test, filter, .. } = &check {
-                    assert!(proof::has_test(&root(), test), "{}: there is no {test} in tests/tests", bug.name);
+                    assert!(proof::has_test(&root(), test), "{}: there is no {test} in tests/tests", mutation.name);
                     let matches = |filter: &String| functions_of(test).iter().any(|name| name.contains(filter));
-                    assert!(filter.iter().all(matches), "{}: `{check}` matches no test", bug.name);
+                    assert!(filter.iter().all(matches), "{}: `{check}` matches no test", mutation.name);
                 }
             }
         }
     }
 
     #[test]
-    fn checks_are_read_and_nonsense_is_refused() {
+    fn checks_are_parsed_and_invalid_ones_rejected() {
         let check = Check::parse("system crash_loop killed RAFTLET_KILLS=9").unwrap();
         let variables = vec![("RAFTLET_KILLS".to_string(), "9".to_string())];
         assert_eq!(check, Check::System { test: "crash_loop".into(), filter: Some("killed".into()), variables });
         let unit = Check::Unit { krate: "log".into(), filter: "tests::parts".into() };
         assert_eq!(Check::parse("unit log tests::parts").unwrap(), unit);
-        for wrong in ["", "unit", "unit a", "unit a b c", "system", "soak"] {
-            assert!(Check::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "unit", "unit a", "unit a b c", "system", "soak"] {
+            assert!(Check::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 
 /// The file extensions to look for.
-const NAMES: [&str; 5] = [".js", ".md", ".rs", ".toml", ".wit"];
+const EXTENSIONS: [&str; 5] = [".js", ".md", ".rs", ".toml", ".wit"];
 /// Files whose comments are read, and what begins one. Documents (`.md`) are read as a whole.
 const COMMENTS: [(&str, &str); 4] = [("js", "//"), ("rs", "//"), ("toml", "#"), ("wit", "//")];
 /// Files in directories that users have, and names that only look like files.
-const USERS: [&str; 10] = [
+const IGNORED_NAMES: [&str; 10] = [
     "cluster.toml",
     "node.toml",
     "src/lib.rs",
@@ -25,9 +25,9 @@ const USERS: [&str; 10] = [
     "Node.js",
 ];
 /// Generated directories.
-const MADE: [&str; 3] = ["node_modules", "raftlet-data", "target"];
+const GENERATED_DIRS: [&str; 3] = ["node_modules", "raftlet-data", "target"];
 /// This file may name files that are gone.
-const HISTORY: &str = "CHANGELOG.md";
+const CHANGELOG: &str = "CHANGELOG.md";
 
 type Texts = HashMap<PathBuf, String>;
 
@@ -35,20 +35,25 @@ type Texts = HashMap<PathBuf, String>;
 pub fn check(root: &Path) -> Result<()> {
     let mut texts = Texts::new();
     read(root, &mut texts)?;
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for (file, text) in &texts {
         let short = file.strip_prefix(root)?.display();
-        let mut lost = links(file, text);
-        lost.retain(|(_, link)| !leads_somewhere(file, link, &texts));
-        let is_said = |at: usize, name: &str| lost.iter().any(|(line, link)| *line == at && link.contains(name));
-        let missing = names(file, text).into_iter().filter(|(_, name)| !is_there(root, file, name));
-        let missing = missing.filter(|(line, name)| !is_said(*line, name));
-        wrong.extend(missing.map(|(line, name)| format!("{short}:{line}: there is no {name}")));
-        wrong.extend(lost.iter().map(|(line, link)| format!("{short}:{line}: the link {link} leads nowhere")));
+        let mut broken = links(file, text);
+        broken.retain(|(_, link)| !link_resolves(file, link, &texts));
+        let is_reported = |at: usize, name: &str| broken.iter().any(|(line, link)| *line == at && link.contains(name));
+        let missing = names(file, text).into_iter().filter(|(_, name)| !file_exists(root, file, name));
+        let missing = missing.filter(|(line, name)| !is_reported(*line, name));
+        errors.extend(missing.map(|(line, name)| format!("{short}:{line}: there is no {name}")));
+        errors.extend(broken.iter().map(|(line, link)| format!("{short}:{line}: the link {link} leads nowhere")));
     }
-    wrong.sort();
-    wrong.dedup();
-    ensure!(wrong.is_empty(), "{}\nIf users have such a file, name it in `USERS` in {}", wrong.join("\n"), file!());
+    errors.sort();
+    errors.dedup();
+    ensure!(
+        errors.is_empty(),
+        "{}\nIf users have such a file, name it in `IGNORED_NAMES` in {}",
+        errors.join("\n"),
+        file!()
+    );
     Ok(())
 }
 
@@ -61,7 +66,7 @@ fn read(directory: &Path, texts: &mut Texts) -> Result<()> {
         }
         let (entry, name) = (entry.path(), entry.file_name());
         let name = name.to_string_lossy();
-        if entry.is_dir() && !name.starts_with('.') && !MADE.contains(&&*name) {
+        if entry.is_dir() && !name.starts_with('.') && !GENERATED_DIRS.contains(&&*name) {
             read(&entry, texts)?;
         } else if entry.is_file() && (is_document(&entry) || comment(&entry).is_some()) {
             let text = fs::read_to_string(&entry)?;
@@ -72,39 +77,42 @@ fn read(directory: &Path, texts: &mut Texts) -> Result<()> {
 }
 
 fn is_document(file: &Path) -> bool {
-    file.extension().is_some_and(|ending| ending == "md")
+    file.extension().is_some_and(|extension| extension == "md")
 }
 
 /// What begins a comment in this file.
 fn comment(file: &Path) -> Option<&'static str> {
-    let ending = file.extension()?;
-    COMMENTS.iter().find(|(its, _)| ending == *its).map(|(_, begin)| *begin)
+    let extension = file.extension()?;
+    COMMENTS.iter().find(|(its, _)| extension == *its).map(|(_, begin)| *begin)
 }
 
 /// The files that are named in comments and documents, each with its line.
 fn names<'a>(file: &Path, text: &'a str) -> Vec<(usize, &'a str)> {
-    let said = |line: &'a str| {
+    let comment_text = |line: &'a str| {
         let Some(begin) = comment(file) else { return Some(line) };
-        line.split_once(begin).filter(|(code, _)| code.is_empty() || code.ends_with(' ')).map(|(_, said)| said)
+        line.split_once(begin)
+            .filter(|(code, _)| code.is_empty() || code.ends_with(' '))
+            .map(|(_, comment_text)| comment_text)
     };
     let is_part = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);
     // A part in capitals stands for another name, as in `DIR/log.json`.
-    let stands_for_many = |word: &str| {
+    let is_placeholder = |word: &str| {
         word.contains('*')
             || word.split('/').any(|part| !part.is_empty() && part.chars().all(|c| c.is_ascii_uppercase()))
     };
     let is_name = |word: &str| {
-        let is_file = NAMES.iter().any(|ending| word.strip_suffix(ending).is_some_and(|stem| !stem.is_empty()));
-        is_file && !word.starts_with(['/', '-']) && !stands_for_many(word) && !USERS.contains(&word)
+        let is_file =
+            EXTENSIONS.iter().any(|extension| word.strip_suffix(extension).is_some_and(|stem| !stem.is_empty()));
+        is_file && !word.starts_with(['/', '-']) && !is_placeholder(word) && !IGNORED_NAMES.contains(&word)
     };
-    let lines = (1..).zip(text.lines()).filter(|_| !file.ends_with(HISTORY));
-    let words = lines.filter_map(|(number, line)| Some((number, said(line)?.split(move |c| !is_part(c)))));
+    let lines = (1..).zip(text.lines()).filter(|_| !file.ends_with(CHANGELOG));
+    let words = lines.filter_map(|(number, line)| Some((number, comment_text(line)?.split(move |c| !is_part(c)))));
     let words = words.flat_map(|(number, words)| words.map(move |word| (number, word.trim_end_matches('.'))));
     words.filter(|(_, word)| is_name(word)).collect()
 }
 
 /// Whether the file is there: from the directory of the file that names it, from a directory above, or from `host/`.
-fn is_there(root: &Path, file: &Path, name: &str) -> bool {
+fn file_exists(root: &Path, file: &Path, name: &str) -> bool {
     let above = file.ancestors().skip(1).take_while(|directory| directory.starts_with(root));
     above.chain([&*root.join("host")]).any(|directory| directory.join(name).is_file())
 }
@@ -114,9 +122,9 @@ fn links<'a>(file: &Path, text: &'a str) -> Vec<(usize, &'a str)> {
     let of_line = |(number, line): (usize, &'a str)| {
         line.split("](").skip(1).filter_map(move |rest| Some((number, rest.split_once(')')?.0)))
     };
-    let is_ours = |link: &str| !link.contains(':');
+    let is_local = |link: &str| !link.contains(':');
     let links = prose(text).filter(|_| is_document(file)).flat_map(of_line);
-    links.filter(|(_, link)| is_ours(link)).collect()
+    links.filter(|(_, link)| is_local(link)).collect()
 }
 
 /// The numbered lines of a document that aren't code.
@@ -129,7 +137,7 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-fn leads_somewhere(file: &Path, link: &str, texts: &Texts) -> bool {
+fn link_resolves(file: &Path, link: &str, texts: &Texts) -> bool {
     let (path, heading) = link.split_once('#').map_or((link, None), |(path, heading)| (path, Some(heading)));
     let target = if path.is_empty() { Some(file.to_path_buf()) } else { resolved(file, path) };
     let Some(target) = target else { return false };
@@ -163,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_leads_nowhere_is_found() {
+    fn broken_references_are_found() {
         let root = tempfile::tempdir().expect("a directory for the test");
         let write = |name: &str, text: &str| {
             let path = root.path().join(name);
@@ -188,7 +196,7 @@ mod tests {
             "# Log\n\n```text\nhost/gone.rs\n[no link](gone)\n```\n\n[docs](docs/log.md#none), [gone](gone/)\n",
         );
         write("host/log/src/open.rs", "/// As `raft/gone.rs` says.\n");
-        let wrong = check(root.path()).expect_err("five things are wrong").to_string();
+        let errors = check(root.path()).expect_err("five things are wrong").to_string();
         let expected = [
             "README.md:4: there is no host/gone.rs",
             "README.md:8: the link docs/log.md#none leads nowhere",
@@ -196,7 +204,7 @@ mod tests {
             "docs/log.md:5: the link ../README.md#a-log leads nowhere",
             "host/log/src/open.rs:1: there is no raft/gone.rs",
         ];
-        assert_eq!(wrong.lines().take(5).collect::<Vec<_>>(), expected, "{wrong}");
-        assert_eq!(wrong.lines().count(), 6);
+        assert_eq!(errors.lines().take(5).collect::<Vec<_>>(), expected, "{errors}");
+        assert_eq!(errors.lines().count(), 6);
     }
 }

@@ -32,7 +32,7 @@ pub fn run(sh: &Shell) -> Result<()> {
 
 /// Fails, and says how to get it, unless it is installed.
 pub fn require(sh: &Shell, prerequisite: Prerequisite) -> Result<()> {
-    ensure!(prerequisite.is_installed(&proof::target(sh)), "this {}", prerequisite.advice());
+    ensure!(prerequisite.is_installed(&proof::target(sh)), "this {}", prerequisite.install_hint());
     Ok(())
 }
 

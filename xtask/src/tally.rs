@@ -35,7 +35,7 @@ impl Tally {
 
     /// Counts something that wasn't started for lack of `prerequisite`.
     pub fn add_missing(&mut self, name: &str, prerequisite: Prerequisite) {
-        self.missing(name.into(), &prerequisite.advice());
+        self.missing(name.into(), &prerequisite.install_hint());
     }
 
     /// Counts the tests of `node --test`, whose totals begin with `#` or `ℹ`, depending on the version.
@@ -72,7 +72,7 @@ impl Tally {
                     listed_failures += 1;
                     let name = format!("{program}: {test}");
                     match missing_prerequisite(&lines) {
-                        Some(advice) => self.missing(name, advice),
+                        Some(install_hint) => self.missing(name, install_hint),
                         None => self.failed.push(name),
                     }
                 }
@@ -91,11 +91,11 @@ impl Tally {
         self.failed.extend(std::iter::repeat_n(program.to_owned(), unnamed));
     }
 
-    fn missing(&mut self, name: String, advice: &str) {
+    fn missing(&mut self, name: String, install_hint: &str) {
         if self.strict {
-            self.failed.push(format!("{name} {advice}"));
+            self.failed.push(format!("{name} {install_hint}"));
         } else {
-            self.skip(name, advice);
+            self.skip(name, install_hint);
         }
     }
 

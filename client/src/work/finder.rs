@@ -14,13 +14,13 @@ use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::PAUSE;
+use super::RETRY_DELAY;
 use super::queue::{Claimed, ClaimedTask, Queue, accepted, read};
 use crate::error::Error;
 use crate::reply::Reply;
 
 /// How long a claim or a report without a response may hold up the other queues.
-pub(super) const UNANSWERED_MAX: Duration = Duration::from_secs(5);
+pub(super) const NO_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a queue first waits for the process to become idle. A running task may depend on another queue, so the others then
 /// get a turn, and the next wait is twice as long.
 const FIRST_DRAIN: Duration = Duration::from_secs(2);
@@ -60,12 +60,12 @@ type Found = Vec<(ClaimedTask, Permit)>;
 impl<'a> Finder<'a, ()> {
     pub(super) fn new(
         queue: &'a Queue,
-        at_once: usize,
+        concurrency: usize,
     ) -> Result<Finder<'a, impl Stream<Item = Result<Reply, Error>> + Send + Unpin + use<>>, Error> {
         let next = queue.client.subscribe(&format!("{}/next", queue.path))?;
         Ok(Finder {
             queue,
-            free: Arc::new(Semaphore::new(at_once)),
+            free: Arc::new(Semaphore::new(concurrency)),
             next,
             has_more: true,
             is_draining: false,
@@ -119,17 +119,17 @@ impl<'a, S: Stream<Item = Result<Reply, Error>> + Unpin> Finder<'a, S> {
     async fn drain(&mut self) -> Option<Guard> {
         if self.idle.take_if(|(_, until)| *until <= Instant::now()).is_some() {
             self.drain_max *= 2;
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         let (idle, _) = self.idle.get_or_insert_with(|| (PROCESS.write().boxed(), Instant::now() + self.drain_max));
-        let guard = timeout(PAUSE, idle).await.ok()?;
+        let guard = timeout(RETRY_DELAY, idle).await.ok()?;
         self.idle = None;
         Some(Guard::Exclusive { _guard: guard })
     }
 
-    async fn claim(&mut self, most: usize, guard: &mut Option<Guard>) -> Result<Claimed, Error> {
-        let mut claim = std::pin::pin!(self.queue.claim(most, matches!(guard, Some(Guard::Exclusive { .. }))));
-        if let Ok(claimed) = timeout(UNANSWERED_MAX, &mut claim).await {
+    async fn claim(&mut self, tasks_max: usize, guard: &mut Option<Guard>) -> Result<Claimed, Error> {
+        let mut claim = std::pin::pin!(self.queue.claim(tasks_max, matches!(guard, Some(Guard::Exclusive { .. }))));
+        if let Ok(claimed) = timeout(NO_RESPONSE_TIMEOUT, &mut claim).await {
             return claimed;
         }
         (self.idle, *guard) = (None, None);
@@ -142,9 +142,9 @@ impl<'a, S: Stream<Item = Result<Reply, Error>> + Unpin> Finder<'a, S> {
             match self.next.next().await.expect("the stream is endless").and_then(accepted) {
                 Ok(reply) if read::<Value>(&reply)?.is_null() => {}
                 Ok(_) => return Ok(()),
-                Err(Error::Rejected(why)) if why.status.is_none_or(|status| status >= 500) => {
-                    tracing::warn!("{}: {why}; trying again", self.queue.path);
-                    sleep(PAUSE).await;
+                Err(Error::Rejected(cause)) if cause.status.is_none_or(|status| status >= 500) => {
+                    tracing::warn!("{}: {cause}; trying again", self.queue.path);
+                    sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
             }

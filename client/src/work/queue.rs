@@ -14,9 +14,9 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::PAUSE;
+use super::RETRY_DELAY;
 use crate::client::Client;
-use crate::cluster::pause;
+use crate::cluster::backoff;
 use crate::error::{Error, Refusal};
 use crate::reply::{Received, Reply};
 use crate::request::request;
@@ -123,52 +123,58 @@ impl Queue {
                 lease.iter().for_each(Lease::end_session);
                 // No attempt was applied, so the command can move to a new session.
                 if !in_doubt && !expired.is_in_doubt() {
-                    sleep(pause(sessions)).await;
+                    sleep(backoff(sessions)).await;
                     (lease, sessions) = (keys.lease(cluster, &mut command).await, sessions + 1);
                     continue;
                 }
             }
             let result = received.and_then(Received::into_reply);
             let is_unknown = matches!(result, Err(Error::Unknown(_)));
-            let is_full = matches!(&result, Err(Error::Rejected(why) | Error::Unknown(why)) if why.is_keys_full());
+            let is_full =
+                matches!(&result, Err(Error::Rejected(cause) | Error::Unknown(cause)) if cause.is_keys_full());
             in_doubt |= is_unknown;
             keeps_key = (keeps_key || is_unknown) && !is_full;
             match result {
-                Err(Error::Rejected(why) | Error::Unknown(why)) if why.is_retryable() || why.status.is_none() => {
-                    tracing::warn!("{}{target}: {why}; trying again", self.path);
-                    sleep(PAUSE).await;
+                Err(Error::Rejected(cause) | Error::Unknown(cause))
+                    if cause.is_retryable() || cause.status.is_none() =>
+                {
+                    tracing::warn!("{}{target}: {cause}; trying again", self.path);
+                    sleep(RETRY_DELAY).await;
                 }
-                answered => return answered,
+                other => return other,
             }
         }
     }
 
-    /// Claims up to `most` tasks. Only an idle process gets an isolated task.
-    pub(super) async fn claim(&self, mut most: usize, is_idle: bool) -> Result<Claimed, Error> {
+    /// Claims up to `tasks_max` tasks. Only an idle process gets an isolated task.
+    pub(super) async fn claim(&self, mut tasks_max: usize, is_idle: bool) -> Result<Claimed, Error> {
         let running = u8::from(!is_idle);
         loop {
-            let asked = Instant::now();
-            let why = match self.send("/claim", &json!({ "most": most, "running": running })).await.and_then(accepted) {
-                Ok(reply) => {
-                    let claimed: Claimed = read(&reply)?;
-                    self.lease_ms.store(claimed.lease_ms, Relaxed);
-                    self.timeout_ms.store(claimed.timeout_ms.unwrap_or(u64::MAX), Relaxed);
-                    if asked.elapsed() < self.lease() {
-                        self.held().extend(claimed.tasks.iter().map(ClaimedTask::lease));
-                        return Ok(claimed);
+            let started = Instant::now();
+            let cause =
+                match self.send("/claim", &json!({ "most": tasks_max, "running": running })).await.and_then(accepted) {
+                    Ok(reply) => {
+                        let claimed: Claimed = read(&reply)?;
+                        self.lease_ms.store(claimed.lease_ms, Relaxed);
+                        self.timeout_ms.store(claimed.timeout_ms.unwrap_or(u64::MAX), Relaxed);
+                        if started.elapsed() < self.lease() {
+                            self.held().extend(claimed.tasks.iter().map(ClaimedTask::lease));
+                            return Ok(claimed);
+                        }
+                        self.release_unstarted(&claimed.tasks).await;
+                        "the leases expired before the response arrived".to_owned()
                     }
-                    self.release_unstarted(&claimed.tasks).await;
-                    "the leases expired before the response arrived".to_owned()
-                }
-                Err(Error::Rejected(why) | Error::Unknown(why)) if why.status.is_some_and(|status| status >= 500) => {
-                    // The module may have too little fuel or space for several tasks.
-                    most = 1;
-                    why.to_string()
-                }
-                Err(error) => return Err(error),
-            };
-            tracing::warn!("{}: can't claim tasks: {why}; trying again", self.path);
-            sleep(PAUSE).await;
+                    Err(Error::Rejected(cause) | Error::Unknown(cause))
+                        if cause.status.is_some_and(|status| status >= 500) =>
+                    {
+                        // The module may have too little fuel or space for several tasks.
+                        tasks_max = 1;
+                        cause.to_string()
+                    }
+                    Err(error) => return Err(error),
+                };
+            tracing::warn!("{}: can't claim tasks: {cause}; trying again", self.path);
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -200,12 +206,12 @@ impl Queue {
         let held = task.lease();
         let reported = match result {
             Ok(result) => self.report_result(&held, result).await,
-            Err(why) => Err(why),
+            Err(cause) => Err(cause),
         };
-        if let Err(why) = reported {
+        if let Err(cause) = reported {
             let Held { id, claim } = &held;
-            tracing::warn!("{}: {id} has failed: {why}", self.path);
-            let failure = json!({ "error": why.chars().take(ERROR_CHARS_MAX).collect::<String>() });
+            tracing::warn!("{}: {id} has failed: {cause}", self.path);
+            let failure = json!({ "error": cause.chars().take(ERROR_CHARS_MAX).collect::<String>() });
             if let Err(error) = self.send(&format!("/{id}/failed?claim={claim}"), &failure).await.and_then(accepted) {
                 tracing::warn!("{}: {id} will be retried when its lease expires: {error}", self.path);
             }
@@ -230,7 +236,7 @@ impl Queue {
                         self.release(held).await;
                         return Ok(());
                     }
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(format!("the result was rejected: {error}")),
             }

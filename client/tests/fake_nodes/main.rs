@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use raftlet_client::{Consistency, Error, Method, Request, request, with_idempotency_key};
-use server::{Fake, Fault};
+use server::{FakeCluster, Fault};
 
 mod server;
 
-const SOON: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn put(path: &str) -> Request {
     request(Method::Put, path, "v")
@@ -17,15 +17,15 @@ fn put(path: &str) -> Request {
 
 fn kind(error: &Error) -> &str {
     match error {
-        Error::Rejected(refusal) | Error::Unknown(refusal) => &refusal.kind,
+        Error::Rejected(failure) | Error::Unknown(failure) => &failure.kind,
         Error::Invalid(_) => "invalid",
     }
 }
 
 #[tokio::test]
 async fn commands_and_queries_go_to_the_leader() {
-    let fake = Fake::start(3).await;
-    fake.lead(Some(2));
+    let fake = FakeCluster::start(3).await;
+    fake.set_leader(Some(2));
     let client = fake.builder().build().unwrap();
     let written = client.put("/kv/a?x=1", "v").await.unwrap();
     assert_eq!((written.status(), written.index(), written.term()), (201, 7, 2));
@@ -39,8 +39,8 @@ async fn commands_and_queries_go_to_the_leader() {
 }
 
 #[tokio::test]
-async fn callers_share_requests_and_get_each_their_own_reply() {
-    let fake = Fake::start(1).await;
+async fn concurrent_calls_are_batched_and_get_their_own_replies() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().build().unwrap();
     let one = |n: usize| {
         let client = client.clone();
@@ -66,49 +66,49 @@ async fn callers_share_requests_and_get_each_their_own_reply() {
 }
 
 #[tokio::test]
-async fn a_refused_request_finds_the_new_leader() {
-    let fake = Fake::start(3).await;
+async fn rejected_request_fails_over_to_new_leader() {
+    let fake = FakeCluster::start(3).await;
     let client = fake.builder().build().unwrap();
     client.put("/a", "").await.unwrap();
-    fake.lead(Some(1));
-    fake.fault(0, Fault::Refuse(503, "no-leader", "rejected"));
+    fake.set_leader(Some(1));
+    fake.fault(0, Fault::Reject(503, "no-leader", "rejected"));
     client.put("/b", "").await.unwrap();
     assert_eq!(fake.state().seen.last().unwrap().0, 1);
     assert_eq!((fake.executed("/b"), client.stats().retries), (1, 1));
     // And in a later term, without having been refused: node 1 forwards what the next request shows.
-    fake.lead(Some(2));
+    fake.set_leader(Some(2));
     client.put("/c", "").await.unwrap();
     client.put("/d", "").await.unwrap();
     assert_eq!(fake.state().seen.last().unwrap().0, 2);
 }
 
 #[tokio::test]
-async fn an_overloaded_leader_is_asked_again() {
-    let fake = Fake::start(2).await;
+async fn overloaded_leader_is_retried() {
+    let fake = FakeCluster::start(2).await;
     let client = fake.builder().build().unwrap();
-    (0..3).for_each(|_| fake.fault(0, Fault::Refuse(503, "overloaded", "rejected")));
+    (0..3).for_each(|_| fake.fault(0, Fault::Reject(503, "overloaded", "rejected")));
     client.put("/a", "").await.unwrap();
     assert_eq!((fake.executed("/a"), fake.state().seen.len()), (1, 4));
     assert!(fake.state().seen.iter().all(|(node, _)| *node == 0));
 }
 
 #[tokio::test]
-async fn a_node_is_left_alone_for_as_long_as_it_says_but_another_one_is_asked() {
+async fn retry_after_is_obeyed_unless_leader_changes() {
     for batching in [true, false] {
-        let fake = Fake::start(2).await;
+        let fake = FakeCluster::start(2).await;
         fake.state().retry_after = Some(3600);
-        let client = fake.builder().batching(batching).deadline(SOON).build().unwrap();
-        (0..100).for_each(|_| fake.fault(0, Fault::Refuse(503, "overloaded", "rejected")));
-        let refused = client.put("/a", "").await.unwrap_err();
-        assert!(matches!(&refused, Error::Rejected(_)) && kind(&refused) == "deadline", "{refused}");
+        let client = fake.builder().batching(batching).deadline(SHORT_TIMEOUT).build().unwrap();
+        (0..100).for_each(|_| fake.fault(0, Fault::Reject(503, "overloaded", "rejected")));
+        let rejected = client.put("/a", "").await.unwrap_err();
+        assert!(matches!(&rejected, Error::Rejected(_)) && kind(&rejected) == "deadline", "{rejected}");
         assert_eq!(fake.state().seen.len(), 1);
         let client = fake.builder().batching(batching).build().unwrap();
-        fake.state().faults[0] = [Fault::Refuse(503, "shutting-down", "rejected")].into();
+        fake.state().faults[0] = [Fault::Reject(503, "shutting-down", "rejected")].into();
         let (written, ()) = tokio::join!(client.put("/b", ""), async {
             while fake.state().seen.len() < 2 {
                 tokio::task::yield_now().await;
             }
-            fake.lead(Some(1));
+            fake.set_leader(Some(1));
         });
         written.unwrap();
         assert_eq!(fake.state().seen.last().unwrap().0, 1);
@@ -116,17 +116,17 @@ async fn a_node_is_left_alone_for_as_long_as_it_says_but_another_one_is_asked() 
 }
 
 #[tokio::test]
-async fn what_a_proxy_says_is_no_answer() {
+async fn proxy_response_is_not_a_module_response() {
     for batching in [true, false] {
-        let fake = Fake::start(1).await;
+        let fake = FakeCluster::start(1).await;
         let client = fake.builder().batching(batching).build().unwrap();
         fake.fault(0, Fault::Proxy(301));
         let moved = client.put("/a", "").await.unwrap_err();
-        assert!(matches!(&moved, Error::Rejected(refusal) if refusal.detail.contains("https://elsewhere/")), "{moved}");
+        assert!(matches!(&moved, Error::Rejected(failure) if failure.detail.contains("https://elsewhere/")), "{moved}");
         for status in [502, 503] {
             fake.fault(0, Fault::Proxy(status));
             let unknown = client.put("/a", "").await.unwrap_err();
-            assert!(matches!(&unknown, Error::Unknown(refusal) if refusal.status == Some(status)), "{unknown}");
+            assert!(matches!(&unknown, Error::Unknown(failure) if failure.status == Some(status)), "{unknown}");
             fake.fault(0, Fault::Proxy(status));
             assert_eq!(client.get("/b").await.unwrap().body(), "/b", "a query may be retried");
         }
@@ -135,21 +135,21 @@ async fn what_a_proxy_says_is_no_answer() {
 }
 
 #[tokio::test]
-async fn without_retries_a_refusal_is_told_at_once() {
-    let fake = Fake::start(1).await;
+async fn rejection_is_returned_immediately_without_retries() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().retries(false).build().unwrap();
-    fake.fault(0, Fault::Refuse(503, "overloaded", "rejected"));
-    let refused = client.put("/a", "").await.unwrap_err();
-    assert!(matches!(&refused, Error::Rejected(refusal) if refusal.status == Some(503)), "{refused}");
-    fake.fault(0, Fault::BreakOff);
+    fake.fault(0, Fault::Reject(503, "overloaded", "rejected"));
+    let rejected = client.put("/a", "").await.unwrap_err();
+    assert!(matches!(&rejected, Error::Rejected(failure) if failure.status == Some(503)), "{rejected}");
+    fake.fault(0, Fault::Disconnect);
     let broken = client.get("/a").await.unwrap_err();
     assert!(matches!(&broken, Error::Rejected(_)), "a query changes nothing: {broken}");
 }
 
 #[tokio::test]
-async fn only_what_is_safe_is_sent_again_after_a_broken_connection() {
-    for fault in [Fault::BreakOff, Fault::Garble] {
-        let fake = Fake::start(2).await;
+async fn only_safe_requests_are_retried_after_disconnect() {
+    for fault in [Fault::Disconnect, Fault::Garble] {
+        let fake = FakeCluster::start(2).await;
         let client = fake.builder().build().unwrap();
         fake.fault(0, fault.clone());
         let unknown = client.put("/once", "").await.unwrap_err();
@@ -167,54 +167,55 @@ async fn only_what_is_safe_is_sent_again_after_a_broken_connection() {
 }
 
 #[tokio::test]
-async fn a_nodes_own_doubt_is_passed_on() {
-    let fake = Fake::start(1).await;
+async fn unknown_outcome_from_node_is_propagated() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().build().unwrap();
-    fake.fault(0, Fault::Refuse(504, "timeout", "unknown"));
+    fake.fault(0, Fault::Reject(504, "timeout", "unknown"));
     let unknown = client.put("/a", "").await.unwrap_err();
-    assert!(matches!(&unknown, Error::Unknown(refusal) if refusal.kind == "timeout"), "{unknown}");
-    fake.fault(0, Fault::Refuse(504, "timeout", "unknown"));
+    assert!(matches!(&unknown, Error::Unknown(failure) if failure.kind == "timeout"), "{unknown}");
+    fake.fault(0, Fault::Reject(504, "timeout", "unknown"));
     client.command(with_idempotency_key(put("/b"), "k")).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_doubt_isnt_settled_by_later_refusals() {
-    let fake = Fake::start(1).await;
-    let client = fake.builder().deadline(SOON).build().unwrap();
-    fake.fault(0, Fault::BreakOff);
-    (0..100).for_each(|_| fake.fault(0, Fault::Refuse(503, "overloaded", "rejected")));
+async fn later_rejections_do_not_settle_unknown_outcome() {
+    let fake = FakeCluster::start(1).await;
+    let client = fake.builder().deadline(SHORT_TIMEOUT).build().unwrap();
+    fake.fault(0, Fault::Disconnect);
+    (0..100).for_each(|_| fake.fault(0, Fault::Reject(503, "overloaded", "rejected")));
     let unknown = client.command(with_idempotency_key(put("/a"), "k")).await.unwrap_err();
     assert!(matches!(&unknown, Error::Unknown(_)), "{unknown}");
     assert!(unknown.to_string().contains("overloaded"), "{unknown}");
     let rejected = client.put("/b", "").await.unwrap_err();
     assert!(matches!(&rejected, Error::Rejected(_)), "{rejected}");
-    fake.state().faults[0] = [Fault::BreakOff, Fault::Refuse(422, "idempotency-key-reused", "rejected")].into();
+    fake.state().faults[0] = [Fault::Disconnect, Fault::Reject(422, "idempotency-key-reused", "rejected")].into();
     let unknown = client.command(with_idempotency_key(put("/c"), "k")).await.unwrap_err();
     assert!(matches!(&unknown, Error::Unknown(_)), "{unknown}");
 }
 
 #[tokio::test]
 async fn any_node_may_be_down() {
-    let fake = Fake::start(2).await;
-    fake.lead(Some(1));
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let urls = [vec![format!("http://{nobody}")], fake.urls()].concat();
+    let fake = FakeCluster::start(2).await;
+    fake.set_leader(Some(1));
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let urls = [vec![format!("http://{closed_address}")], fake.urls()].concat();
     let client = raftlet_client::Client::new(urls).unwrap();
     client.put("/a", "").await.unwrap();
     client.query(request(Method::Get, "/b", ""), Consistency::Stale).await.unwrap();
     assert!(fake.state().heads.last().unwrap().starts_with("post /_/batch?consistency=stale "));
-    let alone = raftlet_client::Client::builder([format!("http://{nobody}")]).deadline(SOON).build().unwrap();
+    let alone =
+        raftlet_client::Client::builder([format!("http://{closed_address}")]).deadline(SHORT_TIMEOUT).build().unwrap();
     let rejected = alone.put("/c", "").await.unwrap_err();
-    assert!(matches!(&rejected, Error::Rejected(refusal) if refusal.kind == "deadline"), "{rejected}");
+    assert!(matches!(&rejected, Error::Rejected(failure) if failure.kind == "deadline"), "{rejected}");
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_is_left_when_another_one_leads() {
-    let fake = Fake::start(3).await;
+async fn hung_node_is_abandoned_for_new_leader() {
+    let fake = FakeCluster::start(3).await;
     let client = fake.builder().connect_timeout(Duration::from_millis(500)).build().unwrap();
     client.put("/a", "").await.unwrap();
     fake.state().hung.push(0);
-    fake.lead(Some(1));
+    fake.set_leader(Some(1));
     let begun = Instant::now();
     client.command(with_idempotency_key(put("/b"), "k")).await.unwrap();
     assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
@@ -222,33 +223,33 @@ async fn a_node_that_hangs_is_left_when_another_one_leads() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_only_slow_is_waited_for() {
-    let fake = Fake::start(2).await;
+async fn slow_node_is_not_abandoned() {
+    let fake = FakeCluster::start(2).await;
     let client = fake.builder().deadline(Duration::from_secs(3)).build().unwrap();
     client.put("/a", "").await.unwrap();
     fake.fault(0, Fault::Hang);
     let slow = client.put("/b", "");
-    let moved = async { fake.lead(Some(1)) };
+    let moved = async { fake.set_leader(Some(1)) };
     let (slow, ()) = tokio::join!(slow, moved);
     assert_eq!(kind(&slow.unwrap_err()), "deadline", "it still says how it is");
 }
 
 #[tokio::test]
-async fn who_follows_goes_on_while_nodes_listen_and_die() {
-    let fake = Fake::start(1).await;
-    fake.state().kept = Duration::from_millis(1_200);
+async fn subscription_survives_disconnects_during_long_polls() {
+    let fake = FakeCluster::start(1).await;
+    fake.state().disconnect_delay = Duration::from_millis(1_200);
     let client = fake.builder().deadline(Duration::from_secs(3)).build().unwrap();
-    (0..3).for_each(|_| fake.fault(0, Fault::BreakOff));
-    let answer = client.subscribe("/a").unwrap().next().await.unwrap();
-    assert_eq!(answer.expect("nodes have listened most of the time").status(), 201);
-    (0..60).for_each(|_| fake.fault(0, Fault::Refuse(503, "no-leader", "rejected")));
-    let refused = client.subscribe("/a").unwrap().next().await.unwrap();
-    assert_eq!(kind(&refused.unwrap_err()), "no-leader");
+    (0..3).for_each(|_| fake.fault(0, Fault::Disconnect));
+    let response = client.subscribe("/a").unwrap().next().await.unwrap();
+    assert_eq!(response.expect("nodes have listened most of the time").status(), 201);
+    (0..60).for_each(|_| fake.fault(0, Fault::Reject(503, "no-leader", "rejected")));
+    let rejected = client.subscribe("/a").unwrap().next().await.unwrap();
+    assert_eq!(kind(&rejected.unwrap_err()), "no-leader");
 }
 
 #[tokio::test]
-async fn what_takes_long_holds_nobody_back() {
-    let fake = Fake::start(1).await;
+async fn slow_batch_does_not_block_other_requests() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().build().unwrap();
     fake.fault(0, Fault::Hang);
     let hanging = client.clone();
@@ -257,14 +258,14 @@ async fn what_takes_long_holds_nobody_back() {
         tokio::task::yield_now().await;
     }
     assert_eq!(fake.state().seen[0].1.len(), 3);
-    tokio::time::timeout(SOON, client.put("/a", "")).await.expect("one isn't held back by three").unwrap();
+    tokio::time::timeout(SHORT_TIMEOUT, client.put("/a", "")).await.expect("one isn't held back by three").unwrap();
     hanging.abort();
 }
 
 #[tokio::test]
-async fn the_deadline_says_what_is_known() {
-    let fake = Fake::start(1).await;
-    let client = fake.builder().deadline(SOON).connections(1).build().unwrap();
+async fn deadline_error_distinguishes_sent_from_unsent() {
+    let fake = FakeCluster::start(1).await;
+    let client = fake.builder().deadline(SHORT_TIMEOUT).connections(1).build().unwrap();
     fake.fault(0, Fault::Hang);
     let (first, second) = tokio::join!(client.put("/sent", ""), async {
         while fake.state().seen.is_empty() {
@@ -279,9 +280,9 @@ async fn the_deadline_says_what_is_known() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_that_was_not_sent_never_is() {
-    let fake = Fake::start(1).await;
-    let client = fake.builder().connections(1).response_timeout(SOON).build().unwrap();
+async fn dropped_call_is_never_sent() {
+    let fake = FakeCluster::start(1).await;
+    let client = fake.builder().connections(1).response_timeout(SHORT_TIMEOUT).build().unwrap();
     fake.fault(0, Fault::Hang);
     let hangs = client.put("/hangs", "");
     let drops = async {
@@ -298,8 +299,8 @@ async fn a_dropped_call_that_was_not_sent_never_is() {
 }
 
 #[tokio::test]
-async fn what_waits_is_bounded() {
-    let fake = Fake::start(1).await;
+async fn pending_bytes_are_bounded() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().waiting_bytes_max(10_000).build().unwrap();
     let results = join_all((0..20).map(|_| client.put("/a", vec![0; 900]))).await;
     let full = results.iter().filter_map(|result| result.as_ref().err()).filter(|error| kind(error) == "client-full");
@@ -308,8 +309,8 @@ async fn what_waits_is_bounded() {
 }
 
 #[tokio::test]
-async fn one_bad_request_spoils_no_other() {
-    let fake = Fake::start(1).await;
+async fn bad_request_does_not_fail_its_batch() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().build().unwrap();
     let paths = ["/a", "/bad", "/b", "/c"];
     let results = join_all(paths.map(|path| client.put(path, ""))).await;
@@ -317,7 +318,7 @@ async fn one_bad_request_spoils_no_other() {
         assert_eq!(result.is_err(), *path == "/bad", "{path}: {result:?}");
         assert_eq!(fake.executed(path), usize::from(*path != "/bad"));
     }
-    assert!(matches!(&results[1], Err(Error::Rejected(refusal)) if refusal.kind == "bad-request"));
+    assert!(matches!(&results[1], Err(Error::Rejected(failure)) if failure.kind == "bad-request"));
     let before = fake.state().seen.len();
     let results = join_all((0..200).map(|n| client.put(if n == 77 { "/bad" } else { "/good" }, ""))).await;
     assert_eq!((results.iter().filter(|result| result.is_err()).count(), fake.executed("/good")), (1, 199));
@@ -326,23 +327,23 @@ async fn one_bad_request_spoils_no_other() {
 }
 
 #[tokio::test]
-async fn what_is_refused_by_itself_waits_again_by_itself() {
-    let fake = Fake::start(1).await;
+async fn individually_rejected_request_is_retried_alone() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().build().unwrap();
-    fake.fault(0, Fault::RefuseFirst);
+    fake.fault(0, Fault::RejectFirst);
     let results = join_all(["/a", "/b"].map(|path| client.put(path, ""))).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!((fake.executed("/a"), fake.executed("/b")), (1, 1));
-    fake.fault(0, Fault::RefuseFirst);
+    fake.fault(0, Fault::RejectFirst);
     let replies = client.command_batch(vec![put("/c"), put("/d")]).await.unwrap();
-    assert!(matches!(replies.get(0), Err(Error::Rejected(refusal)) if refusal.kind == "batch-budget"));
+    assert!(matches!(replies.get(0), Err(Error::Rejected(failure)) if failure.kind == "batch-budget"));
     assert!(replies.get(1).is_ok());
 }
 
 #[tokio::test]
-async fn a_reply_that_a_node_withholds_is_asked_for_again_with_the_key() {
-    let fake = Fake::start(1).await;
-    let client = fake.builder().deadline(SOON).build().unwrap();
+async fn withheld_reply_is_retried_only_with_idempotency_key() {
+    let fake = FakeCluster::start(1).await;
+    let client = fake.builder().deadline(SHORT_TIMEOUT).build().unwrap();
     fake.fault(0, Fault::WithholdFirst);
     client.command(with_idempotency_key(put("/a"), "k")).await.unwrap();
     assert_eq!((fake.executed("/a"), fake.state().seen.len()), (1, 2));
@@ -351,7 +352,7 @@ async fn a_reply_that_a_node_withholds_is_asked_for_again_with_the_key() {
     assert!(matches!(&unknown, Error::Unknown(_)) && kind(&unknown) == "replay-budget", "{unknown}");
     assert_eq!(fake.executed("/b"), 0, "without a key it isn't retried");
     fake.fault(0, Fault::WithholdFirst);
-    (0..100).for_each(|_| fake.fault(0, Fault::Refuse(503, "overloaded", "rejected")));
+    (0..100).for_each(|_| fake.fault(0, Fault::Reject(503, "overloaded", "rejected")));
     let unknown = client.command(with_idempotency_key(put("/c"), "k")).await.unwrap_err();
     assert!(matches!(&unknown, Error::Unknown(_)) && kind(&unknown) == "deadline", "the doubt stays: {unknown}");
 }
@@ -359,7 +360,7 @@ async fn a_reply_that_a_node_withholds_is_asked_for_again_with_the_key() {
 #[tokio::test]
 async fn generated_keys_belong_to_a_session_from_level_4() {
     for level in [3, 4] {
-        let fake = Fake::start(1).await;
+        let fake = FakeCluster::start(1).await;
         fake.state().level = level;
         let client = fake.builder().idempotency_keys(true).build().unwrap();
         client.command_batch(vec![put("/a"), put("/b")]).await.unwrap();
@@ -376,13 +377,13 @@ async fn generated_keys_belong_to_a_session_from_level_4() {
 
 #[tokio::test]
 async fn a_command_moves_to_a_new_session_only_if_it_was_never_applied() {
-    let fake = Fake::start(1).await;
+    let fake = FakeCluster::start(1).await;
     fake.state().level = 4;
     let client = fake.builder().idempotency_keys(true).build().unwrap();
     fake.fault(0, Fault::ExpireFirst);
     client.command(put("/a")).await.unwrap();
     assert!(fake.state().executed[0].1.as_ref().unwrap().starts_with("rlseq.c1.1."));
-    fake.fault(0, Fault::BreakOff);
+    fake.fault(0, Fault::Disconnect);
     fake.fault(0, Fault::ExpireFirst);
     let unknown = client.command(put("/b")).await.unwrap_err();
     assert!(matches!(&unknown, Error::Unknown(_)) && kind(&unknown) == "client-session-expired", "{unknown}");
@@ -393,7 +394,7 @@ async fn a_command_moves_to_a_new_session_only_if_it_was_never_applied() {
 }
 
 /// The session, and `SEQUENCE.ACKNOWLEDGED`, of each execution of a path.
-fn session_keys(fake: &Fake, path: &str) -> Vec<(String, String)> {
+fn session_keys(fake: &FakeCluster, path: &str) -> Vec<(String, String)> {
     let split = |key: &str| {
         let fields: Vec<&str> = key.split('.').collect();
         (fields[..4].join("."), fields[4..].join("."))
@@ -404,11 +405,11 @@ fn session_keys(fake: &Fake, path: &str) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn a_retry_in_doubt_acknowledges_again_once_the_table_is_full() {
-    let fake = Fake::start(1).await;
+    let fake = FakeCluster::start(1).await;
     fake.state().level = 4;
     let client = fake.builder().idempotency_keys(true).connections(1).build().unwrap();
     // Both commands share a lease and are in doubt. The first completes, and the second finds the table full.
-    fake.fault(0, Fault::BreakOff);
+    fake.fault(0, Fault::Disconnect);
     let (first, second) = (client.command(put("/a")), client.command(put("/b")));
     fake.fault(0, Fault::FullLast);
     assert!(join_all([first, second]).await.iter().all(Result::is_ok));
@@ -421,12 +422,12 @@ async fn a_retry_in_doubt_acknowledges_again_once_the_table_is_full() {
 
 #[tokio::test]
 async fn each_module_has_its_own_session_for_half_of_its_window() {
-    let fake = Fake::start(1).await;
+    let fake = FakeCluster::start(1).await;
     fake.state().level = 4;
     fake.state().modules = vec![("/", 600_000), ("/stuck", 600_000), ("/short", 1)];
     fake.state().retry_after = Some(60);
     let client = fake.builder().idempotency_keys(true).connections(1).build().unwrap();
-    fake.fault(0, Fault::Refuse(503, "module-busy", "rejected"));
+    fake.fault(0, Fault::Reject(503, "module-busy", "rejected"));
     let others = async {
         while fake.state().seen.is_empty() {
             tokio::task::yield_now().await;
@@ -446,7 +447,7 @@ async fn each_module_has_its_own_session_for_half_of_its_window() {
 
 #[tokio::test]
 async fn without_batching_each_request_is_a_plain_one() {
-    let fake = Fake::start(1).await;
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().batching(false).connections(4).build().unwrap();
     let results = join_all((0..20).map(|_| client.put("/kv/a", "v"))).await;
     assert!(results.iter().all(|result| result.as_ref().is_ok_and(|reply| reply.index() == 7)), "{results:?}");
@@ -454,19 +455,19 @@ async fn without_batching_each_request_is_a_plain_one() {
     let seen = fake.state().seen.clone();
     assert!(seen.len() == 21 && seen.iter().all(|(_, paths)| paths.len() == 1 && paths[0].starts_with("/kv/")));
     assert!(fake.state().heads.last().unwrap().contains("idempotency-key: \"k,1\"\r\n"));
-    fake.fault(0, Fault::Refuse(500, "module-trap", "rejected"));
+    fake.fault(0, Fault::Reject(500, "module-trap", "rejected"));
     assert_eq!(kind(&client.put("/kv/c", "").await.unwrap_err()), "module-trap");
-    fake.fault(0, Fault::BreakOff);
+    fake.fault(0, Fault::Disconnect);
     assert!(matches!(client.put("/kv/d", "").await, Err(Error::Unknown(_))));
 }
 
 #[tokio::test]
-async fn the_clients_own_keys_are_all_different() {
-    let fake = Fake::start(1).await;
+async fn generated_keys_are_unique() {
+    let fake = FakeCluster::start(1).await;
     for _ in 0..2 {
         let client = fake.builder().idempotency_keys(true).build().unwrap();
         join_all((0..50).map(|_| client.put("/a", ""))).await;
-        fake.fault(0, Fault::BreakOff);
+        fake.fault(0, Fault::Disconnect);
         client.put("/b", "").await.unwrap();
     }
     let state = fake.state();
@@ -481,8 +482,8 @@ async fn the_clients_own_keys_are_all_different() {
 }
 
 #[tokio::test]
-async fn what_cant_be_sent_is_not() {
-    let fake = Fake::start(1).await;
+async fn invalid_requests_and_options_are_rejected_locally() {
+    let fake = FakeCluster::start(1).await;
     let client = fake.builder().build().unwrap();
     assert_eq!(kind(&client.put("kv", "").await.unwrap_err()), "invalid");
     assert_eq!(kind(&client.command(request(Method::Get, "/a", "")).await.unwrap_err()), "invalid");
@@ -503,8 +504,8 @@ async fn what_cant_be_sent_is_not() {
 async fn the_names_of_release_0_3_still_work() {
     use raftlet_client::{Access, Client, Figures, Url, keyed};
 
-    let fake = Fake::start(1).await;
-    let client = fake.builder().connections(1).bulk(1, 1 << 20).answer_timeout(SOON).build().unwrap();
+    let fake = FakeCluster::start(1).await;
+    let client = fake.builder().connections(1).bulk(1, 1 << 20).answer_timeout(SHORT_TIMEOUT).build().unwrap();
     fake.fault(0, Fault::Hang);
     let (first, second) = tokio::join!(client.command(keyed(put("/a"), "a")), client.command(keyed(put("/b"), "b")));
     assert!(first.is_ok() && second.is_ok());

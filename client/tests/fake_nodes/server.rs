@@ -13,15 +13,15 @@ use tokio::net::{TcpListener, TcpStream};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     /// The problem document: status, kind, outcome.
-    Refuse(u16, &'static str, &'static str),
+    Reject(u16, &'static str, &'static str),
     /// An answer that isn't a node's.
     Proxy(u16),
     /// The request is executed, and the connection ends before the answer.
-    BreakOff,
+    Disconnect,
     /// Nothing comes, and the connection stays.
     Hang,
     /// The first request of the batch is refused by itself.
-    RefuseFirst,
+    RejectFirst,
     /// The first request of the batch has happened before, and its reply isn't given.
     WithholdFirst,
     /// The first request of the batch is in a client session that has ended.
@@ -45,7 +45,7 @@ pub struct State {
     /// Seconds that a refused client is told to wait.
     pub retry_after: Option<u64>,
     /// How long a connection is kept before it is broken off.
-    pub kept: Duration,
+    pub disconnect_delay: Duration,
     /// These nodes never answer anything.
     pub hung: Vec<usize>,
     /// Node and paths of each batch, or of each plain request.
@@ -57,14 +57,14 @@ pub struct State {
 }
 
 #[derive(Debug, Clone)]
-pub struct Fake {
+pub struct FakeCluster {
     state: Arc<Mutex<State>>,
     urls: Vec<String>,
 }
 
-impl Fake {
+impl FakeCluster {
     /// So many nodes; the first one leads.
-    pub async fn start(nodes: usize) -> Fake {
+    pub async fn start(nodes: usize) -> FakeCluster {
         let faults = vec![VecDeque::new(); nodes];
         let state = Arc::new(Mutex::new(State { leader: Some(0), term: 1, faults, ..State::default() }));
         let mut urls = Vec::new();
@@ -79,7 +79,7 @@ impl Fake {
                 }
             });
         }
-        Fake { state, urls }
+        FakeCluster { state, urls }
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -90,7 +90,7 @@ impl Fake {
         self.state().faults[node].push_back(fault);
     }
 
-    pub fn lead(&self, node: Option<usize>) {
+    pub fn set_leader(&self, node: Option<usize>) {
         let mut state = self.state();
         (state.leader, state.term) = (node, state.term + 1);
     }
@@ -130,11 +130,11 @@ async fn serve(node: usize, mut stream: TcpStream, state: Arc<Mutex<State>>) {
         }
         let body = bytes[at + 4..end].to_vec();
         bytes.drain(..end);
-        let response = answer(node, &head, &body, &state);
+        let response = respond(node, &head, &body, &state);
         match response {
             Some(response) if response.is_empty() => {
-                let kept = state.lock().unwrap().kept;
-                return tokio::time::sleep(kept).await;
+                let disconnect_delay = state.lock().unwrap().disconnect_delay;
+                return tokio::time::sleep(disconnect_delay).await;
             }
             Some(response) => stream.write_all(&response).await.unwrap(),
             None => std::future::pending().await,
@@ -143,7 +143,7 @@ async fn serve(node: usize, mut stream: TcpStream, state: Arc<Mutex<State>>) {
 }
 
 /// The response; empty: the connection ends; None: it hangs.
-fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<Vec<u8>> {
+fn respond(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<Vec<u8>> {
     let mut state = state.lock().unwrap();
     if state.hung.contains(&node) {
         return None;
@@ -165,9 +165,9 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
         );
         return Some(response(200, "application/json", "", status.as_bytes()));
     }
-    let is_bulk = target.starts_with("/_/batch");
+    let is_batch = target.starts_with("/_/batch");
     let key = |value: &[u8]| String::from_utf8(value.to_vec()).unwrap();
-    let requests: Vec<(String, Option<String>, bool)> = if is_bulk {
+    let requests: Vec<(String, Option<String>, bool)> = if is_batch {
         let batch = Batch::access(body).expect("a valid archive");
         let key_of = |headers: &[raftlet_machine::ArchivedHeader]| {
             headers.iter().find(|header| header.name == "idempotency-key").map(|header| key(&header.value))
@@ -186,7 +186,7 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
     assert!(requests.iter().all(|(.., query)| *query == requests[0].2), "commands and queries are mixed");
     let fault = state.faults[node].pop_front();
     let retry_after = state.retry_after.map_or(String::new(), |seconds| format!("retry-after: {seconds}\r\n"));
-    if let Some(Fault::Refuse(status, kind, outcome)) = fault {
+    if let Some(Fault::Reject(status, kind, outcome)) = fault {
         return Some(response(status, "application/problem+json", &retry_after, problem(kind, outcome).as_bytes()));
     }
     if let Some(Fault::Proxy(status)) = fault {
@@ -200,7 +200,7 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
         return None;
     }
     let failure = match fault {
-        Some(Fault::RefuseFirst) => Some((503, "batch-budget", "rejected")),
+        Some(Fault::RejectFirst) => Some((503, "batch-budget", "rejected")),
         Some(Fault::WithholdFirst) => Some((504, "replay-budget", "unknown")),
         Some(Fault::FullLast) => Some((503, "idempotency-keys-full", "rejected")),
         Some(Fault::ExpireFirst) => Some((500, "client-session-expired", "unknown")),
@@ -211,13 +211,13 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
     let executed = executed.map(|(_, (path, key, _))| (path.clone(), key.clone()));
     state.executed.extend(executed);
     match fault {
-        Some(Fault::BreakOff) => return Some(Vec::new()),
+        Some(Fault::Disconnect) => return Some(Vec::new()),
         Some(Fault::Garble) => return Some(response(200, "application/vnd.raftlet.replies", "", b"oh")),
         _ => {}
     }
-    let place = format!("raftlet-index: 7\r\nraftlet-term: {}\r\n", state.term);
-    if !is_bulk {
-        return Some(response(201, "text/plain", &format!("{place}etag: \"7\"\r\n"), requests[0].0.as_bytes()));
+    let index_headers = format!("raftlet-index: 7\r\nraftlet-term: {}\r\n", state.term);
+    if !is_batch {
+        return Some(response(201, "text/plain", &format!("{index_headers}etag: \"7\"\r\n"), requests[0].0.as_bytes()));
     }
     let reply = |(position, (path, ..)): (usize, &(String, Option<String>, bool))| {
         if let Some((status, kind, outcome)) = failure.filter(|_| failed == Some(position)) {
@@ -228,7 +228,7 @@ fn answer(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<
         Reply { status: 201, content_type: "text/plain".into(), headers, body: path.as_bytes().to_vec() }
     };
     let replies = Replies { replies: requests.iter().enumerate().map(reply).collect() };
-    Some(response(200, "application/vnd.raftlet.replies", &place, &replies.to_bytes()))
+    Some(response(200, "application/vnd.raftlet.replies", &index_headers, &replies.to_bytes()))
 }
 
 fn problem(kind: &str, outcome: &str) -> String {

@@ -65,7 +65,7 @@ fn add(store: &mut Store, ctx: &Context, Line { room, name, text }: Line) -> Res
 }
 
 /// Posts a message. Every subscriber of the room receives it, including the sender.
-async fn say(
+async fn post_message(
     (mut store, ctx): (Store, Context),
     Path(room): Path<String>,
     Json(line): Json<Line>,
@@ -73,7 +73,7 @@ async fn say(
     add(&mut store, &ctx, Line { room, ..line }).map(|_| StatusCode::NO_CONTENT)
 }
 
-async fn hear(
+async fn list_messages(
     store: Store,
     Path(room): Path<String>,
     paging: Query<Paging>,
@@ -82,7 +82,10 @@ async fn hear(
     Ok((follow, Json(messages)))
 }
 
-async fn say_proto((mut store, ctx): (Store, Context), Proto(line): Proto<Line>) -> Result<Proto<Message>, Problem> {
+async fn post_message_proto(
+    (mut store, ctx): (Store, Context),
+    Proto(line): Proto<Line>,
+) -> Result<Proto<Message>, Problem> {
     add(&mut store, &ctx, line).map(Proto)
 }
 
@@ -96,7 +99,7 @@ async fn listen(
 }
 
 /// Handles one message of the bidirectional stream `Talk`. A line without text joins the room: the `Follow` header of
-/// the empty response subscribes the stream to [`heard`].
+/// the empty response subscribes the stream to [`talk_feed`].
 async fn talk(
     (mut store, ctx): (Store, Context),
     Proto(line): Proto<Line>,
@@ -108,7 +111,7 @@ async fn talk(
     Ok((StatusCode::NO_CONTENT, joined, ()))
 }
 
-async fn heard(
+async fn talk_feed(
     store: Store,
     Query(Room { room }): Query<Room>,
     paging: Query<Paging>,
@@ -124,10 +127,10 @@ fn in_room(room: &str, next: &str) -> String {
 fn router() -> Router {
     Router::new()
         .route("/", get(async || Html(include_str!("page.html"))))
-        .route("/rooms/{room}", get(hear).post(say))
-        .route("/chat.Chat/Say", post(say_proto))
+        .route("/rooms/{room}", get(list_messages).post(post_message))
+        .route("/chat.Chat/Say", post(post_message_proto))
         .query("/chat.Chat/Listen", post(listen))
-        .route("/chat.Chat/Talk", get(heard).post(talk))
+        .route("/chat.Chat/Talk", get(talk_feed).post(talk))
 }
 
 raftlet_machine::serve!(router);

@@ -18,35 +18,35 @@ fn a_room_is_a_feed() {
         assert_eq!(host.call("POST /rooms/a", line).status(), 204);
     }
     host.call("POST /rooms/b", json!({ "name": "bob", "text": "elsewhere" }));
-    let (mut query, mut heard) = (String::new(), Vec::new());
+    let (mut query, mut received) = (String::new(), Vec::new());
     loop {
-        let answer = host.call(&format!("GET /rooms/a?{query}"), ());
-        let next = answer.header("raftlet-follow").expect("a feed says where it goes on").to_owned();
-        heard.extend(answer.json().as_array().expect("a list").iter().map(|message| message["text"].clone()));
+        let response = host.call(&format!("GET /rooms/a?{query}"), ());
+        let next = response.header("raftlet-follow").expect("a feed says where it goes on").to_owned();
+        received.extend(response.json().as_array().expect("a list").iter().map(|message| message["text"].clone()));
         if next == query {
             break;
         }
         query = next;
     }
-    assert_eq!(heard, (0..150).map(|number| json!(number.to_string())).collect::<Vec<_>>());
+    assert_eq!(received, (0..150).map(|number| json!(number.to_string())).collect::<Vec<_>>());
     assert_eq!(host.call("POST /rooms/a", json!({ "name": "", "text": "x" })).status(), 400);
     assert_eq!(host.call("GET /rooms/a?after=xyz", ()).status(), 400);
 }
 
 #[test]
-fn calls_and_http_share_the_rooms() {
+fn grpc_and_http_share_rooms() {
     let mut host = TestHost::<Service>::default();
     let line = Line { room: "a b".into(), name: "ann".into(), text: "hello".into() };
-    let said = Message::decode(&*call(&mut host, Method::Post, "/chat.Chat/Say", &line)).expect("a message");
-    assert_eq!((&*said.text, said.id > 0), ("hello", true));
+    let posted = Message::decode(&*call(&mut host, Method::Post, "/chat.Chat/Say", &line)).expect("a message");
+    assert_eq!((&*posted.text, posted.id > 0), ("hello", true));
     let room = Room { room: "a b".into() };
     for (target, body) in
         [("POST /chat.Chat/Listen", &room), ("GET /chat.Chat/Talk?room=a%20b&after=", &Room::default())]
     {
         let (method, target) = target.split_once(' ').expect("both");
         let method = Method::of_name(method).expect("a method");
-        let heard = Messages::decode(&*call(&mut host, method, target, body)).expect("messages");
-        assert_eq!(heard.messages, std::slice::from_ref(&said), "{target}");
+        let received = Messages::decode(&*call(&mut host, method, target, body)).expect("messages");
+        assert_eq!(received.messages, std::slice::from_ref(&posted), "{target}");
     }
     assert_eq!(host.call("GET /rooms/a%20b", ()).json()[0]["text"], "hello");
     let join = Line { text: String::new(), ..line };

@@ -25,7 +25,7 @@ impl Rules for CustomRules {
             let Some(value) = change.value else { continue }; // it was deleted
             if key.starts_with("/config/") {
                 serde_json::from_slice::<Config>(&value)
-                    .map_err(|why| format!("{key} is not a valid configuration: {why}"))?;
+                    .map_err(|error| format!("{key} is not a valid configuration: {error}"))?;
             }
             if let Some((team, _)) = key.strip_prefix("/teams/").and_then(|rest| rest.split_once('/'))
                 && kv.count(&format!("/teams/{team}/")) > KEYS_PER_TEAM_MAX

@@ -42,14 +42,14 @@ pub fn text(alarm: &AlarmMember) -> String {
 fn is_full(ctx: &Context) -> bool {
     thread_local! {
         /// Cached per log entry, so that the host is called once per batch.
-        static KNOWN: Cell<(u64, bool)> = const { Cell::new((0, false)) };
+        static CACHED: Cell<(u64, bool)> = const { Cell::new((0, false)) };
     }
-    let (entry, is_full) = KNOWN.get();
+    let (entry, is_full) = CACHED.get();
     if entry == ctx.log_index {
         return is_full;
     }
     let is_full = ctx.store_usage().is_some_and(|usage| usage.bytes >= usage.bytes_max - usage.bytes_max / RESERVE);
-    KNOWN.set((ctx.log_index, is_full));
+    CACHED.set((ctx.log_index, is_full));
     is_full
 }
 
@@ -59,12 +59,12 @@ impl Meta {
     }
 
     /// Checked before keys are written or leases are granted.
-    pub fn must_have_space(&self, ctx: &Context) -> Result<(), Failure> {
+    pub fn ensure_space(&self, ctx: &Context) -> Result<(), Failure> {
         if self.has(AlarmType::Nospace) || is_full(ctx) { Err(errors::NO_SPACE) } else { Ok(()) }
     }
 
     /// Checked before keys are read or changed.
-    pub fn must_be_whole(&self) -> Result<(), Failure> {
+    pub fn ensure_not_corrupt(&self) -> Result<(), Failure> {
         if self.has(AlarmType::Corrupt) { Err(errors::CORRUPT) } else { Ok(()) }
     }
 }
@@ -72,7 +72,7 @@ impl Meta {
 impl Kv<'_> {
     /// `Alarm`: returns the requested alarms, or the one that was activated or disarmed.
     pub(crate) fn alarm(&mut self, request: &pb::AlarmRequest) -> Result<pb::AlarmResponse, Failure> {
-        self.caller.must_be_known()?;
+        self.caller.ensure_authenticated()?;
         if request.action() == AlarmAction::Get {
             let mut alarms = all(self.ctx, self.store);
             alarms.retain(|alarm| request.alarm() == AlarmType::None || alarm.alarm == request.alarm);
@@ -92,7 +92,7 @@ impl Kv<'_> {
             }
             _ => Vec::new(),
         };
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         self.meta.alarms = all.iter().fold(0, |kinds, alarm| kinds | 1 << alarm.alarm);
         self.store.set(TABLE, &pb::AlarmResponse { header: None, alarms: all }.encode_to_vec());
         Ok(pb::AlarmResponse { header: self.header(), alarms })

@@ -51,7 +51,7 @@ impl<'a> Call<'a> {
         for bytes in gateway::to_protobuf(method.request, self.request.body()) {
             match bytes.and_then(|bytes| self.read(&bytes)) {
                 Ok(message) => messages.push(message),
-                Err(why) if messages.is_empty() => return Err(why),
+                Err(error) if messages.is_empty() => return Err(error),
                 Err(_) => break,
             }
         }
@@ -70,20 +70,20 @@ impl<'a> Call<'a> {
     }
 
     /// Filters a field that only the pre-replication hook may set.
-    pub fn if_prepared(&self, made: String) -> String {
-        if self.is_prepared { made } else { String::new() }
+    pub fn if_prepared(&self, value: String) -> String {
+        if self.is_prepared { value } else { String::new() }
     }
 
     /// Builds the hook's response, which replaces the body in the Raft log. It is always Protocol Buffers.
-    pub fn prepared(&self, answer: Result<Answer, Failure>) -> Reply {
-        match answer {
-            Ok(answer) => answer.into_reply(None),
-            Err(_) => self.reply(answer),
+    pub fn prepared(&self, response: Result<Response, Failure>) -> Reply {
+        match response {
+            Ok(response) => response.into_reply(None),
+            Err(_) => self.reply(response),
         }
     }
 
     /// The client's subscription cursor: the query string of the last response that was sent.
-    pub fn followed(&self) -> Option<&str> {
+    pub fn last_cursor(&self) -> Option<&str> {
         std::str::from_utf8(self.request.header(FOLLOW)?).ok()
     }
 
@@ -96,10 +96,10 @@ impl<'a> Call<'a> {
         std::str::from_utf8(&self.parameter(name)?).ok()?.parse().ok()
     }
 
-    pub fn reply(&self, answer: Result<Answer, Failure>) -> Reply {
-        match (answer, self.gateway) {
-            (Ok(answer), _) => answer.into_reply(self.gateway),
-            (Err(why), _) if self.request.path().starts_with(GATEWAY) => gateway::failed(&why),
+    pub fn reply(&self, response: Result<Response, Failure>) -> Reply {
+        match (response, self.gateway) {
+            (Ok(response), _) => response.into_reply(self.gateway),
+            (Err(error), _) if self.request.path().starts_with(GATEWAY) => gateway::error_reply(&error),
             (Err(Failure { code, text }), _) => Reply::status(400)
                 .with_header("grpc-status", code.to_string())
                 .with_body("text/plain; charset=utf-8", text.as_bytes()),
@@ -109,7 +109,7 @@ impl<'a> Call<'a> {
 
 /// The response to a call.
 #[derive(Default)]
-pub struct Answer {
+pub struct Response {
     /// The messages to send now.
     messages: Vec<Vec<u8>>,
     /// The cursor with which the host polls for more messages; empty at the end of the stream.
@@ -124,16 +124,16 @@ pub struct Answer {
     then: Option<String>,
 }
 
-impl<M: Message> From<M> for Answer {
+impl<M: Message> From<M> for Response {
     fn from(message: M) -> Self {
-        Answer { messages: vec![message.encode_to_vec()], ..Default::default() }
+        Response { messages: vec![message.encode_to_vec()], ..Default::default() }
     }
 }
 
-impl Answer {
+impl Response {
     /// A response with any number of messages.
     pub fn several<M: Message>(messages: &[M]) -> Self {
-        Answer { messages: messages.iter().map(Message::encode_to_vec).collect(), ..Default::default() }
+        Response { messages: messages.iter().map(Message::encode_to_vec).collect(), ..Default::default() }
     }
 
     /// Returns whether there is nothing to send yet.
@@ -142,22 +142,22 @@ impl Answer {
     }
 
     pub fn follow(self, query: impl Into<String>) -> Self {
-        Answer { follow: Some(query.into()), ..self }
+        Response { follow: Some(query.into()), ..self }
     }
 
     /// Adds the subscriber's identity to the cursor.
-    pub fn of_follower(mut self, name: impl FnOnce(&str) -> String) -> Self {
+    pub fn with_subscriber(mut self, name: impl FnOnce(&str) -> String) -> Self {
         self.follow = self.follow.map(|query| if query.is_empty() { query } else { name(&query) });
         self
     }
 
     /// Asks the host to repeat the request with this part of the subscription.
     pub fn needs(name: String) -> Self {
-        Answer { parts: Some((NEEDS_PARTS, name)), ..Default::default() }
+        Response { parts: Some((NEEDS_PARTS, name)), ..Default::default() }
     }
 
     pub fn parts(self, parts: Option<String>) -> Self {
-        Answer { parts: parts.map(|parts| (FOLLOW_PARTS, parts)), ..self }
+        Response { parts: parts.map(|parts| (FOLLOW_PARTS, parts)), ..self }
     }
 
     pub fn changes_with(self, ranges: &[KeyRange]) -> Self {
@@ -165,15 +165,15 @@ impl Answer {
     }
 
     pub fn changes_with_text(self, ranges: String) -> Self {
-        Answer { changes_with: Some(ranges), ..self }
+        Response { changes_with: Some(ranges), ..self }
     }
 
     pub fn changes_at(self, changes_at_ms: Option<u64>) -> Self {
-        Answer { changes_at_ms, ..self }
+        Response { changes_at_ms, ..self }
     }
 
     pub fn then(self, target: String) -> Self {
-        Answer { then: Some(target), ..self }
+        Response { then: Some(target), ..self }
     }
 
     fn into_reply(mut self, gateway: Option<&'static Method>) -> Reply {

@@ -63,7 +63,7 @@ pub struct Level {
 
 /// All that a writer needs to go on.
 #[derive(Clone, PartialEq, Message)]
-pub struct Place {
+pub struct WriterState {
     /// The next page.
     #[prost(uint64, tag = "1")]
     pub next: u64,
@@ -75,15 +75,15 @@ pub struct Place {
     levels: Vec<Level>,
 }
 
-impl Place {
-    pub fn at_page(next: u64) -> Place {
-        Place { next, ..Place::default() }
+impl WriterState {
+    pub fn at_page(next: u64) -> WriterState {
+        WriterState { next, ..WriterState::default() }
     }
 }
 
 /// Takes the entries of each bucket in the order of their keys.
 pub struct Writer {
-    pub place: Place,
+    pub place: WriterState,
     /// What it has written. None: it only counts pages.
     out: Option<Vec<u8>>,
     leaf: Vec<Entry>,
@@ -91,11 +91,11 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub fn new(place: Place) -> Writer {
+    pub fn new(place: WriterState) -> Writer {
         Writer { place, out: Some(Vec::new()), leaf: Vec::new(), leaf_bytes: HEAD_BYTES }
     }
 
-    pub fn counting(place: Place) -> Writer {
+    pub fn counting(place: WriterState) -> Writer {
         Writer { out: None, ..Writer::new(place) }
     }
 
@@ -161,7 +161,7 @@ impl Writer {
     }
 
     /// Where another one goes on, and what this one has written.
-    pub fn pause(mut self) -> (Place, Vec<u8>) {
+    pub fn pause(mut self) -> (WriterState, Vec<u8>) {
         self.end_leaf();
         (self.place, self.out.unwrap_or_default())
     }

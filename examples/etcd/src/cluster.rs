@@ -8,7 +8,7 @@ use serde::Deserialize;
 use crate::alarm;
 use crate::answer::Call;
 use crate::errors::{self, Failure, UNIMPLEMENTED};
-use crate::history::{At, Version};
+use crate::history::{Position, Version};
 use crate::keys::{PAGE_BYTES, View};
 use crate::proto::pb;
 
@@ -22,7 +22,7 @@ const NO_QUOTA: i64 = i64::MAX;
 
 /// The cluster information that the host passes to queries.
 #[derive(Deserialize, Default)]
-pub struct Facts {
+pub struct ClusterInfo {
     pub node: u64,
     pub leader: Option<u64>,
     index: u64,
@@ -38,9 +38,9 @@ struct Member {
     learner: bool,
 }
 
-impl Facts {
-    pub fn of(request: &ArchivedRequest) -> Facts {
-        request.header(CLUSTER).and_then(|facts| serde_json::from_slice(facts).ok()).unwrap_or_default()
+impl ClusterInfo {
+    pub fn of(request: &ArchivedRequest) -> ClusterInfo {
+        request.header(CLUSTER).and_then(|info| serde_json::from_slice(info).ok()).unwrap_or_default()
     }
 
     pub fn is_learner(&self) -> bool {
@@ -55,18 +55,18 @@ pub fn quota(ctx: &Context) -> i64 {
 
 /// The id of the responding member. Every query's response contains it, so it must be cheap to get.
 pub fn member(request: &ArchivedRequest) -> u64 {
-    let facts = request.header(CLUSTER).and_then(|facts| std::str::from_utf8(facts).ok()).unwrap_or_default();
-    let rest = facts.rsplit_once(r#""node":"#).map_or("", |(_, rest)| rest);
+    let info = request.header(CLUSTER).and_then(|info| std::str::from_utf8(info).ok()).unwrap_or_default();
+    let rest = info.rsplit_once(r#""node":"#).map_or("", |(_, rest)| rest);
     rest.split([',', '}']).next().and_then(|id| id.parse().ok()).unwrap_or_default()
 }
 
 /// Returns whether the responding node is a learner.
 pub fn is_learner(request: &ArchivedRequest) -> bool {
-    Facts::of(request).is_learner()
+    ClusterInfo::of(request).is_learner()
 }
 
 pub fn member_list(view: &View, call: &Call) -> Result<pb::MemberListResponse, Failure> {
-    view.caller.must_be_known()?;
+    view.caller.ensure_authenticated()?;
     let member = |member: Member| pb::Member {
         id: member.id,
         name: format!("node-{}", member.id),
@@ -74,15 +74,15 @@ pub fn member_list(view: &View, call: &Call) -> Result<pb::MemberListResponse, F
         client_urls: member.address.into_iter().collect(),
         is_learner: member.learner,
     };
-    let members = Facts::of(call.request).members.into_iter().map(member).collect();
+    let members = ClusterInfo::of(call.request).members.into_iter().map(member).collect();
     Ok(pb::MemberListResponse { header: view.header(), members })
 }
 
 pub fn status(view: &View, call: &Call) -> Result<pb::StatusResponse, Failure> {
-    view.caller.must_be_known()?;
-    let facts = Facts::of(call.request);
-    let is_learner = facts.is_learner();
-    let Facts { leader, index, store_bytes, .. } = facts;
+    view.caller.ensure_authenticated()?;
+    let info = ClusterInfo::of(call.request);
+    let is_learner = info.is_learner();
+    let ClusterInfo { leader, index, store_bytes, .. } = info;
     let mut errors: Vec<String> = leader.is_none().then(|| errors::LEADERLESS.text.into()).into_iter().collect();
     errors.extend(alarm::all(view.ctx, view.store).iter().map(alarm::text));
     Ok(pb::StatusResponse {
@@ -116,7 +116,7 @@ pub fn version() -> String {
 
 /// A no-op: the store frees the space of deleted data immediately.
 pub fn defragment(view: &View) -> Result<pb::PlainResponse, Failure> {
-    view.caller.must_be_admin()?;
+    view.caller.ensure_admin()?;
     Ok(pb::PlainResponse { header: None })
 }
 
@@ -128,7 +128,7 @@ pub fn hash(view: &View) -> Result<pb::HashResponse, Failure> {
 
 /// A hash (FNV-1a) of all changes from the compacted revision to this one.
 pub fn hash_kv(view: &View, request: &pb::HashKVRequest) -> Result<pb::HashKVResponse, Failure> {
-    view.caller.must_be_admin()?;
+    view.caller.ensure_admin()?;
     let revision = if request.revision == 0 { view.meta.revision } else { request.revision };
     if revision > view.meta.revision {
         return Err(errors::FUTURE_REVISION);
@@ -136,8 +136,8 @@ pub fn hash_kv(view: &View, request: &pb::HashKVRequest) -> Result<pb::HashKVRes
     if revision < view.meta.compacted {
         return Err(errors::COMPACTED);
     }
-    let start = At { revision: view.meta.compacted.max(0) + 1, sub: 0 };
-    let end = At { revision: revision + 1, sub: 0 };
+    let start = Position { revision: view.meta.compacted.max(0) + 1, sub: 0 };
+    let end = Position { revision: revision + 1, sub: 0 };
     let mut range = KeyRange { start: Some(start.key().to_vec()), end: Some(end.key().to_vec()), descending: false };
     let mut hash = 0xcbf2_9ce4_8422_2325;
     loop {
@@ -146,7 +146,7 @@ pub fn hash_kv(view: &View, request: &pb::HashKVRequest) -> Result<pb::HashKVRes
         range = range.after(&last.key);
         for entry in page {
             let version = Version::of(entry.value);
-            hash = [&*entry.key, version.key(), version.value()].iter().fold(hash, |hash, part| mixed(hash, part));
+            hash = [&*entry.key, version.key(), version.value()].iter().fold(hash, |hash, part| mix(hash, part));
         }
     }
     let compact_revision = view.meta.compacted;
@@ -155,15 +155,15 @@ pub fn hash_kv(view: &View, request: &pb::HashKVRequest) -> Result<pb::HashKVRes
 }
 
 /// Hashes a word at a time, for speed on large stores.
-fn mixed(hash: u64, bytes: &[u8]) -> u64 {
+fn mix(hash: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks();
     let words = words.iter().map(|word| u64::from_le_bytes(*word)).chain(rest.iter().map(|byte| u64::from(*byte)));
     words.fold(hash, |hash, word| (hash ^ word).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// The error for an unsupported method, which names the Raftlet equivalent.
-pub fn missing(method: &str) -> Failure {
-    let instead = match method {
+pub fn unsupported(method: &str) -> Failure {
+    let hint = match method {
         "/etcdserverpb.Maintenance/MoveLeader" => "use `raftlet node transfer-leadership`",
         "/etcdserverpb.Maintenance/Downgrade" => "use `raftlet module rollback`",
         "/etcdserverpb.Cluster/MemberAdd" => "use `raftlet node invite`",
@@ -180,5 +180,5 @@ pub fn missing(method: &str) -> Failure {
             return Failure { code: UNIMPLEMENTED, text: text.into() };
         }
     };
-    Failure { code: UNIMPLEMENTED, text: format!("this is Raftlet: {instead}").into() }
+    Failure { code: UNIMPLEMENTED, text: format!("this is Raftlet: {hint}").into() }
 }

@@ -5,10 +5,10 @@
 use raftlet_machine::guest::KeyRange;
 
 use crate::errors::{self, Failure};
-use crate::history::{At, Pointer};
+use crate::history::{Pointer, Position};
 use crate::keys::heads;
-use crate::later;
 use crate::proto::pb;
+use crate::schedule_at;
 use crate::write::Kv;
 
 /// The path of the scheduled request for the next step, followed by a slash and the revision. Earlier builds omitted
@@ -23,7 +23,7 @@ const GRACE_MS: u64 = 5_000;
 impl Kv<'_> {
     /// The call `Compact`.
     pub(crate) fn compact(&mut self, request: &pb::CompactionRequest) -> Result<pb::PlainResponse, Failure> {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if request.revision <= self.meta.compacted {
             return Err(errors::COMPACTED);
         }
@@ -32,7 +32,7 @@ impl Kv<'_> {
         }
         self.meta.compacted = request.revision;
         self.store.set(b"c", &request.revision.to_le_bytes());
-        later(self.ctx, self.store, self.ctx.time_ms + GRACE_MS, &format!("{PATH}/{}", request.revision));
+        schedule_at(self.ctx, self.store, self.ctx.time_ms + GRACE_MS, &format!("{PATH}/{}", request.revision));
         Ok(self.plain())
     }
 
@@ -41,7 +41,7 @@ impl Kv<'_> {
     pub(crate) fn compact_step(&mut self, path: &str) {
         let revision = path.rsplit('/').next().and_then(|revision| revision.parse().ok());
         let revision = revision.unwrap_or(self.meta.compacted);
-        let end = At { revision: revision + 1, sub: 0 };
+        let end = Position { revision: revision + 1, sub: 0 };
         if self.meta.removed >= end {
             return;
         }
@@ -53,7 +53,7 @@ impl Kv<'_> {
         let page = heads(self.store, &range, STEP);
         let Some(last) = page.last().map(|(at, _)| *at) else {
             // The next compaction begins with this revision's deletions: who watches from there must see them until then.
-            self.meta.removed = At { revision, sub: 0 };
+            self.meta.removed = Position { revision, sub: 0 };
             return;
         };
         for (at, version) in page {
@@ -68,7 +68,7 @@ impl Kv<'_> {
                 }
             }
         }
-        self.meta.removed = At { sub: last.sub + 1, ..last };
-        later(self.ctx, self.store, self.ctx.time_ms, path);
+        self.meta.removed = Position { sub: last.sub + 1, ..last };
+        schedule_at(self.ctx, self.store, self.ctx.time_ms, path);
     }
 }

@@ -6,8 +6,8 @@ use prost::Message as _;
 use raftlet_machine::FeedPart;
 use raftlet_machine::guest::{KeyRange, changes_with};
 
-use crate::answer::Answer;
-use crate::history::{At, Version};
+use crate::answer::Response;
+use crate::history::{Position, Version};
 use crate::keys::{Keys, View};
 use crate::proto::pb::{self, EventType, FilterType};
 use crate::watch_stream::{Cursor, Stream, Watch};
@@ -16,24 +16,24 @@ use crate::watch_stream::{Cursor, Stream, Watch};
 const PAGE: u32 = 1_000;
 const PAGE_BYTES: u32 = 1 << 20;
 /// The maximum number of versions to look up individually.
-const LOOKS_MAX: usize = 50_000;
+const LOOKUPS_MAX: usize = 50_000;
 /// A larger response is fragmented, if the client allows it.
 const FRAGMENT_BYTES: usize = 3 << 19;
 
 /// Returns a stream's new events and its next cursor.
-pub fn answer(view: &View, mut stream: Stream) -> Answer {
+pub fn response(view: &View, mut stream: Stream) -> Response {
     // A notification for the stream says that all its watches have reached the revision.
     if stream.cursor.asks_progress && !stream.is_complete {
-        return Answer::needs(FeedPart::ALL.into());
+        return Response::needs(FeedPart::ALL.into());
     }
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     for watches in stream.lists() {
-        watches.retain(|watch| ended(view, watch).map(|response| said.push(response)).is_none());
+        watches.retain(|watch| cancellation(view, watch).map(|response| responses.push(response)).is_none());
     }
     let mut watches: Vec<&mut Watch> = stream.lists().flatten().collect();
     let has_progress = watches.iter().any(|watch| watch.request.progress_notify);
     let progress_ms = if has_progress { crate::settings::progress_ms(view.ctx) } else { 0 };
-    let (until, versions) = news(view, &watches);
+    let (until, versions) = new_versions(view, &watches);
     let is_current = until == view.meta.revision;
     for watch in &mut watches {
         let keys = keys(watch);
@@ -42,11 +42,11 @@ pub fn answer(view: &View, mut stream: Stream) -> Answer {
         watch.request.start_revision = watch.request.start_revision.max(until + 1);
         let is_late = watch.request.progress_notify && view.ctx.time_ms >= watch.said_ms.saturating_add(progress_ms);
         if !events.is_empty() || is_late && is_current {
-            watch.said_ms = if watch.request.progress_notify { said_now(view, progress_ms) } else { 0 };
+            watch.said_ms = if watch.request.progress_notify { progress_time_ms(view, progress_ms) } else { 0 };
             // A watch that begins in the future gets no notification, because its client would resume from that revision.
             if watch.request.start_revision == until + 1 {
                 let response = pb::WatchResponse { watch_id: watch.request.watch_id, events, ..Default::default() };
-                said.extend(fragments(response, watch.request.fragment));
+                responses.extend(fragments(response, watch.request.fragment));
             }
         }
     }
@@ -54,28 +54,28 @@ pub fn answer(view: &View, mut stream: Stream) -> Answer {
     let all_sent = is_current && watches.iter().all(|watch| watch.request.start_revision == until + 1);
     if stream.cursor.asks_progress && all_sent {
         stream.cursor.asks_progress = false;
-        said.push(pb::WatchResponse { watch_id: -1, ..Default::default() });
+        responses.push(pb::WatchResponse { watch_id: -1, ..Default::default() });
     }
-    for response in &mut said {
+    for response in &mut responses {
         response.header = view.header();
     }
     let part = |(number, cursor): (&i64, &Cursor)| {
-        let (keys, changes_at_ms) = wakes(&cursor.watches, progress_ms);
+        let (keys, changes_at_ms) = wake_conditions(&cursor.watches, progress_ms);
         let changes_with = is_current.then_some(&*keys);
         FeedPart { name: &number.to_string(), cursor: &cursor.text(), changes_with, changes_at_ms }.to_string()
     };
     let parts = stream.parts.as_ref().map(|parts| parts.iter().map(part).collect());
-    let (keys, changes_at_ms) = wakes(&stream.cursor.watches, progress_ms);
-    Answer::several(&said).follow(stream.query()).parts(parts).changes_with_text(keys).changes_at(changes_at_ms)
+    let (keys, changes_at_ms) = wake_conditions(&stream.cursor.watches, progress_ms);
+    Response::several(&responses).follow(stream.query()).parts(parts).changes_with_text(keys).changes_at(changes_at_ms)
 }
 
 /// The present time, rounded down so that the progress notifications of all watches fall on four moments per interval.
-pub fn said_now(view: &View, progress_ms: u64) -> u64 {
+pub fn progress_time_ms(view: &View, progress_ms: u64) -> u64 {
     view.ctx.time_ms - view.ctx.time_ms % (progress_ms / 4)
 }
 
 /// The store keys on which these watches depend, and when the next progress notification is due.
-fn wakes(watches: &[Watch], progress_ms: u64) -> (String, Option<u64>) {
+fn wake_conditions(watches: &[Watch], progress_ms: u64) -> (String, Option<u64>) {
     let mut ranges: Vec<_> = distinct_keys(watches).map(|keys| keys.stored(b'k')).collect();
     if !watches.is_empty() {
         ranges.push(KeyRange { start: Some(b"c".to_vec()), end: Some(b"c\0".to_vec()), descending: false });
@@ -95,7 +95,7 @@ fn keys(watch: &Watch) -> Keys {
 
 /// Returns the response that cancels a watch, if it can't continue. A running watch can continue below the compacted
 /// revision until that history is deleted, but never across a restore.
-fn ended(view: &View, watch: &Watch) -> Option<pb::WatchResponse> {
+fn cancellation(view: &View, watch: &Watch) -> Option<pb::WatchResponse> {
     let (next, meta) = (watch.request.start_revision, view.meta);
     let watch_id = watch.request.watch_id;
     if watch.is_lost || next < meta.restored || next < meta.compacted && next <= meta.removed.revision {
@@ -103,12 +103,12 @@ fn ended(view: &View, watch: &Watch) -> Option<pb::WatchResponse> {
         return Some(pb::WatchResponse { watch_id, canceled: true, compact_revision, ..Default::default() });
     }
     // A client could have written the query string itself.
-    let why = view.caller.may_read(&watch.request.key, &watch.request.range_end).err()?;
-    Some(pb::WatchResponse { watch_id, canceled: true, cancel_reason: why.to_string(), ..Default::default() })
+    let error = view.caller.may_read(&watch.request.key, &watch.request.range_end).err()?;
+    Some(pb::WatchResponse { watch_id, canceled: true, cancel_reason: error.to_string(), ..Default::default() })
 }
 
 /// Returns the last revision and the changes of the next revisions that some watch hasn't seen.
-fn news(view: &View, watches: &[&mut Watch]) -> (i64, Vec<Version>) {
+fn new_versions(view: &View, watches: &[&mut Watch]) -> (i64, Vec<Version>) {
     let revision = view.meta.revision;
     let Some(first) = watches.iter().map(|watch| watch.request.start_revision).min() else {
         return (revision, Vec::new());
@@ -121,60 +121,60 @@ fn news(view: &View, watches: &[&mut Watch]) -> (i64, Vec<Version>) {
     let tables = |keys: &Keys| (*b"kt").map(|table| view.store.count(&keys.stored(table)));
     if missed > keys.len() as u64
         && keys.iter().flat_map(tables).sum::<u64>() < missed
-        && let Some(found) = news_of_keys(view, &keys, first)
+        && let Some(found) = new_versions_by_key(view, &keys, first)
     {
         return found;
     }
-    let mut at = At { revision: first, sub: 0 };
+    let mut at = Position { revision: first, sub: 0 };
     let mut versions: Vec<Version> = Vec::new();
     loop {
         let range = KeyRange { start: Some(at.key().to_vec()), end: Some(b"i".to_vec()), descending: false };
         let page = view.store.scan(&range, PAGE, PAGE_BYTES);
-        let Some(last) = page.last().map(|entry| At::of_key(&entry.key)) else { return (revision, versions) };
+        let Some(last) = page.last().map(|entry| Position::of_key(&entry.key)) else { return (revision, versions) };
         versions.extend(page.into_iter().map(|entry| Version::of(entry.value)));
         // The last revision may go on in the next page; then it waits, unless it is the only one.
-        let whole = versions.partition_point(|version| version.pointer().at.revision < last.revision);
+        let complete = versions.partition_point(|version| version.pointer().at.revision < last.revision);
         if last.revision == revision {
-            at = At { sub: last.sub + 1, ..last };
-        } else if whole > 0 {
-            versions.truncate(whole);
+            at = Position { sub: last.sub + 1, ..last };
+        } else if complete > 0 {
+            versions.truncate(complete);
             return (last.revision - 1, versions);
         } else {
-            at = At { sub: last.sub + 1, ..last };
+            at = Position { sub: last.sub + 1, ..last };
         }
     }
 }
 
-/// Like `news`, but follows each key's version chain, for watches that have missed more revisions than there are keys.
+/// Like `new_versions`, but follows each key's version chain, for watches that have missed more revisions than there are keys.
 /// Returns `None` if that is too much work.
-fn news_of_keys(view: &View, watched: &[Keys], first: i64) -> Option<(i64, Vec<Version>)> {
-    let (mut places, mut looks) = (BTreeSet::new(), 0);
+fn new_versions_by_key(view: &View, watched: &[Keys], first: i64) -> Option<(i64, Vec<Version>)> {
+    let (mut positions, mut lookups) = (BTreeSet::new(), 0);
     for keys in watched {
         for table in *b"kt" {
             view.pointers(table, keys, |_, pointer| {
                 let mut next = Some(pointer.at);
-                while let Some(at) = next.filter(|at| at.revision >= first && looks < LOOKS_MAX) {
-                    places.insert(at);
+                while let Some(at) = next.filter(|at| at.revision >= first && lookups < LOOKUPS_MAX) {
+                    positions.insert(at);
                     next = view.before(at);
-                    looks += 1;
+                    lookups += 1;
                 }
-                looks += 1;
-                looks < LOOKS_MAX
+                lookups += 1;
+                lookups < LOOKUPS_MAX
             });
         }
     }
-    if looks >= LOOKS_MAX {
+    if lookups >= LOOKUPS_MAX {
         return None;
     }
-    let places = Vec::from_iter(places);
-    let revision = |at: &At| at.revision;
+    let positions = Vec::from_iter(positions);
+    let revision = |at: &Position| at.revision;
     // Whole revisions, at least one.
-    let (count, until) = match places.get(PAGE as usize).map(revision) {
-        None => (places.len(), view.meta.revision),
-        Some(next) if next > places[0].revision => (places.partition_point(|at| at.revision < next), next - 1),
-        Some(only) => (places.partition_point(|at| at.revision <= only), only),
+    let (count, until) = match positions.get(PAGE as usize).map(revision) {
+        None => (positions.len(), view.meta.revision),
+        Some(next) if next > positions[0].revision => (positions.partition_point(|at| at.revision < next), next - 1),
+        Some(only) => (positions.partition_point(|at| at.revision <= only), only),
     };
-    Some((until, places[..count].iter().filter_map(|at| view.version(*at)).collect()))
+    Some((until, positions[..count].iter().filter_map(|at| view.version(*at)).collect()))
 }
 
 fn event(view: &View, watch: &Watch, version: &Version) -> Option<pb::Event> {

@@ -20,13 +20,13 @@ const BASE64_URL: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, ANY_PADDING);
 pub fn to_protobuf(message: &Message, json: &[u8]) -> impl Iterator<Item = Result<Vec<u8>, Failure>> {
     serde_json::Deserializer::from_slice(json).into_iter().map(|value| {
         let mut out = Vec::new();
-        write_message(message, &value.map_err(|why| unreadable(&why.to_string()))?, &mut out)?;
+        write_message(message, &value.map_err(|error| unreadable(&error.to_string()))?, &mut out)?;
         Ok(out)
     })
 }
 
-fn unreadable(why: &str) -> Failure {
-    Failure { text: format!("{}: {why}", UNREADABLE.text).into(), ..UNREADABLE }
+fn unreadable(reason: &str) -> Failure {
+    Failure { text: format!("{}: {reason}", UNREADABLE.text).into(), ..UNREADABLE }
 }
 
 /// Fields that nobody knows are left out.
@@ -58,8 +58,8 @@ fn write_field(field: &Field, value: &Value, out: &mut Vec<u8>) -> Option<Result
     let bytes = match &field.kind {
         Kind::Message(message) => {
             let mut inner = Vec::new();
-            if let Err(why) = write_message(message, value, &mut inner) {
-                return Some(Err(why));
+            if let Err(error) = write_message(message, value, &mut inner) {
+                return Some(Err(error));
             }
             inner
         }
@@ -147,7 +147,7 @@ fn read_number(kind: &Kind, number: u64, out: &mut String) {
     };
 }
 
-pub fn failed(Failure { code, text }: &Failure) -> Reply {
+pub fn error_reply(Failure { code, text }: &Failure) -> Reply {
     let status = match code {
         3 | 9 | 11 => 400,
         16 => 401,

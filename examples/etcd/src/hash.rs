@@ -2,9 +2,9 @@
 
 use raftlet_machine::guest::KeyRange;
 
-use crate::answer::{Answer, Call};
+use crate::answer::{Call, Response};
 use crate::errors::{self, Failure};
-use crate::history::{At, Pointer, Version};
+use crate::history::{Pointer, Position, Version};
 use crate::keys::View;
 use crate::proto::pb;
 use crate::snapshot::{self, STEP, STEP_BYTES};
@@ -31,8 +31,8 @@ pub fn add(crc: u32, bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!crc, |crc, byte| TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
 }
 
-pub fn hash_kv(view: &View, call: &Call) -> Result<Answer, Failure> {
-    view.caller.must_be_admin()?;
+pub fn hash_kv(view: &View, call: &Call) -> Result<Response, Failure> {
+    view.caller.ensure_admin()?;
     let request: pb::HashKVRequest = call.message()?;
     let (newest, compacted) = (view.meta.revision, view.meta.compacted);
     // After another compaction it begins again.
@@ -45,31 +45,32 @@ pub fn hash_kv(view: &View, call: &Call) -> Result<Answer, Failure> {
         return Err(errors::COMPACTED);
     }
     let mut hash = number("hash").map_or_else(|| add(0, b"key"), |hash| hash as u32);
-    let mut next = At { revision: number("next").unwrap_or_default(), sub: number("sub").unwrap_or_default() as u32 };
-    let end = At { revision: revision + 1, sub: 0 };
+    let mut next =
+        Position { revision: number("next").unwrap_or_default(), sub: number("sub").unwrap_or_default() as u32 };
+    let end = Position { revision: revision + 1, sub: 0 };
     let mut range = KeyRange { start: Some(next.key().to_vec()), end: Some(end.key().to_vec()), descending: false };
     for entry in view.store.scan(&range, STEP, STEP_BYTES) {
-        let (at, version) = (At::of_key(&entry.key), Version::of(entry.value));
+        let (at, version) = (Position::of_key(&entry.key), Version::of(entry.value));
         // As etcd has it: of the compacted history only what is still there.
-        if at.revision > compacted || !version.is_deletion() && is_there(view, version.key(), at, revision) {
+        if at.revision > compacted || !version.is_deletion() && had_version(view, version.key(), at, revision) {
             let (key, value) = snapshot::entry(at, version);
             hash = add(add(hash, &key), &value);
         }
-        next = At { sub: at.sub + 1, ..at };
+        next = Position { sub: at.sub + 1, ..at };
     }
     range.start = Some(next.key().to_vec());
     if view.store.count(&range) > 0 {
-        let At { revision: next, sub } = next;
+        let Position { revision: next, sub } = next;
         let state = format!("compacted={compacted}&revision={revision}&hash={hash}&next={next}&sub={sub}");
-        return Ok(Answer::default().follow(state));
+        return Ok(Response::default().follow(state));
     }
     let header = view.header();
-    let answer = pb::HashKVResponse { header, hash, compact_revision: compacted, hash_revision: revision }.into();
-    Ok(if call.parameter("compacted").is_none() { answer } else { answer.follow("") })
+    let response = pb::HashKVResponse { header, hash, compact_revision: compacted, hash_revision: revision }.into();
+    Ok(if call.parameter("compacted").is_none() { response } else { response.follow("") })
 }
 
 /// Whether a key had this version at a revision.
-fn is_there(view: &View, key: &[u8], at: At, revision: i64) -> bool {
+fn had_version(view: &View, key: &[u8], at: Position, revision: i64) -> bool {
     let deletion = || view.store.get(&[b"t", key].concat()).map(|bytes| Pointer::read(&bytes));
     let mut last = view.newest(key).or_else(deletion).map(|pointer| pointer.at);
     while let Some(later) = last.filter(|last| last.revision > revision) {

@@ -31,7 +31,7 @@ pub fn is_probe(path: &str) -> bool {
     ["/health", "/livez", "/readyz"].iter().any(|root| path.starts_with(root))
 }
 
-pub fn answer(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
+pub fn response(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
     let meta = Meta::load(store);
     if !PATHS.contains(&request.path()) {
         return text(404, "404 page not found\n");
@@ -47,21 +47,21 @@ pub fn answer(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Re
     if is_electing && checks.contains(&LINEARIZABLE) {
         return Reply::status(503).with_header(WITHOUT_LEADER, "true");
     }
-    let (mut said, mut status) = (String::new(), 200);
+    let (mut output, mut status) = (String::new(), 200);
     for name in checks {
-        if let Some(why) = failure(request, &meta, name) {
-            said += &format!("[-]{name} failed: {why}\n");
+        if let Some(reason) = failure(request, &meta, name) {
+            output += &format!("[-]{name} failed: {reason}\n");
             status = 503;
         } else {
-            said += &format!("[+]{name} ok\n");
+            output += &format!("[+]{name} ok\n");
         }
     }
-    let said = match status {
+    let output = match status {
         200 if request.parameter("verbose").is_none() => "ok\n".into(),
-        200 => said + "ok\n",
-        _ => said + "\n",
+        200 => output + "ok\n",
+        _ => output + "\n",
     };
-    text(status, said)
+    text(status, output)
 }
 
 fn text(status: u16, text: impl Into<Vec<u8>>) -> Reply {
@@ -70,10 +70,10 @@ fn text(status: u16, text: impl Into<Vec<u8>>) -> Reply {
 
 /// What a check finds.
 fn failure(request: &ArchivedRequest, meta: &Meta, name: &str) -> Option<Cow<'static, str>> {
-    let finds = |is_so: bool, why: &'static str| is_so.then_some(why.into());
+    let fail_if = |condition: bool, reason: &'static str| condition.then_some(reason.into());
     match name {
-        "data_corruption" => finds(meta.has(AlarmType::Corrupt), "alarm activated: CORRUPT"),
-        "non_learner" => finds(cluster::is_learner(request), "not supported for learner"),
+        "data_corruption" => fail_if(meta.has(AlarmType::Corrupt), "alarm activated: CORRUPT"),
+        "non_learner" => fail_if(cluster::is_learner(request), "not supported for learner"),
         LINEARIZABLE if meta.importing => Some(errors::IMPORTING.text),
         LINEARIZABLE => request.header(WITHOUT_LEADER).map(|_| errors::LEADERLESS.text),
         // This node reads what it has.
@@ -82,11 +82,11 @@ fn failure(request: &ArchivedRequest, meta: &Meta, name: &str) -> Option<Cow<'st
 }
 
 fn health(ctx: &Context, request: &ArchivedRequest, meta: &Meta, excluded: &[&str]) -> Reply {
-    let counts = |name| !excluded.contains(&name);
+    let is_included = |name| !excluded.contains(&name);
     let needs_leader = request.parameter("serializable") != Some(Ok(b"true".to_vec()));
-    let reason = if counts("NOSPACE") && meta.must_have_space(ctx).is_err() {
+    let reason = if is_included("NOSPACE") && meta.ensure_space(ctx).is_err() {
         "ALARM NOSPACE".into()
-    } else if counts("CORRUPT") && meta.has(AlarmType::Corrupt) {
+    } else if is_included("CORRUPT") && meta.has(AlarmType::Corrupt) {
         "ALARM CORRUPT".into()
     } else if needs_leader && request.header(WITHOUT_LEADER).is_some() {
         "RAFT NO LEADER".into()

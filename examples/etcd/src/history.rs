@@ -25,7 +25,7 @@ pub struct Meta {
     /// Older revisions can't be read. -1 before the first compaction.
     pub compacted: i64,
     /// Where the deletion of compacted versions resumes.
-    pub removed: At,
+    pub removed: Position,
     /// Whether authentication is enabled.
     pub auth: bool,
     /// The active alarm types: one bit each, by the type's number, which is never 0.
@@ -35,7 +35,7 @@ pub struct Meta {
     /// When the last import, including its leases, was completed; 0 if never.
     pub opened_ms: u64,
     /// Whether a request is scheduled that samples the revision (`retention.rs`).
-    pub noting: bool,
+    pub retention_scheduled: bool,
     /// This instance's own ID. 0 if it was created without one, and reports the cluster's.
     pub cluster_id: u64,
     /// The revision at which it continued after the last restore; 0 if there was none.
@@ -44,7 +44,7 @@ pub struct Meta {
 
 const AUTH: u8 = 1;
 const IMPORTING: u8 = 1 << 7;
-const NOTING: u8 = 1 << 6;
+const RETENTION_SCHEDULED: u8 = 1 << 6;
 
 // An instance lives for one batch: what its commands share needn't go through the store each time.
 thread_local! {
@@ -56,12 +56,12 @@ impl Meta {
     pub const NEW: Meta = Meta {
         revision: 1,
         compacted: -1,
-        removed: At { revision: 0, sub: 0 },
+        removed: Position { revision: 0, sub: 0 },
         auth: false,
         alarms: 0,
         importing: false,
         opened_ms: 0,
-        noting: false,
+        retention_scheduled: false,
         cluster_id: 0,
         restored: 0,
     };
@@ -75,12 +75,12 @@ impl Meta {
         Meta {
             revision: i64_at(&bytes, 0),
             compacted: i64_at(&bytes, 8),
-            removed: At { revision: i64_at(&bytes, 16), sub: u32_at(&bytes, 24) },
+            removed: Position { revision: i64_at(&bytes, 16), sub: u32_at(&bytes, 24) },
             auth: bytes[32] & AUTH != 0,
-            alarms: bytes[32] & !(AUTH | IMPORTING | NOTING),
+            alarms: bytes[32] & !(AUTH | IMPORTING | RETENTION_SCHEDULED),
             importing: bytes[32] & IMPORTING != 0,
             opened_ms: later(40) as u64,
-            noting: bytes[32] & NOTING != 0,
+            retention_scheduled: bytes[32] & RETENTION_SCHEDULED != 0,
             cluster_id: later(48) as u64,
             restored: later(56),
         }
@@ -99,12 +99,14 @@ impl Meta {
     }
 
     /// Writes the `Meta` to the store, once per batch.
-    pub fn write_down(store: &mut Store) {
+    pub fn flush(store: &mut Store) {
         if let Some((meta, true)) = SHARED.take() {
             let removed = meta.removed;
             let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-            let flags =
-                flag(meta.auth, AUTH) | flag(meta.importing, IMPORTING) | flag(meta.noting, NOTING) | meta.alarms;
+            let flags = flag(meta.auth, AUTH)
+                | flag(meta.importing, IMPORTING)
+                | flag(meta.retention_scheduled, RETENTION_SCHEDULED)
+                | meta.alarms;
             let numbers = [
                 meta.revision,
                 meta.compacted,
@@ -132,12 +134,12 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 
 /// The position of a version in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct At {
+pub struct Position {
     pub revision: i64,
     pub sub: u32,
 }
 
-impl At {
+impl Position {
     pub fn key(self) -> [u8; 13] {
         let mut key = [b'h'; 13];
         key[1..9].copy_from_slice(&self.revision.to_be_bytes());
@@ -145,8 +147,8 @@ impl At {
         key
     }
 
-    pub fn of_key(key: &[u8]) -> At {
-        At {
+    pub fn of_key(key: &[u8]) -> Position {
+        Position {
             revision: i64::from_be_bytes(key[1..9].try_into().expect("eight bytes")),
             sub: u32::from_be_bytes(key[9..13].try_into().expect("four bytes")),
         }
@@ -156,7 +158,7 @@ impl At {
 /// The newest version of a key, without its value. 36 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pointer {
-    pub at: At,
+    pub at: Position,
     pub created: i64,
     /// 0 if the key is deleted.
     pub version: i64,
@@ -168,7 +170,7 @@ const POINTER_BYTES: usize = 36;
 impl Pointer {
     pub fn read(bytes: &[u8]) -> Pointer {
         Pointer {
-            at: At { revision: i64_at(bytes, 0), sub: u32_at(bytes, 8) },
+            at: Position { revision: i64_at(bytes, 0), sub: u32_at(bytes, 8) },
             created: i64_at(bytes, 12),
             version: i64_at(bytes, 20),
             lease: i64_at(bytes, 28),
@@ -216,7 +218,7 @@ impl Version {
     /// The maximum length without the value.
     pub const WITH_KEY_BYTES: u32 = Self::HEAD_BYTES + KEY_BYTES_MAX as u32;
 
-    pub fn write(pointer: &Pointer, before: At, key: &[u8], value: &[u8]) -> Vec<u8> {
+    pub fn write(pointer: &Pointer, before: Position, key: &[u8], value: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(Self::KEY + key.len() + value.len());
         bytes.extend_from_slice(&pointer.bytes());
         bytes.extend_from_slice(&before.revision.to_le_bytes());
@@ -235,8 +237,8 @@ impl Version {
         Pointer::read(&self.bytes)
     }
 
-    pub fn before(&self) -> Option<At> {
-        let at = At { revision: i64_at(&self.bytes, Self::BEFORE), sub: u32_at(&self.bytes, Self::BEFORE + 8) };
+    pub fn before(&self) -> Option<Position> {
+        let at = Position { revision: i64_at(&self.bytes, Self::BEFORE), sub: u32_at(&self.bytes, Self::BEFORE + 8) };
         (at.revision > 0).then_some(at)
     }
 

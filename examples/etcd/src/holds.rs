@@ -7,7 +7,7 @@ use prost::Message;
 use raftlet_machine::guest::{Context, Schedule, Store, StoreView};
 
 use crate::write::Kv;
-use crate::{compaction, later};
+use crate::{compaction, schedule_at};
 
 const TABLE: &[u8] = b"y";
 /// The path of the deferred write that ends a hold. Its query string is the hold's ID.
@@ -49,9 +49,9 @@ impl Holds {
     }
 
     /// Makes compactions wait for at most this long. Returns the hold's ID.
-    pub fn begin(ctx: &Context, store: &mut Store, within_ms: u64) -> u64 {
+    pub fn begin(ctx: &Context, store: &mut Store, timeout_ms: u64) -> u64 {
         let (mut all, id) = (Holds::load(ctx, store), ctx.command_number);
-        all.holds.push(Hold { id, until_ms: ctx.time_ms + within_ms });
+        all.holds.push(Hold { id, until_ms: ctx.time_ms + timeout_ms });
         Holds { last_id: id, ..all }.save(store);
         id
     }
@@ -63,7 +63,7 @@ impl Holds {
         if all.holds.is_empty() {
             for revision in all.waiting.drain(..) {
                 Schedule::new(ctx, store).cancel(&format!("POST {WAITED}{revision}"));
-                later(ctx, store, ctx.time_ms, &format!("{}/{revision}", compaction::PATH));
+                schedule_at(ctx, store, ctx.time_ms, &format!("{}/{revision}", compaction::PATH));
             }
         }
         all.save(store);
@@ -86,7 +86,7 @@ impl Kv<'_> {
         if let Some(until_ms) = all.holds.iter().map(|hold| hold.until_ms).max().filter(|_| !path.starts_with(WAITED)) {
             all.waiting.push(revision);
             all.save(self.store);
-            return later(self.ctx, self.store, until_ms, &format!("{WAITED}{revision}"));
+            return schedule_at(self.ctx, self.store, until_ms, &format!("{WAITED}{revision}"));
         }
         if was_waiting {
             all.save(self.store);

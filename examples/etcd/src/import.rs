@@ -13,14 +13,14 @@ use raftlet_machine::guest::{KeyRange, StoreView};
 
 use crate::answer::Call;
 use crate::errors::{self, Failure};
-use crate::history::{At, KEY_BYTES_MAX, Meta, Pointer, Version};
+use crate::history::{KEY_BYTES_MAX, Meta, Pointer, Position, Version};
 use crate::keys::PAGE_BYTES;
 use crate::proto::pb::{self, AlarmAction, ImportStep};
 use crate::write::Kv;
-use crate::{compaction, later, lease, retention, service};
+use crate::{compaction, lease, retention, schedule_at, service};
 
 /// The number of store entries that one request deletes. More could exceed a command's fuel.
-const DELETED_AT_ONCE: u32 = 20_000;
+const DELETES_PER_REQUEST: u32 = 20_000;
 
 const ORIGIN: &[u8] = b"i";
 
@@ -39,11 +39,11 @@ pub fn take(kv: &mut Kv, call: &Call) -> Result<pb::ImportResponse, Failure> {
     let step = request.step();
     let again = match step {
         ImportStep::Begin => !kv.begin_import()?,
-        ImportStep::GiveUp => kv.meta.importing && !kv.empty(),
+        ImportStep::GiveUp => kv.meta.importing && !kv.delete_all(),
         ImportStep::Take | ImportStep::Open => false,
     };
     if step != ImportStep::GiveUp && !again {
-        kv.take_over(request)?;
+        kv.import(request)?;
     }
     if !again && matches!(step, ImportStep::Open | ImportStep::GiveUp) && kv.meta.importing {
         kv.meta.importing = false;
@@ -69,17 +69,17 @@ impl Kv<'_> {
             let text = "etcdserver: there are keys or users already: delete them first, or import into a new module";
             return Err(Failure::rule(text.into()));
         }
-        Ok(self.empty())
+        Ok(self.delete_all())
     }
 
     /// Deletes everything, or as much as one request can. The revision is 0 until that is complete. The history is
     /// deleted last, because the rest points to it.
-    fn empty(&mut self) -> bool {
-        let mut left = DELETED_AT_ONCE;
-        let Meta { noting, cluster_id, .. } = self.meta;
+    fn delete_all(&mut self) -> bool {
+        let mut left = DELETES_PER_REQUEST;
+        let Meta { retention_scheduled, cluster_id, .. } = self.meta;
         // After a restore during an import, the jump of the revision is still due.
         let restored = if self.meta.importing { self.meta.restored } else { 0 };
-        self.meta = Meta { revision: 0, importing: true, noting, cluster_id, restored, ..Meta::NEW };
+        self.meta = Meta { revision: 0, importing: true, retention_scheduled, cluster_id, restored, ..Meta::NEW };
         // All but `m`.
         for (start, end) in [("", "h"), ("i", "m"), ("n", "{"), ("h", "i")] {
             let mut range = KeyRange { start: Some(start.into()), end: Some(end.into()), descending: false };
@@ -98,7 +98,7 @@ impl Kv<'_> {
         true
     }
 
-    fn take_over(&mut self, request: pb::ImportRequest) -> Result<(), Failure> {
+    fn import(&mut self, request: pb::ImportRequest) -> Result<(), Failure> {
         let has_nothing = request == pb::ImportRequest { step: request.step, ..Default::default() };
         // Somebody asks how far it is, or repeats the last step.
         if has_nothing && (request.step() == ImportStep::Take || !self.meta.importing) {
@@ -114,13 +114,13 @@ impl Kv<'_> {
         if request.source != 0 {
             self.set_origin(request.source, 0);
         }
-        if !request.changes.is_empty() && !self.meta.noting {
-            self.look_later();
+        if !request.changes.is_empty() && !self.meta.retention_scheduled {
+            self.schedule_retention_check();
         }
         self.take_changes(request.changes)?;
         self.meta.revision = self.meta.revision.max(request.revision);
         for pb::ImportLease { id, ttl } in request.leases {
-            lease::take_over(self, id, ttl);
+            lease::import(self, id, ttl);
         }
         if let Some(auth) = request.auth {
             self.replace_users(auth);
@@ -130,18 +130,18 @@ impl Kv<'_> {
         }
         // It goes through all that there is up to its revision, once.
         let Meta { compacted, revision, removed, .. } = self.meta;
-        if compacted <= revision && removed < (At { revision: compacted, sub: 0 }) {
-            later(self.ctx, self.store, self.ctx.time_ms, &format!("{}/{compacted}", compaction::PATH));
+        if compacted <= revision && removed < (Position { revision: compacted, sub: 0 }) {
+            schedule_at(self.ctx, self.store, self.ctx.time_ms, &format!("{}/{compacted}", compaction::PATH));
         }
         Ok(())
     }
 
     fn take_changes(&mut self, changes: Vec<pb::ImportChange>) -> Result<(), Failure> {
         let newest = self.store.scan_heads(&KeyRange::prefix(b"h").reversed(), 1, PAGE_BYTES, 0).pop();
-        let mut newest = newest.map_or(At::default(), |entry| At::of_key(&entry.key));
+        let mut newest = newest.map_or(Position::default(), |entry| Position::of_key(&entry.key));
         for pb::ImportChange { kv, deleted, sub } in changes {
             let kv = kv.unwrap_or_default();
-            let at = At { revision: kv.mod_revision, sub: sub.try_into().map_err(|_| errors::UNREADABLE)? };
+            let at = Position { revision: kv.mod_revision, sub: sub.try_into().map_err(|_| errors::UNREADABLE)? };
             let Meta { revision, compacted, .. } = self.meta;
             // Where the newest revision was compacted, no place of it is known.
             if at <= newest || at.revision == revision && newest.revision < revision && revision <= compacted {
@@ -152,7 +152,7 @@ impl Kv<'_> {
                 let text = format!("etcdserver: revision {} can't follow {revision}: changes are missing", at.revision);
                 return Err(Failure::rule(text));
             }
-            self.repeat(at, deleted, kv)?;
+            self.replay_change(at, deleted, kv)?;
             self.meta.revision = at.revision;
             newest = at;
         }
@@ -160,7 +160,7 @@ impl Kv<'_> {
     }
 
     /// Replays a change from the source cluster.
-    fn repeat(&mut self, at: At, is_deletion: bool, change: pb::KeyValue) -> Result<(), Failure> {
+    fn replay_change(&mut self, at: Position, is_deletion: bool, change: pb::KeyValue) -> Result<(), Failure> {
         let pb::KeyValue { key, value, create_revision: created, version, lease, .. } = change;
         if key.is_empty() || key.len() > KEY_BYTES_MAX || version < 1 && !is_deletion {
             let (revision, bytes) = (at.revision, key.len());
@@ -169,15 +169,15 @@ impl Kv<'_> {
         }
         let before = self.view().newest(&key);
         let last = before.map_or_else(|| self.take_deletion(&key), |before| before.at);
-        let there = [b"k", &*key].concat();
+        let pointer_key = [b"k", &*key].concat();
         let pointer = if is_deletion {
             let deletion = Pointer { at, created: 0, version: 0, lease: 0 };
-            self.store.delete(&there);
+            self.store.delete(&pointer_key);
             self.store.set(&[b"t", &*key].concat(), &deletion.bytes());
             deletion
         } else {
             let pointer = Pointer { at, created, version, lease };
-            self.store.set(&there, &pointer.bytes());
+            self.store.set(&pointer_key, &pointer.bytes());
             pointer
         };
         self.store.set(&at.key(), &Version::write(&pointer, last, &key, &value));

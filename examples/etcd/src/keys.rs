@@ -4,7 +4,7 @@ use raftlet_machine::guest::{Context, KeyRange, StoreView};
 
 use crate::auth::Caller;
 use crate::errors::{self, Failure};
-use crate::history::{At, Meta, Pointer, Version};
+use crate::history::{Meta, Pointer, Position, Version};
 use crate::proto::pb::{self, SortOrder, SortTarget};
 
 const PAGE_KEYS: u32 = 1_000;
@@ -64,19 +64,19 @@ pub struct View<'a> {
     pub member: u64,
 }
 
-fn head(store: &StoreView, at: At, bytes: u32) -> Option<Version> {
+fn head(store: &StoreView, at: Position, bytes: u32) -> Option<Version> {
     let key = at.key();
     let range = KeyRange { start: Some(key.to_vec()), end: Some([&key[..], &[0]].concat()), descending: false };
     store.scan_heads(&range, 1, PAGE_BYTES, bytes).pop().map(|entry| Version::of(entry.value))
 }
 
 /// Reads a page of the history: versions with their keys and truncated values.
-pub fn heads(store: &StoreView, range: &KeyRange, limit: u32) -> Vec<(At, Version)> {
+pub fn heads(store: &StoreView, range: &KeyRange, limit: u32) -> Vec<(Position, Version)> {
     let page = store.scan_heads(range, limit, PAGE_BYTES, Version::HEAD_BYTES + KEY_BYTES);
-    let versions = page.into_iter().map(|entry| (At::of_key(&entry.key), Version::of(entry.value)));
-    let with_key = |(at, version): (At, Version)| {
-        let whole = if version.has_key() { None } else { head(store, at, Version::WITH_KEY_BYTES) };
-        (at, whole.unwrap_or(version))
+    let versions = page.into_iter().map(|entry| (Position::of_key(&entry.key), Version::of(entry.value)));
+    let with_key = |(at, version): (Position, Version)| {
+        let with_full_key = if version.has_key() { None } else { head(store, at, Version::WITH_KEY_BYTES) };
+        (at, with_full_key.unwrap_or(version))
     };
     versions.map(with_key).collect()
 }
@@ -95,17 +95,17 @@ impl View<'_> {
         self.store.get(&[b"k", key].concat()).map(|bytes| Pointer::read(&bytes))
     }
 
-    pub fn version(&self, at: At) -> Option<Version> {
+    pub fn version(&self, at: Position) -> Option<Version> {
         self.store.get(&at.key()).map(Version::of)
     }
 
     /// Returns the position of the previous version, without reading the value.
-    pub fn before(&self, at: At) -> Option<At> {
+    pub fn before(&self, at: Position) -> Option<Position> {
         self.head(at)?.before()
     }
 
     /// A version without its key and value.
-    pub fn head(&self, at: At) -> Option<Version> {
+    pub fn head(&self, at: Position) -> Option<Version> {
         head(self.store, at, Version::HEAD_BYTES)
     }
 
@@ -137,7 +137,7 @@ impl View<'_> {
     /// The call `Range`.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
         check(request)?;
-        self.meta.must_be_whole()?;
+        self.meta.ensure_not_corrupt()?;
         self.caller.may_read(&request.key, &request.range_end)?;
         if request.revision > self.meta.revision {
             return Err(errors::FUTURE_REVISION);
@@ -157,7 +157,8 @@ impl View<'_> {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let (order, target) = (request.sort_order(), request.sort_target());
         // Without an order, etcd sorts too, but only what the limit has left.
-        let wanted = if is_plain(request) && !is_filtered(request) { limit.saturating_add(1) } else { usize::MAX };
+        let wanted =
+            if is_key_ordered(request) && !is_filtered(request) { limit.saturating_add(1) } else { usize::MAX };
         let (mut kvs, count) = if self.is_past(request) {
             let (mut kvs, count) = self.find_past(&keys, request.revision, if request.count_only { 0 } else { wanted });
             if !needs_value(request) {
@@ -173,7 +174,7 @@ impl View<'_> {
         if is_filtered(request) {
             kvs.retain(|kv| is_within(kv, request));
         }
-        if !is_plain(request) || target != SortTarget::Key {
+        if !is_key_ordered(request) || target != SortTarget::Key {
             sort(&mut kvs, target, order == SortOrder::Descend);
         }
         let more = kvs.len() > limit;
@@ -223,7 +224,7 @@ fn bounds(request: &pb::RangeRequest) -> [i64; 4] {
 }
 
 /// Returns whether the response is in key order.
-pub fn is_plain(request: &pb::RangeRequest) -> bool {
+pub fn is_key_ordered(request: &pb::RangeRequest) -> bool {
     let (order, target) = (request.sort_order(), request.sort_target());
     order == SortOrder::None || target == SortTarget::Key && order == SortOrder::Ascend
 }
@@ -234,8 +235,8 @@ pub fn is_filtered(request: &pb::RangeRequest) -> bool {
 
 fn is_within(kv: &pb::KeyValue, request: &pb::RangeRequest) -> bool {
     let [min_mod, max_mod, min_create, max_create] = bounds(request);
-    let fits = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
-    fits(kv.mod_revision, min_mod, max_mod) && fits(kv.create_revision, min_create, max_create)
+    let in_bounds = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+    in_bounds(kv.mod_revision, min_mod, max_mod) && in_bounds(kv.create_revision, min_create, max_create)
 }
 
 /// The sort is stable in both directions: ties stay in key order.

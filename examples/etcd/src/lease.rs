@@ -7,8 +7,8 @@ use raftlet_machine::guest::{Context, KeyRange, Store, StoreView};
 use crate::errors::{self, Failure};
 use crate::history::Meta;
 use crate::keys::{PAGE_BYTES, View};
-use crate::later;
 use crate::proto::pb;
+use crate::schedule_at;
 use crate::write::Kv;
 
 /// The path of the scheduled request that expires a lease, followed by its id.
@@ -18,7 +18,7 @@ const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 const PAGE: u32 = 10_000;
 /// The number of a lease's keys that one step deletes. More could exceed a command's fuel.
-const KEYS_AT_ONCE: u32 = 10_000;
+const KEYS_PER_STEP: u32 = 10_000;
 
 struct Lease {
     ttl: i64,
@@ -92,21 +92,21 @@ fn keys(store: &StoreView, id: i64) -> Vec<Vec<u8>> {
 
 /// Revoking or renewing a lease requires write permission for its keys.
 pub fn may_change(kv: &Kv, id: i64) -> Result<(), Failure> {
-    if kv.caller.may_all() {
+    if kv.caller.has_root_permissions() {
         return Ok(());
     }
     keys(kv.store, id).iter().try_for_each(|key| kv.caller.may_write(key, b""))
 }
 
 /// Imports a lease. A TTL of zero means that it has expired in the source cluster; its keys are deleted separately.
-pub fn take_over(kv: &mut Kv, id: i64, ttl: i64) {
+pub fn import(kv: &mut Kv, id: i64, ttl: i64) {
     if ttl <= 0 {
         kv.store.delete(&stored(id));
         return;
     }
     let ttl = ttl.min(TTL_MAX);
     Lease { ttl, end_ms: 0 }.save(kv.store, id);
-    later(kv.ctx, kv.store, kv.ctx.time_ms + ttl as u64 * 1_000, &format!("{PATH}{id}"));
+    schedule_at(kv.ctx, kv.store, kv.ctx.time_ms + ttl as u64 * 1_000, &format!("{PATH}{id}"));
 }
 
 /// Moves a key from the lease `old` to `new`. 0 means no lease.
@@ -121,8 +121,8 @@ pub fn attach(store: &mut Store, key: &[u8], old: i64, new: i64) {
 
 impl Kv<'_> {
     pub(crate) fn lease_grant(&mut self, request: &pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Failure> {
-        self.caller.must_be_known()?;
-        self.meta.must_have_space(self.ctx)?;
+        self.caller.ensure_authenticated()?;
+        self.meta.ensure_space(self.ctx)?;
         if request.ttl > TTL_MAX {
             return Err(errors::TTL_TOO_LARGE);
         }
@@ -133,7 +133,7 @@ impl Kv<'_> {
         let ttl = request.ttl.max(TTL_MIN);
         let lease = Lease { ttl, end_ms: self.ctx.time_ms + ttl as u64 * 1_000 };
         lease.save(self.store, id);
-        later(self.ctx, self.store, lease.end_ms, &format!("{PATH}{id}"));
+        schedule_at(self.ctx, self.store, lease.end_ms, &format!("{PATH}{id}"));
         Ok(pb::LeaseGrantResponse { header: self.header(), id, ttl, error: String::new() })
     }
 
@@ -142,7 +142,7 @@ impl Kv<'_> {
         request: &pb::LeaseKeepAliveRequest,
     ) -> Result<pb::LeaseKeepAliveResponse, Failure> {
         let id = request.id;
-        self.caller.must_be_known()?;
+        self.caller.ensure_authenticated()?;
         may_change(self, id)?;
         let mut ttl = 0;
         if let Some(mut lease) = Lease::load(self.store, id) {
@@ -159,7 +159,7 @@ impl Kv<'_> {
     }
 
     pub(crate) fn lease_revoke(&mut self, request: &pb::LeaseRevokeRequest) -> Result<pb::PlainResponse, Failure> {
-        self.caller.must_be_known()?;
+        self.caller.ensure_authenticated()?;
         may_change(self, request.id)?;
         if !exists(self.store, request.id) {
             return Err(errors::LEASE_NOT_FOUND);
@@ -171,7 +171,7 @@ impl Kv<'_> {
     /// Deletes the lease's keys in one revision, unless there are very many.
     fn end_lease(&mut self, id: i64) {
         let all = KeyRange::prefix(&attached(id));
-        for entry in self.store.scan(&all, KEYS_AT_ONCE, PAGE_BYTES) {
+        for entry in self.store.scan(&all, KEYS_PER_STEP, PAGE_BYTES) {
             let key = &entry.key[9..];
             let before = self.view().newest(key).expect("keys leave their lease when they are deleted");
             self.remove(key, &before);
@@ -180,7 +180,7 @@ impl Kv<'_> {
             self.store.delete(&stored(id));
         } else {
             Lease { ttl: 0, end_ms: 0 }.save(self.store, id);
-            later(self.ctx, self.store, self.ctx.time_ms, &format!("{PATH}{id}"));
+            schedule_at(self.ctx, self.store, self.ctx.time_ms, &format!("{PATH}{id}"));
         }
     }
 
@@ -188,7 +188,7 @@ impl Kv<'_> {
     pub(crate) fn lease_due(&mut self, id: i64) {
         let Some(lease) = Lease::load(self.store, id) else { return };
         if self.ctx.time_ms < lease.end_ms(self.ctx, &self.meta) {
-            later(self.ctx, self.store, lease.end_ms(self.ctx, &self.meta), &format!("{PATH}{id}"));
+            schedule_at(self.ctx, self.store, lease.end_ms(self.ctx, &self.meta), &format!("{PATH}{id}"));
         } else {
             self.end_lease(id);
         }
@@ -200,7 +200,7 @@ impl View<'_> {
         &self,
         request: &pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Failure> {
-        self.caller.must_be_known()?;
+        self.caller.ensure_authenticated()?;
         let (header, id) = (self.header(), request.id);
         let Some(lease) = Lease::load(self.store, id) else {
             return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, granted_ttl: 0, keys: Vec::new() });
@@ -213,13 +213,13 @@ impl View<'_> {
     }
 
     pub fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Failure> {
-        self.caller.must_be_known()?;
+        self.caller.ensure_authenticated()?;
         let leases = load_all(self.store).into_iter().map(|(id, lease)| (lease.end_ms(self.ctx, &self.meta), id));
         let mut leases: Vec<_> = leases.collect();
         // As etcd has it: the one that ends first comes first.
         leases.sort_unstable();
         let leases: Vec<_> = leases.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect();
-        if !self.caller.may_all() {
+        if !self.caller.has_root_permissions() {
             let mut keys = leases.iter().flat_map(|lease| keys(self.store, lease.id));
             keys.try_for_each(|key| self.caller.may_read(&key, b""))?;
         }

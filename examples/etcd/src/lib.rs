@@ -136,7 +136,7 @@ impl<R: Rules> Machine for Etcd<R> {
     }
 
     fn finish(_: &Done<'_>, store: &mut Store) {
-        Meta::write_down(store);
+        Meta::flush(store);
     }
 
     fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
@@ -162,6 +162,6 @@ impl<R: Rules> Machine for Etcd<R> {
 }
 
 /// Schedules a request to this module. It replaces a pending request to the same path.
-fn later(ctx: &Context, store: &StoreView, time_ms: u64, path: &str) {
+fn schedule_at(ctx: &Context, store: &StoreView, time_ms: u64, path: &str) {
     Schedule::new(ctx, store).at(time_ms, Request::new(Method::Post, path));
 }

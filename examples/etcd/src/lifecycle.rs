@@ -19,7 +19,7 @@ const REVISIONS_SKIPPED: i64 = 1 << 40;
 /// Gives the instance an ID of its own.
 pub fn create(ctx: &Context, store: &mut Store) {
     Meta { cluster_id: u64::from_le_bytes(ctx.random()), ..Meta::shared(store) }.share();
-    Meta::write_down(store);
+    Meta::flush(store);
 }
 
 /// The revision and the ID of the instance whose data is about to be replaced, and its users if it has authentication.
@@ -30,7 +30,7 @@ pub fn before_restore(store: &StoreView) -> Vec<u8> {
 }
 
 pub fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
-    let mut kv = Kv::new(ctx, store, &Caller::Free);
+    let mut kv = Kv::new(ctx, store, &Caller::Unrestricted);
     let mut live_revision = 0;
     if let [revision, cluster_id, ..] = restore.live.as_chunks().0 {
         // The ID belongs to the endpoint, so that a copy at another path has another one.
@@ -51,7 +51,7 @@ pub fn after_restore(ctx: &Context, restore: &Restore, store: &mut Store) {
         kv.skip_revisions();
     }
     kv.commit();
-    Meta::write_down(store);
+    Meta::flush(store);
 }
 
 impl Kv<'_> {

@@ -4,16 +4,16 @@
 use raftlet_machine::guest::{Context, StoreView};
 use raftlet_machine::{ArchivedRequest, METRICS, Reply};
 
-use crate::cluster::{self, Facts};
+use crate::cluster::{self, ClusterInfo};
 use crate::history::Meta;
 
-pub fn answer(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
-    let (facts, meta) = (Facts::of(request), Meta::load(store));
-    let bytes = facts.store_bytes;
+pub fn response(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
+    let (info, meta) = (ClusterInfo::of(request), Meta::load(store));
+    let bytes = info.store_bytes;
     let gauges = [
-        ("etcd_server_has_leader", "1 if there is a leader", i64::from(facts.leader.is_some())),
-        ("etcd_server_is_leader", "1 on the leader", i64::from(facts.leader == Some(facts.node))),
-        ("etcd_server_is_learner", "1 if this node has no vote", i64::from(facts.is_learner())),
+        ("etcd_server_has_leader", "1 if there is a leader", i64::from(info.leader.is_some())),
+        ("etcd_server_is_leader", "1 on the leader", i64::from(info.leader == Some(info.node))),
+        ("etcd_server_is_learner", "1 if this node has no vote", i64::from(info.is_learner())),
         ("etcd_server_quota_backend_bytes", "Bytes that the data may have", cluster::quota(ctx)),
         ("etcd_mvcc_db_total_size_in_bytes", "Bytes of the data, with its history", bytes),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", "The same: nothing else takes room", bytes),

@@ -10,21 +10,21 @@
 use prost::Message as _;
 use raftlet_machine::guest::{Context, Level, Store, StoreView, log};
 
-use crate::later;
 use crate::proto::pb;
+use crate::schedule_at;
 use crate::settings::{self, COMPACTION_MODE as MODE, COMPACTION_RETENTION as RETENTION};
 use crate::write::Kv;
 
 /// The path of the scheduled request that samples the current revision.
 pub const PATH: &str = "/retain";
 
-const BORN: &[u8] = b"b";
+const NEW_STORE_KEY: &[u8] = b"b";
 const TABLE: &[u8] = b"o";
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// The interval between checks if a number of revisions is retained (as in etcd), or everything.
-const LOOK_MS: u64 = 5 * MINUTE_MS;
+const CHECK_INTERVAL_MS: u64 = 5 * MINUTE_MS;
 /// The number of samples per retention period.
 const NOTES: u64 = 10;
 
@@ -48,52 +48,52 @@ struct Note {
 
 /// The retention policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kept {
+pub enum Retention {
     All,
     Revisions(i64),
     Ms(u64),
 }
 
-impl Kept {
+impl Retention {
     /// The policy in effect. Invalid settings are ignored.
-    fn of(ctx: &Context, store: &StoreView) -> Kept {
-        let usual = if store.get(BORN).is_some() { Kept::Ms(HOUR_MS) } else { Kept::All };
-        Kept::configured(ctx).ok().flatten().unwrap_or(usual)
+    fn of(ctx: &Context, store: &StoreView) -> Retention {
+        let default_policy = if store.get(NEW_STORE_KEY).is_some() { Retention::Ms(HOUR_MS) } else { Retention::All };
+        Retention::configured(ctx).ok().flatten().unwrap_or(default_policy)
     }
 
     /// The policy that the settings select, if any.
-    pub fn configured(ctx: &Context) -> Result<Option<Kept>, String> {
+    pub fn configured(ctx: &Context) -> Result<Option<Retention>, String> {
         match (ctx.setting(MODE).as_deref(), ctx.setting(RETENTION)) {
-            (mode, Some(retention)) => Kept::read(mode, &retention).map(Some),
+            (mode, Some(retention)) => Retention::read(mode, &retention).map(Some),
             (Some("revision"), None) => Err(format!("{MODE}=revision needs {RETENTION}, the number of revisions")),
             // Checks only the mode.
-            (mode, None) => Kept::read(mode, "0").map(|_| None),
+            (mode, None) => Retention::read(mode, "0").map(|_| None),
         }
     }
 
-    pub fn read(mode: Option<&str>, retention: &str) -> Result<Kept, String> {
+    pub fn read(mode: Option<&str>, retention: &str) -> Result<Retention, String> {
         let number = retention.parse().ok().filter(|number| *number >= 0);
-        let kept = match mode.unwrap_or("periodic") {
+        let policy = match mode.unwrap_or("periodic") {
             "periodic" => match number {
-                Some(hours) => Some(Kept::Ms((hours as u64).saturating_mul(HOUR_MS))),
-                None => to_ms(retention).map(Kept::Ms),
+                Some(hours) => Some(Retention::Ms((hours as u64).saturating_mul(HOUR_MS))),
+                None => to_ms(retention).map(Retention::Ms),
             },
-            "revision" => number.map(Kept::Revisions),
+            "revision" => number.map(Retention::Revisions),
             mode => return Err(format!("{MODE} must be periodic or revision, not {mode:?}")),
         };
-        match kept {
-            Some(Kept::Ms(0) | Kept::Revisions(0)) => Ok(Kept::All),
-            Some(kept) => Ok(kept),
+        match policy {
+            Some(Retention::Ms(0) | Retention::Revisions(0)) => Ok(Retention::All),
+            Some(policy) => Ok(policy),
             None => Err(format!(
                 "{RETENTION} must be a number, or in periodic mode a time such as 1h30m, not {retention:?}"
             )),
         }
     }
 
-    fn look_ms(self) -> u64 {
+    fn check_interval_ms(self) -> u64 {
         match self {
-            Kept::Ms(ms) => (ms / NOTES).clamp(1_000, HOUR_MS),
-            Kept::All | Kept::Revisions(_) => LOOK_MS,
+            Retention::Ms(ms) => (ms / NOTES).clamp(1_000, HOUR_MS),
+            Retention::All | Retention::Revisions(_) => CHECK_INTERVAL_MS,
         }
     }
 }
@@ -121,36 +121,36 @@ fn to_ms(mut text: &str) -> Option<u64> {
 
 /// Called when the first command writes to an empty store.
 pub fn mark_new(store: &mut Store) {
-    store.set(BORN, b"");
+    store.set(NEW_STORE_KEY, b"");
 }
 
 impl Kv<'_> {
     /// Schedules a check. Called when the history grows and none is scheduled.
-    pub(crate) fn look_later(&mut self) {
-        let kept = Kept::of(self.ctx, self.store);
-        self.meta.noting = true;
-        later(self.ctx, self.store, self.ctx.time_ms + kept.look_ms(), PATH);
+    pub(crate) fn schedule_retention_check(&mut self) {
+        let policy = Retention::of(self.ctx, self.store);
+        self.meta.retention_scheduled = true;
+        schedule_at(self.ctx, self.store, self.ctx.time_ms + policy.check_interval_ms(), PATH);
     }
 
     /// Runs the scheduled check.
     pub(crate) fn retain(&mut self) {
-        self.meta.noting = false;
+        self.meta.retention_scheduled = false;
         let stored = self.store.get(TABLE).unwrap_or_default();
-        let Notes { mut notes, complaint: said } = Notes::decode(&*stored).expect("it was written here");
+        let Notes { mut notes, complaint: logged } = Notes::decode(&*stored).expect("it was written here");
         let complaint = settings::problems(self.ctx).join(". ");
-        if !complaint.is_empty() && complaint != said {
+        if !complaint.is_empty() && complaint != logged {
             log(Level::Warn, &format!("{complaint}; the default applies"));
         }
-        match Kept::of(self.ctx, self.store) {
-            Kept::All => notes.clear(),
-            Kept::Revisions(count) => {
+        match Retention::of(self.ctx, self.store) {
+            Retention::All => notes.clear(),
+            Retention::Revisions(count) => {
                 notes.clear();
                 self.compact_to(self.meta.revision - count);
             }
-            Kept::Ms(ms) => self.compact_before(&mut notes, self.ctx.time_ms.saturating_sub(ms)),
+            Retention::Ms(ms) => self.compact_before(&mut notes, self.ctx.time_ms.saturating_sub(ms)),
         }
         if !notes.is_empty() {
-            self.look_later();
+            self.schedule_retention_check();
         }
         self.store.set(TABLE, &Notes { notes, complaint }.encode_to_vec());
     }

@@ -3,7 +3,7 @@
 use raftlet_machine::guest::{Context, Store, StoreView};
 use raftlet_machine::{AGAIN, ArchivedRequest, BEFORE, ELECTING, OPERATOR, Reply, SCHEDULED, THEN, WITHOUT_LEADER};
 
-use crate::answer::{Answer, Call, GATEWAY};
+use crate::answer::{Call, GATEWAY, Response};
 use crate::auth::{Caller, token, users};
 use crate::errors::{self, Failure};
 use crate::history::Meta;
@@ -22,11 +22,11 @@ pub const WANTS_LEADER: &str = "hasleader";
 pub fn command<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &mut Store) -> Reply {
     let call = Call::of(ctx, request);
     if request.header(SCHEDULED).is_some() {
-        scheduled(Kv::new(ctx, store, &Caller::Free), call.method);
+        scheduled(Kv::new(ctx, store, &Caller::Unrestricted), call.method);
         return Reply::status(204);
     }
     if call.method == token::USED && request.header(AGAIN).is_some() {
-        token::note(ctx, store, &request.query);
+        token::record_use(ctx, store, &request.query);
         return Reply::status(204);
     }
     if call.method == holds::ENDED && request.header(AGAIN).is_some() {
@@ -39,9 +39,9 @@ pub fn command<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &mut S
     }
     let caller = Caller::of(ctx, request, store, &meta);
     let mut kv = Kv::new(ctx, store, &caller);
-    let reply = match own::<R>(&mut kv, &call) {
+    let reply = match custom_operation::<R>(&mut kv, &call) {
         Some(reply) => reply,
-        None => run(&mut kv, &call).map(|answer| call.reply(Ok(for_follower(&kv.view(), &call, answer)))),
+        None => run(&mut kv, &call).map(|response| call.reply(Ok(bind_subscriber(&kv.view(), &call, response)))),
     };
     let allowed = |kv: &Kv| if kv.has_changed() { R::check(kv).map_err(Failure::rule) } else { Ok(()) };
     let reply = match reply.and_then(|reply| allowed(&kv).map(|()| reply)) {
@@ -49,24 +49,24 @@ pub fn command<R: Rules>(ctx: &Context, request: &ArchivedRequest, store: &mut S
             kv.commit();
             reply
         }
-        Err(why) => {
+        Err(error) => {
             kv.undo();
-            call.reply(Err(why))
+            call.reply(Err(error))
         }
     };
     if let Some(claim) = caller.used() {
-        token::note(ctx, store, claim);
+        token::record_use(ctx, store, claim);
     }
     reply
 }
 
 /// Executes a custom operation, on a path that etcd doesn't have.
-fn own<R: Rules>(kv: &mut Kv, call: &Call) -> Option<Result<Reply, Failure>> {
+fn custom_operation<R: Rules>(kv: &mut Kv, call: &Call) -> Option<Result<Reply, Failure>> {
     if call.method.starts_with("/etcdserverpb.") || METHODS.iter().any(|method| method.path == call.method) {
         return None;
     }
-    let answer = R::call(kv, call.request.path(), call.request.body())?;
-    Some(answer.map(Reply::json).map_err(Failure::rule))
+    let response = R::call(kv, call.request.path(), call.request.body())?;
+    Some(response.map(Reply::json).map_err(Failure::rule))
 }
 
 /// Executes a request that the module scheduled. Rules don't apply, so they can't prevent a lease from expiring.
@@ -80,15 +80,15 @@ fn scheduled(mut kv: Kv, path: &str) {
     kv.commit();
 }
 
-fn run(kv: &mut Kv, call: &Call) -> Result<Answer, Failure> {
+fn run(kv: &mut Kv, call: &Call) -> Result<Response, Failure> {
     // The commonest first.
     Ok(match call.method {
         "/etcdserverpb.KV/Put" => kv.put(call.message()?)?.into(),
         "/etcdserverpb.KV/Txn" => kv.txn(call.message()?)?.into(),
         "/etcdserverpb.KV/DeleteRange" => kv.delete_range(&call.message()?)?.into(),
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
-            let kept: Result<Vec<_>, _> = call.messages()?.iter().map(|one| kv.lease_keep_alive(one)).collect();
-            Answer::several(&kept?)
+            let responses: Result<Vec<_>, _> = call.messages()?.iter().map(|one| kv.lease_keep_alive(one)).collect();
+            Response::several(&responses?)
         }
         "/etcdserverpb.Lease/LeaseGrant" => kv.lease_grant(&call.message()?)?.into(),
         "/etcdserverpb.Lease/LeaseRevoke" => kv.lease_revoke(&call.message()?)?.into(),
@@ -121,7 +121,7 @@ fn run(kv: &mut Kv, call: &Call) -> Result<Answer, Failure> {
         "/etcdserverpb.Auth/RoleRevokePermission" => kv.role_revoke_permission(&call.message()?)?.into(),
         "/raftlet.Import/Take" => import::take(kv, call)?.into(),
         path if path.starts_with(GATEWAY) => return Err(errors::NO_PATH),
-        method => return Err(cluster::missing(method)),
+        method => return Err(cluster::unsupported(method)),
     })
 }
 
@@ -135,13 +135,13 @@ pub fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Rep
     let has_leader = leaderless.is_none();
     match request.path() {
         "/version" => return Reply::json(cluster::version()),
-        path if health::is_probe(path) => return health::answer(ctx, request, store),
-        "/metrics" => return metrics::answer(ctx, request, store),
+        path if health::is_probe(path) => return health::response(ctx, request, store),
+        "/metrics" => return metrics::response(ctx, request, store),
         _ => {}
     }
     let (call, meta) = (Call::of(ctx, request), Meta::load(store));
     let wants_leader = request.header(WANTS_LEADER) == Some(b"true");
-    if wants_leader && leaderless.is_some_and(|why| why != ELECTING.as_bytes()) {
+    if wants_leader && leaderless.is_some_and(|reason| reason != ELECTING.as_bytes()) {
         return call.reply(Err(errors::LEADERLESS));
     }
     if !has_leader && (wants_leader || needs_leader(&call)) {
@@ -155,7 +155,7 @@ pub fn query(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Rep
     if request.header(BEFORE).is_some() {
         return call.prepared(view.prepared(&call));
     }
-    let reply = call.reply(answer(&view, &call).map(|answer| for_follower(&view, &call, answer)));
+    let reply = call.reply(response(&view, &call).map(|response| bind_subscriber(&view, &call, response)));
     match caller.used() {
         Some(claim) => reply.with_header(THEN, format!("{}?{claim}", token::USED)),
         None => reply,
@@ -182,23 +182,23 @@ fn needs_leader(call: &Call) -> bool {
 
 /// If authentication is enabled, binds the subscription to the calling user. A stream whose token has expired stays bound to
 /// its user, so that its watches continue, as in etcd.
-fn for_follower(view: &View, call: &Call, answer: Answer) -> Answer {
+fn bind_subscriber(view: &View, call: &Call, response: Response) -> Response {
     if !view.meta.auth {
-        return answer;
+        return response;
     }
-    let earlier = matches!(view.caller, Caller::Unsure).then(|| token::earlier_follower(call)).flatten();
-    answer.of_follower(|query| token::of_follower(query, earlier.as_deref().unwrap_or(view.caller.name())))
+    let earlier = matches!(view.caller, Caller::InvalidToken).then(|| token::previous_subscriber(call)).flatten();
+    response.with_subscriber(|query| token::with_subscriber(query, earlier.as_deref().unwrap_or(view.caller.name())))
 }
 
-fn answer(view: &View, call: &Call) -> Result<Answer, Failure> {
+fn response(view: &View, call: &Call) -> Result<Response, Failure> {
     Ok(match call.method {
         "/etcdserverpb.KV/Range" => view.range(&call.message()?)?.into(),
         "/etcdserverpb.KV/RangeStream" => pages::range_stream(view, call)?,
         "/etcdserverpb.Watch/Watch" => watch::watch(view, call)?,
         "/etcdserverpb.Lease/LeaseTimeToLive" => view.lease_time_to_live(&call.message()?)?.into(),
         "/etcdserverpb.Lease/LeaseLeases" => view.lease_leases()?.into(),
-        "/v3lockpb.Lock/Lock" => lock::locked_yet(view, call)?,
-        "/v3electionpb.Election/Campaign" => lock::elected_yet(view, call)?,
+        "/v3lockpb.Lock/Lock" => lock::poll_lock(view, call)?,
+        "/v3electionpb.Election/Campaign" => lock::poll_campaign(view, call)?,
         "/v3electionpb.Election/Leader" => lock::leader(view, &call.message()?)?.into(),
         "/v3electionpb.Election/Observe" => lock::observe(view, call, &call.message()?)?,
         "/etcdserverpb.Cluster/MemberList" => cluster::member_list(view, call)?.into(),
@@ -206,7 +206,7 @@ fn answer(view: &View, call: &Call) -> Result<Answer, Failure> {
         "/etcdserverpb.Maintenance/Status" => cluster::status(view, call)?.into(),
         "/etcdserverpb.Maintenance/Defragment" => cluster::defragment(view)?.into(),
         "/etcdserverpb.Maintenance/Hash" => cluster::hash(view)?.into(),
-        "/etcdserverpb.Maintenance/Snapshot" => snapshot::go_on(view, call)?,
+        "/etcdserverpb.Maintenance/Snapshot" => snapshot::resume(view, call)?,
         "/etcdserverpb.Maintenance/HashKV" => hash::hash_kv(view, call)?,
         "/etcdserverpb.Auth/Authenticate" => view.authenticate(&call.message()?)?.into(),
         "/etcdserverpb.Auth/AuthStatus" => view.auth_status()?.into(),
@@ -215,6 +215,6 @@ fn answer(view: &View, call: &Call) -> Result<Answer, Failure> {
         "/etcdserverpb.Auth/RoleGet" => view.role_get(&call.message()?)?.into(),
         "/etcdserverpb.Auth/RoleList" => view.role_list()?.into(),
         path if path.starts_with(GATEWAY) => return Err(errors::NO_PATH),
-        method => return Err(cluster::missing(method)),
+        method => return Err(cluster::unsupported(method)),
     })
 }

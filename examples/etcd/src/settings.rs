@@ -3,7 +3,7 @@
 
 use raftlet_machine::guest::{Context, SettingsReport};
 
-use crate::retention::Kept;
+use crate::retention::Retention;
 
 pub const COMPACTION_MODE: &str = "AUTO_COMPACTION_MODE";
 pub const COMPACTION_RETENTION: &str = "AUTO_COMPACTION_RETENTION";
@@ -46,7 +46,7 @@ fn parse_progress_ms(text: &str) -> Result<u64, String> {
 /// One message for each setting whose value is invalid.
 pub fn problems(ctx: &Context) -> Vec<String> {
     let problems = [
-        Kept::configured(ctx).err(),
+        Retention::configured(ctx).err(),
         ctx.setting(REQUEST_BYTES).and_then(|text| parse_request_bytes(&text).err()),
         ctx.setting(PROGRESS_SECONDS).and_then(|text| parse_progress_ms(&text).err()),
     ];

@@ -10,11 +10,11 @@ use raftlet_machine::guest::KeyRange;
 use sha2::compress256;
 use sha2::digest::generic_array::GenericArray;
 
-use crate::answer::{Answer, Call};
+use crate::answer::{Call, Response};
 use crate::auth::users;
-use crate::bolt::{self, PAGE_BYTES, Place, Writer};
+use crate::bolt::{self, PAGE_BYTES, Writer, WriterState};
 use crate::errors::{self, Failure};
-use crate::history::{At, Version};
+use crate::history::{Position, Version};
 use crate::holds::{ENDED, Holds};
 use crate::keys::View;
 use crate::lease;
@@ -47,7 +47,7 @@ struct Snapshot {
     #[prost(bytes = "vec", tag = "3")]
     next: Vec<u8>,
     #[prost(message, required, tag = "4")]
-    place: Place,
+    place: WriterState,
     /// All that the file has. 0: they are still counted, and the rest isn't known.
     #[prost(uint64, tag = "5")]
     pages: u64,
@@ -61,37 +61,37 @@ struct Snapshot {
 
 impl Kv<'_> {
     /// The call `Snapshot`. The host asks for all that follows.
-    pub(crate) fn snapshot(&mut self) -> Result<Answer, Failure> {
-        self.caller.must_be_admin()?;
+    pub(crate) fn snapshot(&mut self) -> Result<Response, Failure> {
+        self.caller.ensure_admin()?;
         let count = self.store.count(&KeyRange::prefix(b"h"));
         let (id, restored) =
             (Holds::begin(self.ctx, self.store, HOLD_MS + count * HOLD_EACH_US / 1_000), self.meta.restored);
-        let (removed, next) = (self.meta.removed.key().to_vec(), At::default().key().to_vec());
-        Ok(Answer::default().follow(Snapshot { id, restored, removed, next, ..Default::default() }.query()))
+        let (removed, next) = (self.meta.removed.key().to_vec(), Position::default().key().to_vec());
+        Ok(Response::default().follow(Snapshot { id, restored, removed, next, ..Default::default() }.query()))
     }
 }
 
 /// A compaction has gone on that had waited for the snapshot.
-fn late() -> Failure {
+fn compacted_error() -> Failure {
     Failure::rule("etcdserver: the snapshot took too long and isn't whole: take another one".into())
 }
 
 /// The file's next part.
-pub fn go_on(view: &View, call: &Call) -> Result<Answer, Failure> {
-    view.caller.must_be_admin()?;
+pub fn resume(view: &View, call: &Call) -> Result<Response, Failure> {
+    view.caller.ensure_admin()?;
     // Only the host can ask for it, so the state is as it was written here.
     let state = call.parameter("state").filter(|_| call.request.header(AGAIN).is_some());
     let state = state.and_then(|state| Snapshot::decode(&*URL_SAFE_NO_PAD.decode(state).ok()?).ok());
     let mut snapshot = state.ok_or(errors::UNREADABLE)?;
     if Holds::load(view.ctx, view.store).last_id < snapshot.id {
         // This node hasn't come so far.
-        return Ok(Answer::default().follow(snapshot.query()));
+        return Ok(Response::default().follow(snapshot.query()));
     }
     if snapshot.restored != view.meta.restored {
         return Err(Failure::rule("etcdserver: the data was restored during the snapshot: take another one".into()));
     }
     if snapshot.removed != view.meta.removed.key() {
-        return Err(late());
+        return Err(compacted_error());
     }
     let place = std::mem::take(&mut snapshot.place);
     if snapshot.pages > 0 {
@@ -102,7 +102,7 @@ pub fn go_on(view: &View, call: &Call) -> Result<Answer, Failure> {
         return snapshot.begin(view, &writer.place);
     }
     (snapshot.place, _) = writer.pause();
-    Ok(Answer::default().follow(snapshot.query()))
+    Ok(Response::default().follow(snapshot.query()))
 }
 
 impl Snapshot {
@@ -111,58 +111,58 @@ impl Snapshot {
     }
 
     /// All that is small, as it is now, and how long the file will be with the history up to now.
-    fn begin(self, view: &View, history: &Place) -> Result<Answer, Failure> {
+    fn begin(self, view: &View, history: &WriterState) -> Result<Response, Failure> {
         const START: [u32; 8] =
             [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
-        let mut writer = Writer::new(Place::at_page(2));
-        add_small(view, &mut writer);
+        let mut writer = Writer::new(WriterState::at_page(2));
+        add_small_buckets(view, &mut writer);
         let (place, small) = writer.pause();
         // After the history, the bucket `meta` and the root have a page each.
         let pages = place.next + history.next + 2;
-        let next = At::default().key().to_vec();
+        let next = Position::default().key().to_vec();
         let (revision, compacted, hash) = (view.meta.revision, view.meta.compacted, START.to_vec());
         let snapshot = Snapshot { next, place, pages, revision, compacted, hash, ..self };
         snapshot.send(&[bolt::first_pages(pages), small].concat(), false)
     }
 
-    fn write(mut self, view: &View, mut writer: Writer) -> Result<Answer, Failure> {
-        let is_over = self.add_history(view, self.revision, &mut writer);
-        if is_over {
+    fn write(mut self, view: &View, mut writer: Writer) -> Result<Response, Failure> {
+        let is_done = self.add_history(view, self.revision, &mut writer);
+        if is_done {
             if self.compacted > 0 {
-                let compacted = At { revision: self.compacted, sub: 0 };
-                writer.put(b"scheduledCompactRev", &place_of(compacted));
+                let compacted = Position { revision: self.compacted, sub: 0 };
+                writer.put(b"scheduledCompactRev", &revision_key(compacted));
             }
             writer.put(b"storageVersion", STORAGE_VERSION.as_bytes());
             writer.end_bucket("meta");
             writer.end_file();
         }
         let (place, part) = writer.pause();
-        if is_over && place.next != self.pages {
-            return Err(late());
+        if is_done && place.next != self.pages {
+            return Err(compacted_error());
         }
         self.place = place;
-        self.send(&part, is_over)
+        self.send(&part, is_done)
     }
 
     /// Adds the next versions up to a revision. True: the bucket is whole.
     fn add_history(&mut self, view: &View, revision: i64, writer: &mut Writer) -> bool {
-        let end = At { revision: revision + 1, sub: 0 }.key().to_vec();
+        let end = Position { revision: revision + 1, sub: 0 }.key().to_vec();
         let mut range = KeyRange { start: Some(self.next.clone()), end: Some(end), descending: false };
         for entry in view.store.scan(&range, STEP, STEP_BYTES) {
             range = range.after(&entry.key);
-            let (place, change) = self::entry(At::of_key(&entry.key), Version::of(entry.value));
-            writer.put(&place, &change);
+            let (bolt_key, change) = self::entry(Position::of_key(&entry.key), Version::of(entry.value));
+            writer.put(&bolt_key, &change);
         }
-        let is_over = view.store.count(&range) == 0;
+        let is_done = view.store.count(&range) == 0;
         self.next = range.start.unwrap_or_default();
-        if is_over {
+        if is_done {
             writer.end_bucket("key");
         }
-        is_over
+        is_done
     }
 
     /// The next pages, and after the last one SHA-256 of them all.
-    fn send(mut self, pages: &[u8], is_last: bool) -> Result<Answer, Failure> {
+    fn send(mut self, pages: &[u8], is_last: bool) -> Result<Response, Failure> {
         let mut hash = self.hash.try_into().map_err(|_| errors::UNREADABLE)?;
         add_hash(&mut hash, pages);
         let left = (self.pages - self.place.next) * PAGE_BYTES as u64;
@@ -179,10 +179,10 @@ impl Snapshot {
             end[56..].copy_from_slice(&(self.pages * PAGE_BYTES as u64 * 8).to_be_bytes());
             add_hash(&mut hash, &end);
             messages.push(message((0, hash.map(u32::to_be_bytes).as_flattened())));
-            return Ok(Answer::several(&messages).follow("").then(format!("{ENDED}?{}", self.id)));
+            return Ok(Response::several(&messages).follow("").then(format!("{ENDED}?{}", self.id)));
         }
         self.hash = hash.to_vec();
-        Ok(Answer::several(&messages).follow(self.query()))
+        Ok(Response::several(&messages).follow(self.query()))
     }
 }
 
@@ -194,24 +194,24 @@ fn add_hash(hash: &mut [u32; 8], bytes: &[u8]) {
 }
 
 /// A place in the history, as etcd has it.
-fn place_of(at: At) -> Vec<u8> {
+fn revision_key(at: Position) -> Vec<u8> {
     [&at.revision.to_be_bytes()[..], b"_", &u64::from(at.sub).to_be_bytes()].concat()
 }
 
 /// A change, as etcd has it in its bucket `key`.
-pub fn entry(at: At, version: Version) -> (Vec<u8>, Vec<u8>) {
-    let mut place = place_of(at);
+pub fn entry(at: Position, version: Version) -> (Vec<u8>, Vec<u8>) {
+    let mut bolt_key = revision_key(at);
     let change = if version.is_deletion() {
-        place.push(b't');
+        bolt_key.push(b't');
         pb::KeyValue { key: version.key().to_vec(), ..Default::default() }
     } else {
         version.pair()
     };
-    (place, change.encode_to_vec())
+    (bolt_key, change.encode_to_vec())
 }
 
 /// Alarms, users, roles and leases.
-fn add_small(view: &View, writer: &mut Writer) {
+fn add_small_buckets(view: &View, writer: &mut Writer) {
     let alarms = view.store.get(b"n").and_then(|alarms| pb::AlarmResponse::decode(&*alarms).ok()).unwrap_or_default();
     let mut alarms: Vec<_> = alarms.alarms.iter().map(Message::encode_to_vec).collect();
     alarms.sort_unstable();

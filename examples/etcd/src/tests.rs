@@ -26,7 +26,7 @@ fn request(method: &str, message: &impl Message) -> Request {
 }
 
 /// The reply, or the error's text.
-fn ask<M: Message + Default>(host: &mut Host, method: &str, message: &impl Message) -> Result<M, String> {
+fn call<M: Message + Default>(host: &mut Host, method: &str, message: &impl Message) -> Result<M, String> {
     read(&host.send(request(method, message)))
 }
 
@@ -39,13 +39,13 @@ fn read<M: Message + Default>(reply: &Reply) -> Result<M, String> {
 
 fn put(host: &mut Host, key: &str, value: &str, lease: i64) -> i64 {
     let put = pb::PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
-    let reply: pb::PutResponse = ask(host, "/etcdserverpb.KV/Put", &put).unwrap();
+    let reply: pb::PutResponse = call(host, "/etcdserverpb.KV/Put", &put).unwrap();
     reply.header.unwrap().revision
 }
 
 fn get(host: &mut Host, key: &str) -> Option<String> {
     let range = pb::RangeRequest { key: key.into(), ..Default::default() };
-    let reply: pb::RangeResponse = ask(host, "/etcdserverpb.KV/Range", &range).unwrap();
+    let reply: pb::RangeResponse = call(host, "/etcdserverpb.KV/Range", &range).unwrap();
     reply.kvs.into_iter().next().map(|kv| String::from_utf8(kv.value).unwrap())
 }
 
@@ -55,9 +55,9 @@ fn header<'a>(reply: &'a Reply, name: &str) -> Option<&'a str> {
 }
 
 /// Writes the record `m` as earlier builds did, and nothing else.
-struct Earlier;
+struct OlderBuild;
 
-impl Machine for Earlier {
+impl Machine for OlderBuild {
     const NAME: &'static str = "etcd";
     const VERSION: &'static str = "0.2.0";
 
@@ -76,8 +76,8 @@ impl Machine for Earlier {
 }
 
 /// A store that has these numbers in `m`.
-fn earlier(meta: [i64; 5]) -> Host {
-    let mut host = TestHost::<Earlier>::default();
+fn host_from_older_build(meta: [i64; 5]) -> Host {
+    let mut host = TestHost::<OlderBuild>::default();
     host.send(Request::new(Method::Post, "/").with_body(meta.map(i64::to_le_bytes).as_flattened()));
     host.upgrade().unwrap()
 }
@@ -86,42 +86,42 @@ fn earlier(meta: [i64; 5]) -> Host {
 struct Stream {
     path: &'static str,
     body: Vec<u8>,
-    followed: Option<String>,
+    last_cursor: Option<String>,
 }
 
 impl Stream {
     fn new(path: &'static str) -> Self {
-        Stream { path, body: Vec::new(), followed: None }
+        Stream { path, body: Vec::new(), last_cursor: None }
     }
 
     /// The answer to a message.
-    fn say<M: Message + Default>(&mut self, host: &mut Host, message: &impl Message) -> Vec<M> {
+    fn send<M: Message + Default>(&mut self, host: &mut Host, message: &impl Message) -> Vec<M> {
         self.body = message.encode_to_vec();
         let mut request = request(self.path, message);
-        if let Some(followed) = &self.followed {
-            request = request.with_header(FOLLOW, followed.as_str());
+        if let Some(last_cursor) = &self.last_cursor {
+            request = request.with_header(FOLLOW, last_cursor.as_str());
         }
         let reply = host.send(request);
-        self.heard(&reply)
+        self.received(&reply)
     }
 
     /// All that has come since.
-    fn hear<M: Message + Default>(&mut self, host: &mut Host) -> Vec<M> {
-        let mut heard = Vec::new();
+    fn poll<M: Message + Default>(&mut self, host: &mut Host) -> Vec<M> {
+        let mut received = Vec::new();
         loop {
-            let query = self.followed.clone().expect("something is followed");
+            let query = self.last_cursor.clone().expect("something is followed");
             let request = Request::new(Method::Post, &format!("{}?{query}", self.path)).with_body(&*self.body);
             let reply = host.send(request);
-            heard.extend(self.heard(&reply));
-            if self.followed.as_ref() == Some(&query) {
-                return heard;
+            received.extend(self.received(&reply));
+            if self.last_cursor.as_ref() == Some(&query) {
+                return received;
             }
         }
     }
 
-    fn heard<M: Message + Default>(&mut self, reply: &Reply) -> Vec<M> {
+    fn received<M: Message + Default>(&mut self, reply: &Reply) -> Vec<M> {
         assert!(reply.status < 400, "{}", String::from_utf8_lossy(&reply.body));
-        self.followed = header(reply, FOLLOW).map(str::to_owned);
+        self.last_cursor = header(reply, FOLLOW).map(str::to_owned);
         match (&*reply.content_type, reply.status) {
             (_, 204) => Vec::new(),
             ("application/grpc", _) => {
@@ -153,7 +153,7 @@ fn an_overwrite_writes_two_records_and_keeps_each_value_once() {
 }
 
 #[test]
-fn compaction_removes_what_nobody_can_read() {
+fn compaction_removes_unreachable_versions() {
     let mut host = Host::default();
     for round in 0..3 {
         for key in ["a", "b", "c"] {
@@ -161,27 +161,27 @@ fn compaction_removes_what_nobody_can_read() {
         }
     }
     let delete = pb::DeleteRangeRequest { key: "c".into(), ..Default::default() };
-    let _: pb::DeleteRangeResponse = ask(&mut host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
+    let _: pb::DeleteRangeResponse = call(&mut host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
     let revision = put(&mut host, "a", "last", 0);
     let compact = pb::CompactionRequest { revision, physical: true };
-    let _: pb::PlainResponse = ask(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
+    let _: pb::PlainResponse = call(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
     host.advance(std::time::Duration::from_secs(6));
     let history = host.store().scan(&raftlet_machine::guest::KeyRange::prefix(b"h"), 100, 1 << 20);
     assert_eq!(history.len(), 2, "the newest versions of a and b");
     assert_eq!((get(&mut host, "a"), get(&mut host, "c")), (Some("last".into()), None));
     let past = pb::RangeRequest { key: "a".into(), revision: revision - 1, ..Default::default() };
-    let refused = ask::<pb::RangeResponse>(&mut host, "/etcdserverpb.KV/Range", &past).unwrap_err();
-    assert_eq!(refused, "etcdserver: mvcc: required revision has been compacted");
+    let error = call::<pb::RangeResponse>(&mut host, "/etcdserverpb.KV/Range", &past).unwrap_err();
+    assert_eq!(error, "etcdserver: mvcc: required revision has been compacted");
 }
 
 /// The next one doesn't put off what the last one has to remove.
 #[test]
-fn somebody_who_compacts_every_second_gets_the_space_back() {
+fn frequent_compactions_reclaim_space() {
     let mut host = Host::default();
     for round in 0..20 {
         let revision = put(&mut host, "a", &round.to_string(), 0);
         let compact = pb::CompactionRequest { revision, physical: false };
-        let _: pb::PlainResponse = ask(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
+        let _: pb::PlainResponse = call(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
         host.advance(std::time::Duration::from_secs(1));
     }
     let history = host.store().scan(&raftlet_machine::guest::KeyRange::prefix(b"h"), 100, 1 << 20);
@@ -190,19 +190,19 @@ fn somebody_who_compacts_every_second_gets_the_space_back() {
 
 /// The scheduled requests of earlier builds don't name a revision.
 #[test]
-fn compactions_of_earlier_builds_go_on() {
+fn compactions_scheduled_by_older_builds_continue() {
     let mut host = Host::default();
     put(&mut host, "a", "1", 0);
     let revision = put(&mut host, "a", "2", 0);
     let compact = pb::CompactionRequest { revision, physical: false };
-    let _: pb::PlainResponse = ask(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
+    let _: pb::PlainResponse = call(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
     host.send(Request::new(Method::Post, "/compact").with_header(raftlet_machine::SCHEDULED, "1"));
     let history = host.store().scan(&raftlet_machine::guest::KeyRange::prefix(b"h"), 100, 1 << 20);
     assert_eq!(history.len(), 1);
 }
 
 #[test]
-fn json_is_the_same_call() {
+fn json_gateway_maps_to_grpc_calls() {
     let mut host = Host::default();
     let mut json = |path: &str, body: &str| {
         let reply = host.send(Request::new(Method::Post, path).with_body(body));
@@ -223,7 +223,7 @@ fn json_is_the_same_call() {
 }
 
 #[test]
-fn an_alarm_stops_writes_until_it_is_lifted() {
+fn alarm_blocks_writes_until_disarmed() {
     let mut host = Host::default();
     let mut json = |path: &str, body: &str| {
         let reply = host.send(Request::new(Method::Post, path).with_body(body));
@@ -242,11 +242,11 @@ fn an_alarm_stops_writes_until_it_is_lifted() {
 }
 
 #[test]
-fn grpc_asks_whether_the_server_is_well() {
+fn grpc_health_check_reports_serving() {
     let mut host = Host::default();
     let mut check = |service: &str| {
         let request = pb::HealthCheckRequest { service: service.into() };
-        ask::<pb::HealthCheckResponse>(&mut host, "/grpc.health.v1.Health/Check", &request).map(|reply| reply.status())
+        call::<pb::HealthCheckResponse>(&mut host, "/grpc.health.v1.Health/Check", &request).map(|reply| reply.status())
     };
     assert_eq!(check(""), Ok(pb::ServingStatus::Serving));
     assert_eq!(check("etcd"), Err("unknown service".into()));

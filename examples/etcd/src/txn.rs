@@ -14,12 +14,12 @@ impl Kv<'_> {
     /// The call `Txn`.
     pub(crate) fn txn(&mut self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Failure> {
         check(&request, OPS_MAX)?;
-        self.meta.must_be_whole()?;
+        self.meta.ensure_not_corrupt()?;
         let puts = [written(&request.success)?.0, written(&request.failure)?.0];
         if puts.iter().any(|keys| !keys.is_empty()) {
-            self.meta.must_have_space(self.ctx)?;
+            self.meta.ensure_space(self.ctx)?;
         }
-        self.caller.must_be_sure()?;
+        self.caller.ensure_valid_token()?;
         self.may_txn(&request)?;
         let mut branches = Vec::new();
         choose(&self.view(), &request, &mut branches);
@@ -118,7 +118,7 @@ fn choose(view: &View, request: &pb::TxnRequest, branches: &mut Vec<bool>) {
 /// Returns whether a comparison holds for all keys in the range. A missing key has zero revisions and version, and
 /// fails every comparison of its value.
 fn holds(view: &View, compare: &pb::Compare) -> bool {
-    let fits = |kv: &pb::KeyValue| {
+    let satisfies = |kv: &pb::KeyValue| {
         let order = order(kv, compare);
         match compare.result() {
             CompareResult::Equal => order.is_eq(),
@@ -128,21 +128,21 @@ fn holds(view: &View, compare: &pb::Compare) -> bool {
         }
     };
     let wants_value = compare.target() == CompareTarget::Value;
-    let (mut is_empty, mut all_fit) = (true, true);
+    let (mut is_empty, mut all_satisfy) = (true, true);
     view.pointers(b'k', &Keys::of(&compare.key, &compare.range_end), |key, pointer| {
         is_empty = false;
-        all_fit = fits(&if wants_value {
+        all_satisfy = satisfies(&if wants_value {
             view.version(pointer.at).expect("it is the newest").pair()
         } else {
             pointer.without_value(key)
         });
-        all_fit
+        all_satisfy
     });
-    if is_empty { !wants_value && fits(&pb::KeyValue::default()) } else { all_fit }
+    if is_empty { !wants_value && satisfies(&pb::KeyValue::default()) } else { all_satisfy }
 }
 
 fn order(kv: &pb::KeyValue, compare: &pb::Compare) -> std::cmp::Ordering {
-    let (mine, theirs) = match (compare.target(), &compare.expected) {
+    let (actual, expected) = match (compare.target(), &compare.expected) {
         (CompareTarget::Value, Some(Expected::Value(value))) => return kv.value.cmp(value),
         (CompareTarget::Value, _) => return kv.value.as_slice().cmp(&[]),
         (CompareTarget::Version, Some(Expected::Version(number))) => (kv.version, *number),
@@ -155,7 +155,7 @@ fn order(kv: &pb::KeyValue, compare: &pb::Compare) -> std::cmp::Ordering {
         (CompareTarget::Mod, _) => (kv.mod_revision, 0),
         (CompareTarget::Lease, _) => (kv.lease, 0),
     };
-    mine.cmp(&theirs)
+    actual.cmp(&expected)
 }
 
 /// The longest of the three lists counts against the limit, and nested transactions get the remainder.

@@ -3,7 +3,7 @@
 
 use raftlet_machine::FeedPart;
 
-use crate::answer::{Answer, Call};
+use crate::answer::{Call, Response};
 use crate::errors::{COMPACTED, Failure};
 use crate::events;
 use crate::keys::View;
@@ -14,16 +14,16 @@ use crate::watch_stream::{Needed, Stream, Watch, position};
 const NO_ID: i64 = -1;
 
 /// `Watch`: handles a client's message, or the host's poll for new events.
-pub fn watch(view: &View, call: &Call) -> Result<Answer, Failure> {
+pub fn watch(view: &View, call: &Call) -> Result<Response, Failure> {
     let mut stream = Stream::of(call);
     if stream.is_poll {
-        return Ok(events::answer(view, stream));
+        return Ok(events::response(view, stream));
     }
-    let (before, mut said) = (stream.parts.clone().unwrap_or_default(), Vec::new());
+    let (before, mut output) = (stream.parts.clone().unwrap_or_default(), Vec::new());
     for message in call.messages::<pb::WatchRequest>()? {
-        match take(view, &mut stream, message) {
-            Ok(answer) => said.extend(answer.map(|said| pb::WatchResponse { header: view.header(), ..said })),
-            Err(Needed(name)) => return Ok(Answer::needs(name)),
+        match handle_message(view, &mut stream, message) {
+            Ok(response) => output.extend(response.map(|output| pb::WatchResponse { header: view.header(), ..output })),
+            Err(Needed(name)) => return Ok(Response::needs(name)),
         }
     }
     let changed = stream.parts.iter().flatten().filter(|(number, cursor)| before.get(number) != Some(cursor));
@@ -31,10 +31,14 @@ pub fn watch(view: &View, call: &Call) -> Result<Answer, Failure> {
         FeedPart { name: &number.to_string(), cursor: &cursor.text(), ..FeedPart::default() }.to_string()
     });
     let parts = stream.parts.is_some().then(|| parts.collect());
-    Ok(Answer::several(&said).follow(stream.query()).parts(parts))
+    Ok(Response::several(&output).follow(stream.query()).parts(parts))
 }
 
-fn take(view: &View, stream: &mut Stream, message: pb::WatchRequest) -> Result<Option<pb::WatchResponse>, Needed> {
+fn handle_message(
+    view: &View,
+    stream: &mut Stream,
+    message: pb::WatchRequest,
+) -> Result<Option<pb::WatchResponse>, Needed> {
     Ok(match message.watch_op {
         Some(WatchOp::CreateRequest(create)) => Some(add(view, stream, create)?),
         Some(WatchOp::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
@@ -56,10 +60,10 @@ fn add(view: &View, stream: &mut Stream, mut request: pb::WatchCreateRequest) ->
     }
     let exists = |stream: &mut Stream, id| stream.list_of(id).map(|watches| position(watches, id).is_some());
     let end = &*request.range_end;
-    let refused = if request.start_revision < 0 {
+    let rejection = if request.start_revision < 0 {
         Some(COMPACTED.text.into_owned())
-    } else if let Err(why) = view.caller.may_read(&request.key, end) {
-        Some(why.to_string())
+    } else if let Err(error) = view.caller.may_read(&request.key, end) {
+        Some(error.to_string())
     } else if !end.is_empty() && end != [0] && request.key.as_slice() >= end {
         Some("mvcc: watcher range is empty".into())
     } else if request.watch_id != 0 && exists(stream, request.watch_id)? {
@@ -67,7 +71,7 @@ fn add(view: &View, stream: &mut Stream, mut request: pb::WatchCreateRequest) ->
     } else {
         None
     };
-    if let Some(cancel_reason) = refused {
+    if let Some(cancel_reason) = rejection {
         return Ok(pb::WatchResponse {
             watch_id: NO_ID,
             created: true,
@@ -94,8 +98,11 @@ fn add(view: &View, stream: &mut Stream, mut request: pb::WatchCreateRequest) ->
         request.start_revision = view.meta.revision + 1;
     }
     let watch_id = request.watch_id;
-    let said_ms =
-        if request.progress_notify { events::said_now(view, crate::settings::progress_ms(view.ctx)) } else { 0 };
+    let said_ms = if request.progress_notify {
+        events::progress_time_ms(view, crate::settings::progress_ms(view.ctx))
+    } else {
+        0
+    };
     stream.list_of(watch_id)?.push(Watch { request, said_ms, is_lost, compacted: view.meta.compacted });
     Ok(pb::WatchResponse { watch_id, created: true, ..Default::default() })
 }

@@ -72,9 +72,9 @@ pub struct Needed(pub String);
 impl Stream {
     pub fn of(call: &Call) -> Stream {
         let polled = call.parameter(PARAMETER);
-        let followed =
-            call.followed().and_then(|query| query.strip_prefix(PARAMETER)?.strip_prefix('=')?.split('&').next());
-        let cursor = polled.as_deref().or(followed.map(str::as_bytes)).map(Cursor::read).unwrap_or_default();
+        let last_cursor =
+            call.last_cursor().and_then(|query| query.strip_prefix(PARAMETER)?.strip_prefix('=')?.split('&').next());
+        let cursor = polled.as_deref().or(last_cursor.map(str::as_bytes)).map(Cursor::read).unwrap_or_default();
         let parts =
             call.request.header(FOLLOW_PARTS).and_then(|header| str::from_utf8(header).ok()).map(FeedPart::parse);
         let is_complete =

@@ -4,7 +4,7 @@ use raftlet_machine::guest::{Context, Store};
 
 use crate::auth::Caller;
 use crate::errors::{self, Failure};
-use crate::history::{At, KEY_BYTES_MAX, Meta, Pointer, Version};
+use crate::history::{KEY_BYTES_MAX, Meta, Pointer, Position, Version};
 use crate::keys::{Keys, View};
 use crate::lease;
 use crate::proto::pb;
@@ -42,7 +42,7 @@ impl<'a> Kv<'a> {
     /// Returns this command's changes so far, in order.
     pub(crate) fn changed(&self) -> impl Iterator<Item = Version> {
         let revision = self.meta.revision + 1;
-        (0..self.changes).map(move |sub| self.view().version(At { revision, sub }).expect("it was just written"))
+        (0..self.changes).map(move |sub| self.view().version(Position { revision, sub }).expect("it was just written"))
     }
 
     pub(crate) fn has_changed(&self) -> bool {
@@ -51,8 +51,8 @@ impl<'a> Kv<'a> {
 
     /// Commits the changes.
     pub(crate) fn commit(mut self) {
-        if self.changes > 0 && !self.meta.noting {
-            self.look_later();
+        if self.changes > 0 && !self.meta.retention_scheduled {
+            self.schedule_retention_check();
         }
         self.view().meta.share();
     }
@@ -65,8 +65,8 @@ impl<'a> Kv<'a> {
     /// The call `Put`.
     pub(crate) fn put(&mut self, request: pb::PutRequest) -> Result<pb::PutResponse, Failure> {
         check_put(&request)?;
-        self.meta.must_be_whole()?;
-        self.meta.must_have_space(self.ctx)?;
+        self.meta.ensure_not_corrupt()?;
+        self.meta.ensure_space(self.ctx)?;
         self.may_put(&request)?;
         let before = self.check_put_now(&request)?;
         let reply = self.write(request, before);
@@ -94,8 +94,8 @@ impl<'a> Kv<'a> {
         Ok(before)
     }
 
-    fn next(&mut self) -> At {
-        let at = At { revision: self.meta.revision + 1, sub: self.changes };
+    fn next(&mut self) -> Position {
+        let at = Position { revision: self.meta.revision + 1, sub: self.changes };
         self.changes += 1;
         at
     }
@@ -127,9 +127,9 @@ impl<'a> Kv<'a> {
     }
 
     /// Removes the tombstone of a key that is being recreated, and returns its position.
-    pub(crate) fn take_deletion(&mut self, key: &[u8]) -> At {
+    pub(crate) fn take_deletion(&mut self, key: &[u8]) -> Position {
         let deleted = [b"t", key].concat();
-        let Some(bytes) = self.store.get(&deleted) else { return At::default() };
+        let Some(bytes) = self.store.get(&deleted) else { return Position::default() };
         self.store.delete(&deleted);
         Pointer::read(&bytes).at
     }
@@ -142,7 +142,7 @@ impl<'a> Kv<'a> {
         if request.key.is_empty() {
             return Err(errors::EMPTY_KEY);
         }
-        self.meta.must_be_whole()?;
+        self.meta.ensure_not_corrupt()?;
         self.may_delete(request)?;
         let reply = self.remove_range(request);
         Ok(pb::DeleteRangeResponse { header: self.header(), ..reply })

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_spends_what_they_dont_have() {
+    fn overdraft_is_rejected() {
         let mut host = TestHost::<Service>::default();
         let mut transfer = |from: &str, to: &str, amount: i32| {
             host.call("POST /transfers", json!({ "from": from, "to": to, "amount": amount })).status()

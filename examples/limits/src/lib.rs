@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_and_then_one_at_a_time() {
+    fn allows_burst_then_refill_rate() {
         let mut host = TestHost::<Service>::default();
         assert_eq!(host.call("PUT /limits/mail", json!({ "per_minute": 6, "burst": 3 })).status(), 200);
         assert_eq!(host.call("POST /limits/mail/ann?cost=2", ()).json(), json!({ "left": 1 }));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn full_buckets_are_forgotten() {
+    fn full_buckets_are_deleted() {
         let mut host = TestHost::<Service>::default();
         host.call("PUT /limits/mail", json!({ "per_minute": 6, "burst": 3 }));
         host.call("POST /limits/mail/ann", ());

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time_and_each_with_a_higher_token() {
+    fn lock_is_exclusive_and_fencing_token_increases() {
         let mut host = TestHost::<Service>::default();
         let ann = host.call("PUT /locks/a%2Fb?holder=ann", ()).json();
         assert_eq!(host.call("PUT /locks/a%2Fb?holder=bob", ()).status(), 409);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn it_lasts_longer_if_nobody_could_renew_it() {
+    fn election_extends_lease() {
         let mut host = TestHost::<Service>::default();
         host.call("PUT /locks/a?holder=ann", ());
         host.context.leading_since_ms = 25_000;

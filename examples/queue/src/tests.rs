@@ -28,7 +28,7 @@ fn a_delayed_job_waits() {
 }
 
 #[test]
-fn what_always_fails_is_dead_until_it_is_revived() {
+fn failing_job_is_dead_until_revived() {
     let mut host = TestHost::<Service>::default();
     let id = host.call("POST /queues/mail/jobs", json!("x")).json()["id"].clone();
     for attempt in 1..=ATTEMPTS_MAX {
@@ -61,14 +61,14 @@ fn no_job_is_lost_in_simulation() {
     TestHost::<Service>::default().simulate(&requests, |host| {
         // After this time, every visibility timeout has elapsed.
         host.advance(Duration::from_secs(60));
-        for (line, answer) in host.history() {
-            let Some(added) = answer.as_ref().filter(|answer| answer.status() == 201) else { continue };
+        for (line, response) in host.history() {
+            let Some(added) = response.as_ref().filter(|response| response.status() == 201) else { continue };
             let id = added.json()["id"].as_u64().unwrap();
             let is_done =
                 host.history().iter().any(|(line, _)| line.starts_with(&format!("DELETE /queues/mail/jobs/{id}?")));
             let job = host.store().load::<Job>(("mail".into(), id));
-            let can_go_on = job.is_some_and(|job| matches!(job.state, State::Ready | State::Dead));
-            assert!(is_done || can_go_on, "{line}: job {id} is lost");
+            let is_ready_or_dead = job.is_some_and(|job| matches!(job.state, State::Ready | State::Dead));
+            assert!(is_done || is_ready_or_dead, "{line}: job {id} is lost");
         }
     });
 }

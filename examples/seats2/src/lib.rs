@@ -208,9 +208,9 @@ mod tests {
             let seats = host.call("GET /events/concert/seats", ()).json();
             for (line, response) in host.history().iter().filter(|(line, _)| line.starts_with("PUT")) {
                 let Some(sold) = response.as_ref().filter(|response| response.status() == 200) else { continue };
-                let is_it =
+                let is_same_seat =
                     |seat: &serde_json::Value| ["number", "customer"].iter().all(|at| seat[at] == sold.json()[at]);
-                assert!(seats["items"].as_array().unwrap().iter().any(is_it), "{line}, and then {seats}");
+                assert!(seats["items"].as_array().unwrap().iter().any(is_same_seat), "{line}, and then {seats}");
             }
         });
     }
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_price_is_what_it_was_when_the_seat_was_sold() {
+    fn sold_seat_records_its_price() {
         let mut host = TestHost::<Service>::default();
         host.call("POST /events", json!({ "name": "concert", "seats": 3, "price": 2500 }));
         host.call("POST /events/concert/seats/1?customer=ann", ());

@@ -25,7 +25,7 @@ pub fn parse(headers: &HeaderMap, body: &[u8]) -> Result<Vec<Statement>, Problem
         return Err(Problem::bad_request("no statements"));
     }
     let parse =
-        |(at, item)| statement(item).map_err(|why| Problem::bad_request(format!("statement {}: {why}", at + 1)));
+        |(at, item)| statement(item).map_err(|reason| Problem::bad_request(format!("statement {}: {reason}", at + 1)));
     items.into_iter().enumerate().map(parse).collect()
 }
 

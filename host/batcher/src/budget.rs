@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-use raftlet_program::{MIXED_QUEUES, Refusal};
+use raftlet_program::{MIXED_QUEUES, RequestError};
 use tokio::sync::watch;
 
 use super::NO_PANIC;
@@ -33,9 +33,9 @@ impl Budget {
         Arc::new(Budget { used, limit, shares, is_closed: watch::Sender::new(false) })
     }
 
-    pub fn take(self: &Arc<Self>, bytes: usize, module: Option<u64>) -> Result<Reservation, Refusal> {
+    pub fn take(self: &Arc<Self>, bytes: usize, module: Option<u64>) -> Result<Reservation, RequestError> {
         if *self.is_closed.borrow() {
-            return Err(Refusal::ShuttingDown);
+            return Err(RequestError::ShuttingDown);
         }
         let (used, module) = (self.used.fetch_add(bytes, Relaxed), module.map(|key| key.max(MIXED_QUEUES)));
         let share = module.map_or(0, |module| {
@@ -46,7 +46,7 @@ impl Budget {
         let reservation = Reservation { budget: self.clone(), bytes, module };
         let is_greedy = share > 0 && share + used + bytes > self.limit;
         if used + bytes > self.limit || is_greedy {
-            return Err(Refusal::Overloaded { queued_bytes: used, limit_bytes: self.limit });
+            return Err(RequestError::Overloaded { queued_bytes: used, limit_bytes: self.limit });
         }
         Ok(reservation)
     }

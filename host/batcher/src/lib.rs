@@ -32,11 +32,11 @@ use tokio::time::Instant;
 
 use raftlet_config::BatchingConfig;
 use raftlet_metrics::Metrics;
-use raftlet_program::{Answer, BatchAnswer, Refusal};
+use raftlet_program::{BatchResponse, ModuleResponse, RequestError};
 
 pub use mixed::MixedWindows;
 pub use pending::PendingBatches;
-pub use reads::{Ran, ReadPort, Reads};
+pub use reads::{QueryResults, ReadPort, Reads};
 
 use budget::{Budget, Reservation};
 use pipe::Pipe;
@@ -50,7 +50,7 @@ const NO_PANIC: &str = "no code panics under this lock";
 /// The batcher's interface to consensus. `group/src/port.rs` implements it with `raft/src/entries/proposals.rs`.
 pub trait Propose: Send + Sync + 'static {
     /// Resolves when the batch can certainly never be applied, or with an error when this node won't learn its outcome.
-    type Lost: Future<Output = Result<(), Refusal>> + Send;
+    type Lost: Future<Output = Result<(), RequestError>> + Send;
 
     /// Submits a serialized batch to the leader, waiting as long as there is none. `basis` is the log index of the
     /// oldest state on which one of its commands was prepared. An error means that the batch was not submitted.
@@ -59,10 +59,10 @@ pub trait Propose: Send + Sync + 'static {
         sequence: u64,
         batch: Bytes,
         basis: u64,
-    ) -> impl Future<Output = Result<Self::Lost, Refusal>> + Send;
+    ) -> impl Future<Output = Result<Self::Lost, RequestError>> + Send;
 
     /// Why the batch can't be logged now, other than for lack of a leader: for example, the disk is full.
-    fn refusal(&self, _batch: &[u8]) -> Option<Refusal> {
+    fn rejection(&self, _batch: &[u8]) -> Option<RequestError> {
         None
     }
 }
@@ -81,7 +81,7 @@ type Queue = mpsc::UnboundedSender<Submitted>;
 
 /// A client that is waiting for the response to one request.
 pub struct Waiter {
-    answer: oneshot::Sender<Result<Answer, Refusal>>,
+    respond: oneshot::Sender<Result<ModuleResponse, RequestError>>,
     /// When the request arrived.
     since: Instant,
     /// See [`Propose::propose`]; 0 for a query.
@@ -91,7 +91,7 @@ pub struct Waiter {
 
 /// A client that is waiting for the responses to its own batch.
 pub(crate) struct BatchWaiter {
-    answer: oneshot::Sender<Result<BatchAnswer, Refusal>>,
+    respond: oneshot::Sender<Result<BatchResponse, RequestError>>,
     since: Instant,
     commands: usize,
     basis: u64,
@@ -167,22 +167,32 @@ impl Batcher {
 
     /// Submits a command and waits for its response. Dropping the future cancels the command if its batch isn't sealed
     /// yet. `module` is the module's queue key if there are several.
-    pub async fn submit(&self, request: Request, module: Option<u64>, basis: u64) -> Result<Answer, Refusal> {
-        let answer = self.submit_command(request, module, basis).await;
-        self.metrics.commands_failed.inc_by(answer.is_err().into());
-        answer
+    pub async fn submit(
+        &self,
+        request: Request,
+        module: Option<u64>,
+        basis: u64,
+    ) -> Result<ModuleResponse, RequestError> {
+        let response = self.submit_command(request, module, basis).await;
+        self.metrics.commands_failed.inc_by(response.is_err().into());
+        response
     }
 
-    async fn submit_command(&self, request: Request, module: Option<u64>, basis: u64) -> Result<Answer, Refusal> {
-        let bytes = weight(&request);
+    async fn submit_command(
+        &self,
+        request: Request,
+        module: Option<u64>,
+        basis: u64,
+    ) -> Result<ModuleResponse, RequestError> {
+        let bytes = request_bytes(&request);
         let reservation = self.budget.take(bytes, module)?;
-        let (answer, answered) = oneshot::channel();
+        let (respond, response) = oneshot::channel();
         let since = Instant::now();
-        let waiter = Waiter { answer, since, basis, _reservation: reservation };
+        let waiter = Waiter { respond, since, basis, _reservation: reservation };
         let waiting = Waiting { request, waiter, bytes, since };
-        self.queues.get(module).send(Submitted::Command(waiting)).map_err(|_| Refusal::ShuttingDown)?;
+        self.queues.get(module).send(Submitted::Command(waiting)).map_err(|_| RequestError::ShuttingDown)?;
         // The waiter was dropped, and the command may have been logged, so its outcome is unknown.
-        answered.await.unwrap_or_else(|_| Err(Refusal::Timeout { waited_ms: since.elapsed().as_millis() as u64 }))
+        response.await.unwrap_or_else(|_| Err(RequestError::Timeout { waited_ms: since.elapsed().as_millis() as u64 }))
     }
 
     /// Submits a client's batch unchanged, regardless of the batching configuration. `archive` must be a validated
@@ -193,26 +203,26 @@ impl Batcher {
         commands: usize,
         module: Option<u64>,
         basis: u64,
-    ) -> Result<BatchAnswer, Refusal> {
-        let answer = self.submit_whole(archive, commands, module, basis).await;
-        self.metrics.commands_failed.inc_by(if answer.is_err() { commands as u64 } else { 0 });
-        answer
+    ) -> Result<BatchResponse, RequestError> {
+        let response = self.submit_client_batch(archive, commands, module, basis).await;
+        self.metrics.commands_failed.inc_by(if response.is_err() { commands as u64 } else { 0 });
+        response
     }
 
-    async fn submit_whole(
+    async fn submit_client_batch(
         &self,
         archive: Bytes,
         commands: usize,
         module: Option<u64>,
         basis: u64,
-    ) -> Result<BatchAnswer, Refusal> {
+    ) -> Result<BatchResponse, RequestError> {
         let reservation = self.budget.take(REQUEST_OVERHEAD_BYTES + archive.len(), module)?;
-        let (answer, answered) = oneshot::channel();
+        let (respond, response) = oneshot::channel();
         let since = Instant::now();
-        let waiter = BatchWaiter { answer, since, commands, basis, _reservation: reservation };
+        let waiter = BatchWaiter { respond, since, commands, basis, _reservation: reservation };
         let waiting = WaitingBatch { archive, waiter, since };
-        self.queues.get(module).send(Submitted::Batch(waiting)).map_err(|_| Refusal::ShuttingDown)?;
-        answered.await.unwrap_or_else(|_| Err(Refusal::Timeout { waited_ms: since.elapsed().as_millis() as u64 }))
+        self.queues.get(module).send(Submitted::Batch(waiting)).map_err(|_| RequestError::ShuttingDown)?;
+        response.await.unwrap_or_else(|_| Err(RequestError::Timeout { waited_ms: since.elapsed().as_millis() as u64 }))
     }
 
     /// The random id of this run of the node, which is part of every batch id.
@@ -225,10 +235,10 @@ impl Batcher {
         self.budget.used.load(Relaxed)
     }
 
-    /// Stops accepting commands, seals the queued ones, and waits for all responses for at most `within`.
-    pub async fn drain(&self, within: Duration) {
+    /// Stops accepting commands, seals the queued ones, and waits for all responses for at most `timeout`.
+    pub async fn drain(&self, timeout: Duration) {
         self.budget.is_closed.send_replace(true);
-        let _ = tokio::time::timeout(within, async {
+        let _ = tokio::time::timeout(timeout, async {
             for queue in self.queues.all() {
                 queue.closed().await;
             }
@@ -240,22 +250,22 @@ impl Batcher {
 
 impl Waiter {
     /// Whether the client has stopped waiting.
-    fn gone(&self) -> bool {
-        self.answer.is_closed()
+    fn is_cancelled(&self) -> bool {
+        self.respond.is_closed()
     }
 
-    pub fn answer(self, answer: Result<Answer, Refusal>) {
-        let _ = self.answer.send(answer);
+    pub fn respond(self, response: Result<ModuleResponse, RequestError>) {
+        let _ = self.respond.send(response);
     }
 }
 
 impl BatchWaiter {
-    fn answer(self, answer: Result<BatchAnswer, Refusal>) {
-        let _ = self.answer.send(answer);
+    fn respond(self, response: Result<BatchResponse, RequestError>) {
+        let _ = self.respond.send(response);
     }
 }
 
-fn weight(request: &Request) -> usize {
+fn request_bytes(request: &Request) -> usize {
     let headers: usize = request.headers.iter().map(|h| h.name.len() + h.value.len()).sum();
     REQUEST_OVERHEAD_BYTES + request.path.len() + request.query.len() + headers + request.body.len()
 }

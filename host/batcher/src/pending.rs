@@ -16,10 +16,12 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::pipe::Pipe;
-use super::{BatchWaiter, Submitted, Waiter, Waiting, WaitingBatch, weight};
+use super::{BatchWaiter, Submitted, Waiter, Waiting, WaitingBatch, request_bytes};
 use raftlet_entry::{BatchId, LogId, NodeId};
 use raftlet_metrics::Metrics;
-use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, Refusal, ReplyView, RequestId};
+use raftlet_program::{
+    BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, ReplyView, RequestError, RequestId,
+};
 
 /// Delay before commands that weren't run because their batch ran out of fuel are queued again.
 const REQUEUE_PAUSE: Duration = Duration::from_millis(20);
@@ -38,7 +40,7 @@ pub struct PendingBatches {
 struct Requeue {
     runtime: Handle,
     /// A client that has waited longer than this gets the error instead.
-    within: Duration,
+    wait_max: Duration,
 }
 
 /// The clients whose commands weren't run because their batch ran out of fuel.
@@ -47,7 +49,7 @@ struct OutOfFuel {
     /// Each client with its command's position in the batch.
     each: Vec<(usize, Waiter)>,
     /// A client's own batch, if none of its commands was run.
-    whole: Option<BatchWaiter>,
+    client_batch: Option<BatchWaiter>,
 }
 
 /// The clients that wait for a batch's responses.
@@ -66,16 +68,16 @@ impl Waiters {
         }
     }
 
-    fn refuse(self, refusal: &Refusal) {
+    fn reject(self, rejection: &RequestError) {
         match self {
-            Waiters::Each(waiters) => waiters.into_iter().for_each(|w| w.answer(Err(refusal.clone()))),
-            Waiters::Whole(waiter) => waiter.answer(Err(refusal.clone())),
+            Waiters::Each(waiters) => waiters.into_iter().for_each(|w| w.respond(Err(rejection.clone()))),
+            Waiters::Whole(waiter) => waiter.respond(Err(rejection.clone())),
         }
     }
 
     /// Sends the responses. Clients whose commands ran out of batch fuel are returned for requeueing instead, if they
     /// arrived after `requeue_after`.
-    fn answer(
+    fn respond(
         self,
         LogId { leader_id, index }: LogId,
         replies: BatchReplies,
@@ -91,7 +93,7 @@ impl Waiters {
                     if matches!(reply, CommandReply::Failed(Failure::BatchBudget)) && may_requeue(waiter.since) {
                         out_of_fuel.each.push((position, waiter));
                     } else {
-                        waiter.answer(Ok(Answer { index, term, id: id.at(position), reply, read_set: None }));
+                        waiter.respond(Ok(ModuleResponse { index, term, id: id.at(position), reply, read_set: None }));
                     }
                 }
             }
@@ -99,9 +101,9 @@ impl Waiters {
                 assert_eq!(waiter.commands, replies.len(), "every command is answered");
                 let is_out_of_fuel = |reply| matches!(reply, ReplyView::Failed(Failure::BatchBudget));
                 if may_requeue(waiter.since) && replies.iter().all(is_out_of_fuel) {
-                    out_of_fuel.whole = Some(waiter);
+                    out_of_fuel.client_batch = Some(waiter);
                 } else {
-                    waiter.answer(Ok(BatchAnswer { index, term, id, replies }));
+                    waiter.respond(Ok(BatchResponse { index, term, id, replies }));
                 }
             }
         }
@@ -137,9 +139,9 @@ impl PendingBatches {
         })
     }
 
-    /// Enables requeueing for clients that have waited less than `within`. Must be called inside a Tokio runtime.
-    pub(super) fn enable_requeue(&self, within: Duration) {
-        drop(self.requeue.set(Requeue { runtime: Handle::current(), within }));
+    /// Enables requeueing for clients that have waited less than `wait_max`. Must be called inside a Tokio runtime.
+    pub(super) fn enable_requeue(&self, wait_max: Duration) {
+        drop(self.requeue.set(Requeue { runtime: Handle::current(), wait_max }));
     }
 
     /// The id of one of this node's batches.
@@ -167,9 +169,9 @@ impl PendingBatches {
     }
 
     /// Fails a pending batch, and sends the error to all its clients.
-    pub(super) fn refuse(&self, sequence: u64, refusal: &Refusal) {
+    pub(super) fn reject(&self, sequence: u64, rejection: &RequestError) {
         if let Some(batch) = self.close(sequence) {
-            batch.waiters.refuse(refusal);
+            batch.waiters.reject(rejection);
         }
     }
 
@@ -209,13 +211,14 @@ impl PendingBatches {
         };
         self.metrics.commit_seconds.observe(sealed_at.elapsed().as_secs_f64());
         tracing::debug!(index = log_id.index, replies = replies.len(), "answered");
-        let requeue_after = self.requeue.get().and_then(|requeue| Instant::now().checked_sub(requeue.within));
-        self.requeue(archive, waiters.answer(log_id, replies, requeue_after), &pipe);
+        let requeue_after = self.requeue.get().and_then(|requeue| Instant::now().checked_sub(requeue.wait_max));
+        self.requeue(archive, waiters.respond(log_id, replies, requeue_after), &pipe);
     }
 
     /// Queues the commands again after a short delay.
-    fn requeue(&self, archive: Bytes, OutOfFuel { each, whole }: OutOfFuel, pipe: &Pipe) {
-        let Some(Requeue { runtime, .. }) = self.requeue.get().filter(|_| !each.is_empty() || whole.is_some()) else {
+    fn requeue(&self, archive: Bytes, OutOfFuel { each, client_batch }: OutOfFuel, pipe: &Pipe) {
+        let Some(Requeue { runtime, .. }) = self.requeue.get().filter(|_| !each.is_empty() || client_batch.is_some())
+        else {
             return;
         };
         let queue = pipe.queue.clone();
@@ -225,17 +228,18 @@ impl PendingBatches {
             let batch = Batch::access(&archive).expect("it was archived here");
             let command = |(position, waiter): (usize, Waiter)| {
                 let request = batch.commands[position].to_request();
-                Submitted::Command(Waiting { bytes: weight(&request), request, waiter, since })
+                Submitted::Command(Waiting { bytes: request_bytes(&request), request, waiter, since })
             };
-            let whole = whole.map(|waiter| Submitted::Batch(WaitingBatch { archive: archive.clone(), waiter, since }));
-            for submitted in each.into_iter().map(command).chain(whole) {
-                let refused = match queue.upgrade() {
+            let client_batch =
+                client_batch.map(|waiter| Submitted::Batch(WaitingBatch { archive: archive.clone(), waiter, since }));
+            for submitted in each.into_iter().map(command).chain(client_batch) {
+                let rejected = match queue.upgrade() {
                     Some(queue) => queue.send(submitted).err().map(|SendError(submitted)| submitted),
                     None => Some(submitted),
                 };
-                match refused {
-                    Some(Submitted::Command(waiting)) => waiting.waiter.answer(Err(Refusal::ShuttingDown)),
-                    Some(Submitted::Batch(waiting)) => waiting.waiter.answer(Err(Refusal::ShuttingDown)),
+                match rejected {
+                    Some(Submitted::Command(waiting)) => waiting.waiter.respond(Err(RequestError::ShuttingDown)),
+                    Some(Submitted::Batch(waiting)) => waiting.waiter.respond(Err(RequestError::ShuttingDown)),
                     None => {}
                 }
             }

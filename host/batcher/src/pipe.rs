@@ -30,7 +30,7 @@ struct Flow {
     /// The number of commands in flight.
     commands: usize,
     /// Commands completed since the last batch was sealed. Closed-loop clients send as many again immediately.
-    answered: usize,
+    completed: usize,
     /// When the last batch completed.
     closed: Option<Instant>,
     /// The moving average of the time from sealing to the response.
@@ -57,7 +57,7 @@ impl Pipe {
         let mut flow = self.lock();
         flow.batches += 1;
         flow.commands += commands;
-        flow.answered = 0;
+        flow.completed = 0;
     }
 
     /// Records that a batch has completed.
@@ -66,7 +66,7 @@ impl Pipe {
             let mut flow = self.lock();
             flow.batches -= 1;
             flow.commands -= commands;
-            flow.answered += commands;
+            flow.completed += commands;
             flow.closed = Some(Instant::now());
             flow.commit = (flow.commit * 7 + took) / 8;
         }
@@ -85,7 +85,7 @@ impl Pipe {
     pub(super) fn gather_until(&self, waiting: usize) -> Option<Instant> {
         let flow = self.lock();
         let until = flow.closed? + GATHER_COMMITS * flow.commit;
-        (waiting < flow.answered && Instant::now() < until).then_some(until)
+        (waiting < flow.completed && Instant::now() < until).then_some(until)
     }
 
     /// Whether to seal a second batch while one is in flight. That is the case when the waiting commands are at least

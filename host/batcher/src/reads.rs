@@ -30,10 +30,10 @@ use self::gathering::Gathering;
 use self::large::LargeQueries;
 use self::read_index::ReadIndexes;
 use self::sources::{Shares, Sources, source};
-use super::{BatchWaiter, Budget, ModuleQueues, REQUEST_OVERHEAD_BYTES, Waiter, weight};
+use super::{BatchWaiter, Budget, ModuleQueues, REQUEST_OVERHEAD_BYTES, Waiter, request_bytes};
 use raftlet_metrics::Metrics;
 use raftlet_program::{
-    Answer, BatchAnswer, BatchReplies, CommandReply, Failure, ReadSet, ReadSets, Refusal, RequestId, Run,
+    BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, ReadSet, ReadSets, RequestError, RequestId, Run,
 };
 
 /// The maximum number of concurrent rounds. Of single queries, only one round at a time waits for its read index, and those
@@ -67,11 +67,11 @@ pub trait ReadPort: Send + Sync + 'static {
         None
     }
     /// Runs queries of a serialized batch on the latest published state.
-    fn run(&self, batch: Bytes, run: Run) -> impl Future<Output = Result<Ran, Refusal>> + Send;
+    fn run(&self, batch: Bytes, run: Run) -> impl Future<Output = Result<QueryResults, RequestError>> + Send;
 }
 
 /// The results of running queries.
-pub struct Ran {
+pub struct QueryResults {
     /// The log index of the state that they read.
     pub index: u64,
     pub term: u64,
@@ -123,7 +123,7 @@ struct Waiting {
 #[derive(Clone)]
 pub struct Reads {
     queues: Arc<ModuleQueues<Queues>>,
-    module: Arc<Numbers>,
+    module: Arc<QueueKeyFn>,
     budget: Arc<Budget>,
     hook_shares: Arc<Shares>,
 }
@@ -142,7 +142,7 @@ struct Queues {
 type Queue = mpsc::UnboundedSender<Waiting>;
 
 /// See [`ReadPort::module`].
-type Numbers = dyn Fn(&str) -> Option<u64> + Send + Sync;
+type QueueKeyFn = dyn Fn(&str) -> Option<u64> + Send + Sync;
 
 impl Reads {
     /// `queue_bytes_max` limits the memory of queries that have no response yet. Further queries are rejected.
@@ -198,16 +198,21 @@ impl Reads {
 
     /// Runs a query: linearizably or, if `stale`, on this node's current state. `client` is the key for fair
     /// scheduling.
-    pub async fn query(&self, client: SocketAddr, request: Request, stale: bool) -> Result<Answer, Refusal> {
+    pub async fn query(
+        &self,
+        client: SocketAddr,
+        request: Request,
+        stale: bool,
+    ) -> Result<ModuleResponse, RequestError> {
         let module = (self.module)(&request.path);
-        self.ask(client, (request, false), module, &self.queues.get(module).single[usize::from(stale)]).await
+        self.enqueue(client, (request, false), module, &self.queues.get(module).single[usize::from(stale)]).await
     }
 
     /// Runs a `before` hook, as a linearizable query.
-    pub async fn hook(&self, client: SocketAddr, request: Request) -> Result<Answer, Refusal> {
-        let _share = self.hook_shares.take(source(client), weight(&request))?;
+    pub async fn hook(&self, client: SocketAddr, request: Request) -> Result<ModuleResponse, RequestError> {
+        let _share = self.hook_shares.take(source(client), request_bytes(&request))?;
         let module = (self.module)(&request.path);
-        self.ask(client, (request, false), module, &self.queues.get(module).hooks).await
+        self.enqueue(client, (request, false), module, &self.queues.get(module).hooks).await
     }
 
     /// Runs a query for a subscription. The response includes the read set, which tells when it may have changed.
@@ -221,38 +226,43 @@ impl Reads {
         request: Request,
         stale: bool,
         is_repeat: bool,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<ModuleResponse, RequestError> {
         let module = (self.module)(&request.path);
-        self.ask(client, (request, is_repeat), module, &self.queues.get(module).followed[usize::from(stale)]).await
+        self.enqueue(client, (request, is_repeat), module, &self.queues.get(module).followed[usize::from(stale)]).await
     }
 
-    async fn ask(
+    async fn enqueue(
         &self,
         client: SocketAddr,
         (request, is_repeat): (Request, bool),
         module: Option<u64>,
         queue: &Queue,
-    ) -> Result<Answer, Refusal> {
-        let reservation = self.budget.take(weight(&request), module)?;
-        let (answer, answered) = oneshot::channel();
+    ) -> Result<ModuleResponse, RequestError> {
+        let reservation = self.budget.take(request_bytes(&request), module)?;
+        let (respond, response) = oneshot::channel();
         let since = Instant::now();
-        let waiter = Waiter { answer, since, basis: 0, _reservation: reservation };
+        let waiter = Waiter { respond, since, basis: 0, _reservation: reservation };
         let waiting = Waiting { client, request, is_repeat, waiter, since };
-        queue.send(waiting).map_err(|_| Refusal::ShuttingDown)?;
-        answered.await.unwrap_or(Err(Refusal::ShuttingDown))
+        queue.send(waiting).map_err(|_| RequestError::ShuttingDown)?;
+        response.await.unwrap_or(Err(RequestError::ShuttingDown))
     }
 
     /// Runs a client's batch unchanged. `archive` must be a validated batch of `queries` queries.
-    pub async fn query_batch(&self, archive: Bytes, queries: usize, stale: bool) -> Result<BatchAnswer, Refusal> {
+    pub async fn query_batch(
+        &self,
+        archive: Bytes,
+        queries: usize,
+        stale: bool,
+    ) -> Result<BatchResponse, RequestError> {
         let first = Batch::access(&archive).ok().and_then(|batch| batch.commands.first());
         let module = first.and_then(|query| (self.module)(&query.path));
         let reservation = self.budget.take(REQUEST_OVERHEAD_BYTES + archive.len(), module)?;
-        let (answer, answered) = oneshot::channel();
+        let (respond, response) = oneshot::channel();
         let since = Instant::now();
-        let waiter = BatchWaiter { answer, since, commands: queries, basis: 0, _reservation: reservation };
+        let waiter = BatchWaiter { respond, since, commands: queries, basis: 0, _reservation: reservation };
         let waiting = WaitingBatch { archive, waiter, since };
-        self.queues.get(module).batches[usize::from(stale)].send(waiting).map_err(|_| Refusal::ShuttingDown)?;
-        answered.await.unwrap_or(Err(Refusal::ShuttingDown))
+        self.queues.get(module).batches[usize::from(stale)].send(waiting).map_err(|_| RequestError::ShuttingDown)?;
+        response.await.unwrap_or(Err(RequestError::ShuttingDown))
     }
 }
 
@@ -315,14 +325,14 @@ async fn run_round<P: ReadPort>(
     size: &AtomicUsize,
 ) -> Vec<Waiting> {
     let (deadline, mut turn) = (mode.deadline, Some(turn));
-    round.retain(|w| !w.waiter.gone());
-    round = reject_expired(round, deadline, |waited_ms| Refusal::Timeout { waited_ms });
+    round.retain(|w| !w.waiter.is_cancelled());
+    round = reject_expired(round, deadline, |waited_ms| RequestError::Timeout { waited_ms });
     while let Some(read_indexes) = &mode.read_indexes
         && let Some(oldest) = round.iter().map(|w| w.since).min()
         && let paths = round.iter().map(|w| &*w.request.path).collect::<Vec<&str>>()
-        && let Err(refusal) = confirm(&**port, (read_indexes, turn.take()), &paths, oldest, deadline).await
+        && let Err(rejection) = confirm(&**port, (read_indexes, turn.take()), &paths, oldest, deadline).await
     {
-        round = reject_expired(round, deadline, |_| refusal.clone());
+        round = reject_expired(round, deadline, |_| rejection.clone());
     }
     drop(turn);
     if round.is_empty() {
@@ -343,12 +353,12 @@ async fn run_round<P: ReadPort>(
     left
 }
 
-/// Rejects the queries whose deadline has passed, and returns the rest. `refusal` gets the waiting time in
+/// Rejects the queries whose deadline has passed, and returns the rest. `rejection` gets the waiting time in
 /// milliseconds.
-fn reject_expired(round: Vec<Waiting>, deadline: Duration, refusal: impl Fn(u64) -> Refusal) -> Vec<Waiting> {
+fn reject_expired(round: Vec<Waiting>, deadline: Duration, rejection: impl Fn(u64) -> RequestError) -> Vec<Waiting> {
     let (late, left) = round.into_iter().partition(|w| w.since.elapsed() >= deadline);
     for Waiting { waiter, since, .. } in late {
-        waiter.answer(Err(refusal(since.elapsed().as_millis() as u64)));
+        waiter.respond(Err(rejection(since.elapsed().as_millis() as u64)));
     }
     left
 }
@@ -374,17 +384,17 @@ async fn run_once<P: ReadPort>(
     let run =
         Run { id, positions: 0..count as u32, reply_bytes_max: ROUND_REPLY_BYTES_MAX, memory_bytes_max, is_followed };
     let archive = Bytes::from(Batch { commands: requests }.to_bytes());
-    let Ran { index, term, replies, read_sets } = match port.run(archive.clone(), run).await {
+    let QueryResults { index, term, replies, read_sets } = match port.run(archive.clone(), run).await {
         Ok(ran) => ran,
-        Err(refusal) => {
-            waiters.into_iter().for_each(|(_, waiter, _)| waiter.answer(Err(refusal.clone())));
+        Err(rejection) => {
+            waiters.into_iter().for_each(|(_, waiter, _)| waiter.respond(Err(rejection.clone())));
             return Default::default();
         }
     };
     assert_eq!(replies.len(), count, "the guest answers every query");
     let replies = replies.into_each();
     let read_sets: Vec<_> =
-        read_sets.iter().zip(&replies).map(|(own, reply)| Arc::new(ReadSets::of(own, reply))).collect();
+        read_sets.iter().zip(&replies).map(|(recorded, reply)| Arc::new(ReadSets::of(recorded, reply))).collect();
     let mut left = [Vec::new(), Vec::new()];
     for (position, waiter, (client, is_repeat, since)) in waiters {
         let (reply, read_set) = (replies[position].clone(), read_sets.get(position).cloned());
@@ -393,7 +403,7 @@ async fn run_once<P: ReadPort>(
             let request = Batch::access(&archive).expect("it was archived here").commands[position].to_request();
             left[usize::from(is_large)].push(Waiting { client, request, is_repeat, waiter, since });
         } else {
-            waiter.answer(Ok(Answer { index, term, id: id.at(position), reply, read_set }));
+            waiter.respond(Ok(ModuleResponse { index, term, id: id.at(position), reply, read_set }));
         }
     }
     left
@@ -404,7 +414,7 @@ fn distinct(round: &[Waiting]) -> Vec<usize> {
     let (mut known, mut count) = (HashMap::new(), 0);
     let mut positions = Vec::with_capacity(round.len());
     for Waiting { request, is_repeat, .. } in round {
-        let position = if *is_repeat { *known.entry(Same(request)).or_insert(count) } else { count };
+        let position = if *is_repeat { *known.entry(RequestKey(request)).or_insert(count) } else { count };
         count += usize::from(position == count);
         positions.push(position);
     }
@@ -412,9 +422,9 @@ fn distinct(round: &[Waiting]) -> Vec<usize> {
 }
 
 #[derive(PartialEq, Eq)]
-struct Same<'a>(&'a Request);
+struct RequestKey<'a>(&'a Request);
 
-impl Hash for Same<'_> {
+impl Hash for RequestKey<'_> {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Request { path, query, headers, body, .. } = self.0;
         (path, query, body).hash(hasher);
@@ -430,7 +440,7 @@ async fn confirm<P: ReadPort>(
     paths: &[&str],
     since: Instant,
     deadline: Duration,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestError> {
     let until = since + deadline;
     let waited_ms = || since.elapsed().as_millis() as u64;
     let index = tokio::time::timeout_at(until, async {
@@ -441,10 +451,10 @@ async fn confirm<P: ReadPort>(
             }
         }
     });
-    let index = index.await.map_err(|_| Refusal::NoLeader { waited_ms: waited_ms() })?;
+    let index = index.await.map_err(|_| RequestError::NoLeader { waited_ms: waited_ms() })?;
     drop(turn);
     let applied = tokio::time::timeout_at(until, port.applied(index, paths)).await;
-    applied.map_err(|_| Refusal::Lagging { waited_ms: waited_ms() })
+    applied.map_err(|_| RequestError::Lagging { waited_ms: waited_ms() })
 }
 
 #[cfg(test)]

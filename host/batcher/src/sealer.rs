@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftlet_config::{Batching, BatchingConfig};
 use raftlet_machine::Batch;
 use raftlet_metrics::{Metrics, SealReason};
-use raftlet_program::Refusal;
+use raftlet_program::RequestError;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -58,7 +58,7 @@ impl<P: Propose> Sealer<P> {
                 return;
             }
             if let Some(window) = self.window.clone() {
-                window.latency().into_iter().for_each(|latency| self.reject_hopeless(latency));
+                window.latency().into_iter().for_each(|latency| self.shed_overdue(latency));
                 if !window.is_open() {
                     tokio::select! {
                         () = window.freed() => {}
@@ -117,7 +117,7 @@ impl<P: Propose> Sealer<P> {
 
     fn send_batch(&self, WaitingBatch { archive, waiter, since }: WaitingBatch) {
         // If the client has disconnected, the batch has had no effect yet and is dropped.
-        if !waiter.answer.is_closed() {
+        if !waiter.respond.is_closed() {
             self.metrics.sealed(SealReason::Bulk, waiter.commands);
             self.send(archive, Waiters::Whole(waiter), since);
         }
@@ -125,22 +125,22 @@ impl<P: Propose> Sealer<P> {
 
     /// Rejects the requests that have waited so long that they would probably time out after being logged. Their outcome
     /// would then be unknown, and under overload that would happen to every request.
-    fn reject_hopeless(&mut self, latency: Duration) {
+    fn shed_overdue(&mut self, latency: Duration) {
         let wait_max = self.deadline - (4 * latency).min(self.deadline / 2);
-        let is_hopeless = |since: Instant| since.elapsed() > wait_max;
-        while let Some(command) = self.queue.pop_front_if(|command| is_hopeless(command.since)) {
+        let is_overdue = |since: Instant| since.elapsed() > wait_max;
+        while let Some(command) = self.queue.pop_front_if(|command| is_overdue(command.since)) {
             self.bytes -= command.bytes;
-            command.waiter.answer(Err(Refusal::ModuleBusy));
+            command.waiter.respond(Err(RequestError::ModuleBusy));
         }
-        while let Some(batch) = self.batches.pop_front_if(|batch| is_hopeless(batch.since)) {
-            batch.waiter.answer(Err(Refusal::ModuleBusy));
+        while let Some(batch) = self.batches.pop_front_if(|batch| is_overdue(batch.since)) {
+            batch.waiter.respond(Err(RequestError::ModuleBusy));
         }
     }
 
     /// Returns the reason to seal a batch now, if there is one.
     fn due(&mut self) -> Option<SealReason> {
         // Drop the commands of disconnected clients. They have had no effect yet.
-        while let Some(w) = self.queue.pop_front_if(|w| w.waiter.gone()) {
+        while let Some(w) = self.queue.pop_front_if(|w| w.waiter.is_cancelled()) {
             self.bytes -= w.bytes;
         }
         self.gather = None;
@@ -174,7 +174,7 @@ impl<P: Propose> Sealer<P> {
         while commands.len() < max_ops && bytes < self.config.max_bytes {
             let Some(Waiting { request, waiter, bytes: weight, since }) = self.queue.pop_front() else { break };
             self.bytes -= weight;
-            if waiter.gone() {
+            if waiter.is_cancelled() {
                 continue;
             }
             bytes += weight;
@@ -199,14 +199,14 @@ impl<P: Propose> Sealer<P> {
         span.in_scope(|| tracing::debug!(bytes = archive.len(), "sealed"));
         let (port, pending, window) = (self.port.clone(), self.pending.clone(), self.window.clone());
         window.iter().for_each(|window| window.enter());
-        let seen = async move {
+        let task = async move {
             let mut proposed_at = None;
             let proposing = drive_to_completion(&*port, sequence, archive, basis, start..deadline, &mut proposed_at);
             let is_applied = tokio::select! {
                 biased;
                 _ = closed => true,
-                refusal = proposing => {
-                    pending.refuse(sequence, &refusal);
+                rejection = proposing => {
+                    pending.reject(sequence, &rejection);
                     false
                 }
             };
@@ -214,7 +214,7 @@ impl<P: Propose> Sealer<P> {
                 window.leave(proposed_at.filter(|_| is_applied).map(|proposed_at| proposed_at.elapsed()));
             }
         };
-        tokio::spawn(seen.instrument(span));
+        tokio::spawn(task.instrument(span));
     }
 }
 
@@ -227,19 +227,19 @@ async fn drive_to_completion<P: Propose>(
     basis: u64,
     Range { start, end: deadline }: Range<Instant>,
     proposed_at: &mut Option<Instant>,
-) -> Refusal {
+) -> RequestError {
     let waited_ms = || start.elapsed().as_millis() as u64;
-    let no_leader = || port.refusal(&archive).unwrap_or(Refusal::NoLeader { waited_ms: waited_ms() });
+    let no_leader = || port.rejection(&archive).unwrap_or(RequestError::NoLeader { waited_ms: waited_ms() });
     loop {
         let lost = match tokio::time::timeout_at(deadline, port.propose(sequence, archive.clone(), basis)).await {
             // This attempt was never submitted, and all earlier ones are certainly lost.
             Err(_) => return no_leader(),
-            Ok(Err(refusal)) => return refusal,
+            Ok(Err(rejection)) => return rejection,
             Ok(Ok(lost)) => lost,
         };
         *proposed_at = Some(Instant::now());
         match tokio::time::timeout_at(deadline, lost).await {
-            Err(_) => return Refusal::Timeout { waited_ms: waited_ms() },
+            Err(_) => return RequestError::Timeout { waited_ms: waited_ms() },
             Ok(Err(unknown)) => return unknown,
             Ok(Ok(())) => {}
         }

@@ -27,13 +27,13 @@ struct Port {
     leader: watch::Sender<bool>,
     taken: Mutex<Vec<(u64, Bytes)>>,
     /// Batches that were taken and not lost.
-    held: Mutex<HashMap<u64, oneshot::Sender<Result<(), Refusal>>>>,
+    held: Mutex<HashMap<u64, oneshot::Sender<Result<(), RequestError>>>>,
 }
 
 impl Propose for Port {
-    type Lost = Pin<Box<dyn Future<Output = Result<(), Refusal>> + Send>>;
+    type Lost = Pin<Box<dyn Future<Output = Result<(), RequestError>> + Send>>;
 
-    async fn propose(&self, sequence: u64, batch: Bytes, _: u64) -> Result<Self::Lost, Refusal> {
+    async fn propose(&self, sequence: u64, batch: Bytes, _: u64) -> Result<Self::Lost, RequestError> {
         self.leader.subscribe().wait_for(|there| *there).await.unwrap();
         self.taken.lock().unwrap().push((sequence, batch));
         let (lose, lost) = oneshot::channel();
@@ -42,19 +42,19 @@ impl Propose for Port {
     }
 }
 
-struct Bench {
+struct Fixture {
     batcher: Batcher,
     pending: Arc<PendingBatches>,
     port: Arc<Port>,
     metrics: Arc<Metrics>,
 }
 
-impl Bench {
-    fn new(change: impl FnOnce(&mut BatchingConfig)) -> Bench {
-        Bench::with_queue(1 << 20, change)
+impl Fixture {
+    fn new(change: impl FnOnce(&mut BatchingConfig)) -> Fixture {
+        Fixture::with_queue(1 << 20, change)
     }
 
-    fn with_queue(queue_bytes_max: usize, change: impl FnOnce(&mut BatchingConfig)) -> Bench {
+    fn with_queue(queue_bytes_max: usize, change: impl FnOnce(&mut BatchingConfig)) -> Fixture {
         let mut config = BatchingConfig {
             mode: Batching::Adaptive,
             max_ops: 10,
@@ -66,10 +66,10 @@ impl Bench {
         let port = Arc::new(Port { leader: watch::Sender::new(true), taken: Mutex::default(), held: Mutex::default() });
         let metrics = Arc::new(Metrics::new());
         let batcher = Batcher::start(config, queue_bytes_max, DEADLINE, port.clone(), pending.clone(), metrics.clone());
-        Bench { batcher, pending, port, metrics }
+        Fixture { batcher, pending, port, metrics }
     }
 
-    fn submit(&self, body: &[u8]) -> JoinHandle<Result<Answer, Refusal>> {
+    fn submit(&self, body: &[u8]) -> JoinHandle<Result<ModuleResponse, RequestError>> {
         let batcher = self.batcher.clone();
         let request = request(body);
         tokio::spawn(async move { batcher.submit(request, None, 0).await })
@@ -93,7 +93,7 @@ impl Bench {
         self.resolve(sequence, Ok(()));
     }
 
-    fn resolve(&self, sequence: u64, resolution: Result<(), Refusal>) {
+    fn resolve(&self, sequence: u64, resolution: Result<(), RequestError>) {
         let resolve = self.port.held.lock().unwrap().remove(&sequence).expect("it was taken");
         // Nobody may wait any more.
         let _ = resolve.send(resolution);
@@ -105,7 +105,7 @@ impl Bench {
         let commands = &Batch::access(batch).unwrap().commands;
         let replies = commands.iter().map(|c| reply(&c.body)).collect();
         let archive = Replies { replies }.to_bytes().into();
-        self.pending.applied(self.pending.id(sequence), log_id(1, 5), BatchReplies::whole(archive).unwrap());
+        self.pending.applied(self.pending.id(sequence), log_id(1, 5), BatchReplies::from_archive(archive).unwrap());
     }
 
     fn sealed_by(&self, reason: &str) -> bool {
@@ -124,7 +124,7 @@ fn reply(body: &[u8]) -> Reply {
     Reply { status: 200, content_type: String::new(), headers: vec![], body: body.to_vec() }
 }
 
-fn body(result: Result<Answer, Refusal>) -> Vec<u8> {
+fn body(result: Result<ModuleResponse, RequestError>) -> Vec<u8> {
     match result.unwrap().reply.original() {
         CommandReply::Module(reply) => reply.body().to_vec(),
         other => panic!("{other:?}"),
@@ -132,8 +132,8 @@ fn body(result: Result<Answer, Refusal>) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_pipe_seals_at_once() {
-    let b = Bench::new(|_| {});
+async fn idle_pipe_seals_immediately() {
+    let b = Fixture::new(|_| {});
     let start = Instant::now();
     let one = b.submit(b"|BATCH|\0\xff");
     b.settle().await;
@@ -145,8 +145,8 @@ async fn an_idle_pipe_seals_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_busy_pipe_gathers_until_it_is_idle_and_each_gets_its_own_reply() {
-    let b = Bench::new(|_| {});
+async fn commands_accumulate_while_pipe_is_busy_and_get_their_own_replies() {
+    let b = Fixture::new(|_| {});
     let first = b.submit(b"first");
     b.settle().await;
     let rest: Vec<_> = (0..5).map(|i| b.submit(format!("{i}").as_bytes())).collect();
@@ -163,8 +163,8 @@ async fn a_busy_pipe_gathers_until_it_is_idle_and_each_gets_its_own_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_not_run_for_want_of_fuel_is_sent_again() {
-    let b = Bench::new(|_| {});
+async fn commands_over_batch_budget_are_requeued() {
+    let b = Fixture::new(|_| {});
     let first = b.submit(b"");
     b.settle().await;
     let [ran, out_of_fuel] = [b.submit(b"ran"), b.submit(b"cut off")];
@@ -187,31 +187,31 @@ async fn what_was_not_run_for_want_of_fuel_is_sent_again() {
         log_id(1, 6),
         BatchReplies::Each(vec![CommandReply::Failed(Failure::BatchBudget)]),
     );
-    let told = out_of_fuel.await.unwrap().expect("an answer");
-    assert!(matches!(told.reply, CommandReply::Failed(Failure::BatchBudget)));
+    let response = out_of_fuel.await.unwrap().expect("an answer");
+    assert!(matches!(response.reply, CommandReply::Failed(Failure::BatchBudget)));
     drop(first.await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clients_batch_is_sent_again_if_nothing_of_it_was_run() {
-    let b = Bench::new(|_| {});
+async fn client_batch_is_requeued_if_no_command_ran() {
+    let b = Fixture::new(|_| {});
     let (archive, batcher) =
         (Bytes::from(Batch { commands: vec![request(b"a"), request(b"b")] }.to_bytes()), b.batcher.clone());
-    let whole = tokio::spawn(async move { batcher.submit_batch(archive, 2, None, 0).await });
+    let client_batch = tokio::spawn(async move { batcher.submit_batch(archive, 2, None, 0).await });
     b.settle().await;
     let out_of_fuel = || CommandReply::Failed(Failure::BatchBudget);
     b.pending.applied(b.pending.id(0), log_id(1, 5), BatchReplies::Each(vec![out_of_fuel(), out_of_fuel()]));
     b.settle().await;
     tokio::time::advance(Duration::from_millis(50)).await;
     b.settle().await;
-    assert_eq!((b.sizes(), whole.is_finished()), (vec![2, 2], false));
+    assert_eq!((b.sizes(), client_batch.is_finished()), (vec![2, 2], false));
     b.apply(1);
-    assert_eq!(whole.await.unwrap().expect("an answer").replies.len(), 2);
+    assert_eq!(client_batch.await.unwrap().expect("an answer").replies.len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_were_just_answered_are_waited_for_but_no_longer_than_two_commits_take() {
-    let b = Bench::new(|c| c.max_delay = Duration::from_millis(100));
+async fn sealing_waits_at_most_two_commit_times_for_returning_clients() {
+    let b = Fixture::new(|c| c.max_delay = Duration::from_millis(100));
     let _first = b.submit(b"");
     b.settle().await;
     let _three: Vec<_> = (0..3).map(|_| b.submit(b"")).collect();
@@ -239,8 +239,8 @@ async fn clients_that_were_just_answered_are_waited_for_but_no_longer_than_two_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_many_clients_the_half_that_waits_overlaps_with_the_half_that_is_on_its_way() {
-    let b = Bench::new(|c| {
+async fn second_batch_is_pipelined_when_half_of_commands_wait() {
+    let b = Fixture::new(|c| {
         c.max_ops = 1_000;
         c.max_delay = Duration::from_secs(1);
     });
@@ -276,7 +276,7 @@ async fn with_many_clients_the_half_that_waits_overlaps_with_the_half_that_is_on
 
 #[tokio::test(start_paused = true)]
 async fn a_full_batch_is_sealed_while_the_pipe_is_busy() {
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let _tasks: Vec<_> = (0..1).map(|_| b.submit(b"x")).collect();
     b.settle().await;
     let _more: Vec<_> = (0..25).map(|_| b.submit(b"x")).collect();
@@ -286,8 +286,8 @@ async fn a_full_batch_is_sealed_while_the_pipe_is_busy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_seal_and_one_large_command_makes_a_batch_alone() {
-    let b = Bench::new(|c| c.max_bytes = 1000);
+async fn max_bytes_seals_batch_and_large_command_goes_alone() {
+    let b = Fixture::new(|c| c.max_bytes = 1000);
     let _one = b.submit(b"");
     b.settle().await;
     let _large = b.submit(&[0; 5000]);
@@ -299,8 +299,8 @@ async fn bytes_seal_and_one_large_command_makes_a_batch_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_delay_seals_and_counts_from_the_oldest_command() {
-    let b = Bench::new(|_| {});
+async fn max_delay_counts_from_oldest_command() {
+    let b = Fixture::new(|_| {});
     let _first = b.submit(b"");
     b.settle().await;
     let start = Instant::now();
@@ -318,7 +318,7 @@ async fn the_delay_seals_and_counts_from_the_oldest_command() {
 
 #[tokio::test(start_paused = true)]
 async fn without_batching_each_command_goes_alone() {
-    let b = Bench::new(|c| c.mode = Batching::Off);
+    let b = Fixture::new(|c| c.mode = Batching::Off);
     let _tasks: Vec<_> = (0..4).map(|_| b.submit(b"")).collect();
     b.settle().await;
     assert_eq!(b.sizes(), [1; 4]);
@@ -326,7 +326,7 @@ async fn without_batching_each_command_goes_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn fixed_batches_wait_for_their_size_or_the_delay() {
-    let b = Bench::new(|c| (c.mode, c.max_ops) = (Batching::Fixed, 3));
+    let b = Fixture::new(|c| (c.mode, c.max_ops) = (Batching::Fixed, 3));
     let _tasks: Vec<_> = (0..5).map(|_| b.submit(b"")).collect();
     b.settle().await;
     assert_eq!(b.sizes(), [3], "two wait although nothing else is to do");
@@ -336,8 +336,8 @@ async fn fixed_batches_wait_for_their_size_or_the_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_left_before_the_seal_costs_nothing() {
-    let b = Bench::new(|_| {});
+async fn command_cancelled_before_sealing_is_dropped() {
+    let b = Fixture::new(|_| {});
     let _first = b.submit(b"");
     b.settle().await;
     let leaver = b.submit(b"never logged");
@@ -356,12 +356,12 @@ async fn a_client_that_left_before_the_seal_costs_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_beyond_the_queues_limit_are_refused_and_room_comes_back() {
-    let b = Bench::with_queue(2000, |_| {});
+async fn full_queue_rejects_commands_until_space_is_freed() {
+    let b = Fixture::with_queue(2000, |_| {});
     let one = b.submit(&[0; 1000]);
     b.settle().await;
-    let refused = b.submit(&[0; 1000]).await.unwrap().unwrap_err();
-    assert!(matches!(refused, Refusal::Overloaded { limit_bytes: 2000, .. }), "{refused}");
+    let rejected = b.submit(&[0; 1000]).await.unwrap().unwrap_err();
+    assert!(matches!(rejected, RequestError::Overloaded { limit_bytes: 2000, .. }), "{rejected}");
     b.apply(0);
     one.await.unwrap().unwrap();
     let again = b.submit(&[0; 1000]);
@@ -372,8 +372,8 @@ async fn bytes_beyond_the_queues_limit_are_refused_and_room_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_seals_what_waits_answers_it_and_takes_nothing_new() {
-    let b = Bench::new(|_| {});
+async fn drain_completes_queued_commands_and_rejects_new_ones() {
+    let b = Fixture::new(|_| {});
     let first = b.submit(b"1");
     b.settle().await;
     let second = b.submit(b"2");
@@ -382,7 +382,7 @@ async fn a_drain_seals_what_waits_answers_it_and_takes_nothing_new() {
     let drain = tokio::spawn(async move { batcher.drain(DEADLINE).await });
     b.settle().await;
     assert_eq!(b.sizes(), [1, 1]);
-    assert_eq!(b.submit(b"3").await.unwrap().unwrap_err(), Refusal::ShuttingDown);
+    assert_eq!(b.submit(b"3").await.unwrap().unwrap_err(), RequestError::ShuttingDown);
     assert!(!drain.is_finished());
     b.apply(0);
     b.apply(1);
@@ -392,25 +392,25 @@ async fn a_drain_seals_what_waits_answers_it_and_takes_nothing_new() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_leader_the_command_is_rejected_at_the_deadline() {
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     b.port.leader.send_replace(false);
-    let refusal = b.submit(b"").await.unwrap().unwrap_err();
-    assert_eq!(refusal, Refusal::NoLeader { waited_ms: DEADLINE.as_millis() as u64 });
+    let rejection = b.submit(b"").await.unwrap().unwrap_err();
+    assert_eq!(rejection, RequestError::NoLeader { waited_ms: DEADLINE.as_millis() as u64 });
     b.pending.all_closed().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_that_was_handed_over_and_never_heard_of_is_unknown() {
-    let b = Bench::new(|_| {});
-    let refusal = b.submit(b"").await.unwrap().unwrap_err();
-    assert_eq!(refusal, Refusal::Timeout { waited_ms: DEADLINE.as_millis() as u64 });
+async fn unresolved_proposal_times_out_with_unknown_outcome() {
+    let b = Fixture::new(|_| {});
+    let rejection = b.submit(b"").await.unwrap().unwrap_err();
+    assert_eq!(rejection, RequestError::Timeout { waited_ms: DEADLINE.as_millis() as u64 });
     // It is applied after all: nobody waits, nothing breaks.
     b.apply(0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_goes_again_as_often_as_it_is_lost() {
-    let b = Bench::new(|_| {});
+async fn lost_batch_is_proposed_again_each_time() {
+    let b = Fixture::new(|_| {});
     let task = b.submit(b"x");
     for times in 1..4 {
         b.settle().await;
@@ -426,8 +426,8 @@ async fn a_batch_goes_again_as_often_as_it_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batches_of_others_and_of_earlier_starts_are_not_ours() {
-    let b = Bench::new(|_| {});
+async fn batches_of_other_nodes_and_earlier_boots_are_ignored() {
+    let b = Fixture::new(|_| {});
     let task = b.submit(b"x");
     b.settle().await;
     let ours = b.pending.id(0);
@@ -440,8 +440,8 @@ async fn batches_of_others_and_of_earlier_starts_are_not_ours() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_of_several_modules_leaves_room_for_the_others() {
-    let b = Bench::with_queue(10_000, |_| {});
+async fn one_module_cannot_exhaust_shared_queue_budget() {
+    let b = Fixture::with_queue(10_000, |_| {});
     let submit = |module: u64, bytes| {
         let (batcher, request) = (b.batcher.clone(), request(&vec![0; bytes]));
         tokio::spawn(async move { batcher.submit(request, Some(module << 32), 0).await })
@@ -451,10 +451,10 @@ async fn one_of_several_modules_leaves_room_for_the_others() {
     let other = submit(2, 2_000);
     b.settle().await;
     let [first, second, third] = greedy;
-    assert!(matches!(third.await.unwrap(), Err(Refusal::Overloaded { .. })));
+    assert!(matches!(third.await.unwrap(), Err(RequestError::Overloaded { .. })));
     assert!([first, second, other].iter().all(|task| !task.is_finished()));
     // Whatever is alone in the queue may fill it.
-    let large = Bench::with_queue(10_000, |_| {});
+    let large = Fixture::with_queue(10_000, |_| {});
     let task = tokio::spawn(async move { large.batcher.submit(request(&[0; 9_000]), Some(1), 0).await });
     b.settle().await;
     assert!(!task.is_finished());

@@ -37,39 +37,39 @@ async fn main() -> anyhow::Result<()> {
     let file = File::create(file)?;
     let listener = TcpListener::bind(address).await?;
     let (writes, waiting) = mpsc::unbounded_channel();
-    std::thread::spawn(move || keep(file, waiting));
+    std::thread::spawn(move || group_commit(file, waiting));
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
         let writes = writes.clone();
-        let answer = service_fn(move |request| answer(request, writes.clone()));
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
+        let respond = service_fn(move |request| respond(request, writes.clone()));
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), respond));
     }
 }
 
-async fn answer(
+async fn respond(
     request: Request<Incoming>,
     writes: mpsc::UnboundedSender<Write>,
 ) -> Result<Response<Full<Bytes>>, hyper::Error> {
     let body = request.into_body().collect().await?.to_bytes();
-    let (done, kept) = oneshot::channel();
+    let (done, synced) = oneshot::channel();
     let _ = writes.send(Write { body, done });
     // The writer ends the process when it fails.
-    let _ = kept.await;
+    let _ = synced.await;
     Ok(Response::default())
 }
 
 /// Writes all queued bodies with one fsync.
-fn keep(mut file: File, mut waiting: mpsc::UnboundedReceiver<Write>) -> Infallible {
+fn group_commit(mut file: File, mut waiting: mpsc::UnboundedReceiver<Write>) -> Infallible {
     loop {
-        let mut together = vec![waiting.blocking_recv().expect("the server has a sender")];
-        together.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
-        let bytes: Vec<u8> = together.iter().flat_map(|write| &*write.body).copied().collect();
+        let mut group = vec![waiting.blocking_recv().expect("the server has a sender")];
+        group.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
+        let bytes: Vec<u8> = group.iter().flat_map(|write| &*write.body).copied().collect();
         if let Err(error) = file.write_all(&bytes).and_then(|()| file.sync_data()) {
             eprintln!("error: {error}");
             std::process::exit(1);
         }
-        for write in together {
+        for write in group {
             // The client may have gone.
             let _ = write.done.send(());
         }

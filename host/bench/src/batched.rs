@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use bytes::BytesMut;
 use raftlet_client::{Client, Error, Method, Reply, Request, request};
 
-use super::clients::{Failed, Retry};
+use super::clients::{RequestError, Retry};
 use super::workload::Workload;
 use raftlet_client::Url;
 
@@ -28,7 +28,7 @@ impl Batched {
         if let Some(url) = urls.first() {
             builder = builder.access(url.access().clone());
         }
-        let deadline = if retry.is_some() { Retry::WITHIN } else { DEADLINE };
+        let deadline = if retry.is_some() { Retry::TIMEOUT } else { DEADLINE };
         let builder = builder.retries(retry.is_some()).idempotency_keys(retry.is_some());
         // No client-side queue limit: the benchmark measures the cluster's.
         let client = builder.deadline(deadline).waiting_bytes_max(usize::MAX).build()?;
@@ -41,25 +41,25 @@ impl Batched {
     }
 
     /// A single operation is batched automatically; several are sent as an explicit batch.
-    pub async fn write(&mut self, ops: Range<u64>) -> Result<(), Failed> {
+    pub async fn write(&mut self, ops: Range<u64>) -> Result<(), RequestError> {
         let workload = self.workload;
         if ops.end - ops.start == 1 {
             let command = self.command(ops.start);
             let done = succeeded(self.client.command(command).await);
-            return done.map_err(|failed| failed.of(|| format!("PUT {}", workload.path_of(ops.start))));
+            return done.map_err(|failed| failed.context(|| format!("PUT {}", workload.path_of(ops.start))));
         }
         let commands = ops.clone().map(|op| self.command(op)).collect();
         let replies = self.client.command_batch(commands).await?;
         for (op, reply) in ops.zip(replies.iter()) {
-            succeeded(reply).map_err(|failed| failed.of(|| format!("PUT {}", workload.path_of(op))))?;
+            succeeded(reply).map_err(|failed| failed.context(|| format!("PUT {}", workload.path_of(op))))?;
         }
         Ok(())
     }
 
-    pub async fn read(&mut self, op: u64) -> Result<(), Failed> {
+    pub async fn read(&mut self, op: u64) -> Result<(), RequestError> {
         self.workload.path(op, &mut self.path);
         let reply = self.client.get(&self.path).await;
-        let reply = reply.map_err(|error| Failed::from(error).of(|| format!("GET {}", self.path)))?;
+        let reply = reply.map_err(|error| RequestError::from(error).context(|| format!("GET {}", self.path)))?;
         if reply.status() != 200 || reply.body() != self.workload.value(op, &mut self.value) {
             return Err(anyhow!("GET {}: status {}, not the value that was written", self.path, reply.status()).into());
         }
@@ -73,7 +73,7 @@ impl Batched {
     }
 }
 
-fn succeeded(reply: Result<Reply, Error>) -> Result<(), Failed> {
+fn succeeded(reply: Result<Reply, Error>) -> Result<(), RequestError> {
     let reply = reply?;
     if !reply.is_success() {
         return Err(anyhow!("status {} {}", reply.status(), String::from_utf8_lossy(&reply.body())).into());
@@ -81,11 +81,13 @@ fn succeeded(reply: Result<Reply, Error>) -> Result<(), Failed> {
     Ok(())
 }
 
-impl From<Error> for Failed {
-    fn from(error: Error) -> Failed {
+impl From<Error> for RequestError {
+    fn from(error: Error) -> RequestError {
         match error {
-            Error::Rejected(refusal) if refusal.status == Some(503) => Failed::Refused(refusal.to_string()),
-            error => Failed::Broken(error.into()),
+            Error::Rejected(rejection) if rejection.status == Some(503) => {
+                RequestError::Rejection(rejection.to_string())
+            }
+            error => RequestError::Other(error.into()),
         }
     }
 }

@@ -21,7 +21,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(50);
 /// How often the open loop looks at the clock.
 const OFFER_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of open-loop requests in flight.
-const OFFERED_MAX: usize = 100_000;
+const IN_FLIGHT_MAX: usize = 100_000;
 
 /// Generates the idempotency keys for `--retry` with `--client direct`. The Rust client generates its own.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,7 @@ pub struct Retry {
 impl Retry {
     /// How long an operation is retried. Longer than a request timeout plus an election, so that only a lasting loss of
     /// quorum causes an error.
-    pub const WITHIN: Duration = Duration::from_secs(60);
+    pub const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// The idempotency key of an operation.
     pub fn key(self, op: u64) -> String {
@@ -43,32 +43,32 @@ impl Retry {
 
 /// Why a request failed.
 #[derive(Debug)]
-pub enum Failed {
+pub enum RequestError {
     /// The cluster was overloaded (503) and didn't apply the request.
-    Refused(String),
-    Broken(anyhow::Error),
+    Rejection(String),
+    Other(anyhow::Error),
 }
 
-impl Failed {
+impl RequestError {
     /// Adds a description of the request to the error.
-    pub fn of(self, what: impl FnOnce() -> String) -> Failed {
+    pub fn context(self, what: impl FnOnce() -> String) -> RequestError {
         match self {
-            Failed::Refused(why) => Failed::Refused(format!("{}: {why}", what())),
-            Failed::Broken(error) => Failed::Broken(error.context(what())),
+            RequestError::Rejection(reason) => RequestError::Rejection(format!("{}: {reason}", what())),
+            RequestError::Other(error) => RequestError::Other(error.context(what())),
         }
     }
 
     fn into_error(self) -> anyhow::Error {
         match self {
-            Failed::Refused(why) => anyhow!(why),
-            Failed::Broken(error) => error,
+            RequestError::Rejection(reason) => anyhow!(reason),
+            RequestError::Other(error) => error,
         }
     }
 }
 
-impl From<anyhow::Error> for Failed {
-    fn from(error: anyhow::Error) -> Failed {
-        Failed::Broken(error)
+impl From<anyhow::Error> for RequestError {
+    fn from(error: anyhow::Error) -> RequestError {
+        RequestError::Other(error)
     }
 }
 
@@ -96,7 +96,7 @@ pub struct Client {
 }
 
 impl Sender {
-    async fn write(&mut self, ops: Range<u64>, tally: &Tally) -> Result<(), Failed> {
+    async fn write(&mut self, ops: Range<u64>, tally: &Tally) -> Result<(), RequestError> {
         match self {
             // It has no bulk form: the caller gives it one at a time.
             Sender::Direct(direct) => direct.write(ops.start, tally).await,
@@ -105,7 +105,7 @@ impl Sender {
         }
     }
 
-    async fn read(&mut self, op: u64, tally: &Tally) -> Result<(), Failed> {
+    async fn read(&mut self, op: u64, tally: &Tally) -> Result<(), RequestError> {
         match self {
             Sender::Direct(direct) => direct.read(op, tally).await,
             Sender::Batched(batched) => batched.read(op).await,
@@ -133,14 +133,14 @@ impl Client {
         retry: Option<Retry>,
     ) -> anyhow::Result<Vec<Client>> {
         let mut first = Vec::with_capacity(count);
-        let mut turned: VecDeque<Url> = urls.iter().cloned().collect();
+        let mut rotated: VecDeque<Url> = urls.iter().cloned().collect();
         let running = |url: &Url| format!("is the cluster running at {url}?");
         match transport {
             Transport::Direct => {
                 for _ in 0..count {
-                    let direct = Direct::connect(turned.clone(), workload, retry).await;
-                    first.push(Sender::Direct(Box::new(direct.with_context(|| running(&turned[0]))?)));
-                    turned.rotate_left(1);
+                    let direct = Direct::connect(rotated.clone(), workload, retry).await;
+                    first.push(Sender::Direct(Box::new(direct.with_context(|| running(&rotated[0]))?)));
+                    rotated.rotate_left(1);
                 }
             }
             Transport::Batched { connections } => {
@@ -155,17 +155,17 @@ impl Client {
             }
         }
         let shared = first.len();
-        for place in shared..count {
-            first.push(first[place % shared].share().expect("only these are fewer than clients"));
+        for index in shared..count {
+            first.push(first[index % shared].share().expect("only these are fewer than clients"));
         }
         first.truncate(count);
         Ok(first.into_iter().map(|sender| Client { sender, workload, written: Vec::new() }).collect())
     }
 
     /// Takes operations until none is left.
-    async fn operate(mut self, tally: Rc<Tally>) -> Client {
+    async fn run(mut self, tally: Rc<Tally>) -> Client {
         while let Some(ops) = tally.take() {
-            let begun = Instant::now();
+            let started = Instant::now();
             let op = ops.start;
             let (operation, done) = if self.workload.reads(op) && !self.written.is_empty() {
                 let earlier = self.written[self.workload.pick(op, self.written.len())];
@@ -177,7 +177,7 @@ impl Client {
                 }
                 (Operation::Write, done)
             };
-            note(operation, done, ops.end - ops.start, begun, &tally).await;
+            record(operation, done, ops.end - ops.start, started, &tally).await;
         }
         self
     }
@@ -185,17 +185,17 @@ impl Client {
     /// Reads back each of `ops` and compares.
     async fn verify(mut self, ops: Rc<Vec<u64>>, tally: Rc<Tally>) -> Client {
         for op in ops.iter() {
-            let begun = Instant::now();
+            let started = Instant::now();
             let done = self.sender.read(*op, &tally).await;
-            note(Operation::Read, done, 1, begun, &tally).await;
+            record(Operation::Read, done, 1, started, &tally).await;
         }
         self
     }
 }
 
-async fn note(operation: Operation, done: Result<(), Failed>, ops: u64, begun: Instant, tally: &Tally) {
+async fn record(operation: Operation, done: Result<(), RequestError>, ops: u64, started: Instant, tally: &Tally) {
     match done {
-        Ok(()) => tally.succeeded(operation, ops, begun.elapsed()),
+        Ok(()) => tally.succeeded(operation, ops, started.elapsed()),
         Err(failed) => {
             tally.failed(ops, &failed.into_error());
             tokio::time::sleep(FAILURE_PAUSE).await;
@@ -204,40 +204,40 @@ async fn note(operation: Operation, done: Result<(), Failed>, ops: u64, begun: I
 }
 
 /// Lets all clients work until the tally's operations are done. Must run in a `LocalSet`.
-pub async fn operate_all(clients: Vec<Client>, tally: &Rc<Tally>) -> anyhow::Result<Vec<Client>> {
-    together(clients.into_iter().map(|client| client.operate(tally.clone()))).await
+pub async fn run_closed_loop(clients: Vec<Client>, tally: &Rc<Tally>) -> anyhow::Result<Vec<Client>> {
+    join_clients(clients.into_iter().map(|client| client.run(tally.clone()))).await
 }
 
 /// Sends `rate` write requests per second without waiting for responses. Latency is measured from the scheduled send
 /// time, which avoids coordinated omission. Must run in a `LocalSet`.
-pub async fn offer(clients: Vec<Client>, rate: u64, tally: &Rc<Tally>) -> anyhow::Result<Vec<Client>> {
-    let begun = Instant::now();
+pub async fn run_open_loop(clients: Vec<Client>, rate: u64, tally: &Rc<Tally>) -> anyhow::Result<Vec<Client>> {
+    let started = Instant::now();
     let mut requests = JoinSet::new();
     let mut offered: u64 = 0;
     let mut over = false;
     while !over {
-        let due = (begun.elapsed().as_secs_f64() * rate as f64) as u64 + 1;
+        let due = (started.elapsed().as_secs_f64() * rate as f64) as u64 + 1;
         while offered < due && !over {
             let Some(ops) = tally.take() else {
                 over = true;
                 break;
             };
-            let was_due = begun + Duration::from_secs_f64(offered as f64 / rate as f64);
-            let place = (offered % clients.len() as u64) as usize;
+            let was_due = started + Duration::from_secs_f64(offered as f64 / rate as f64);
+            let index = (offered % clients.len() as u64) as usize;
             offered += 1;
-            if requests.len() >= OFFERED_MAX {
+            if requests.len() >= IN_FLIGHT_MAX {
                 // As a client library would: its memory is bounded.
-                tally.refused(ops.end - ops.start);
+                tally.rejected(ops.end - ops.start);
                 continue;
             }
-            let mut sender = clients[place].sender.share().context("each request has to share connections")?;
+            let mut sender = clients[index].sender.share().context("each request has to share connections")?;
             let tally = tally.clone();
             requests.spawn_local(async move {
                 let count = ops.end - ops.start;
                 match sender.write(ops, &tally).await {
                     Ok(()) => tally.succeeded(Operation::Write, count, was_due.elapsed()),
-                    Err(Failed::Refused(_)) => tally.refused(count),
-                    Err(Failed::Broken(error)) => tally.failed(count, &error),
+                    Err(RequestError::Rejection(_)) => tally.rejected(count),
+                    Err(RequestError::Other(error)) => tally.failed(count, &error),
                 }
             });
         }
@@ -268,11 +268,13 @@ pub fn shared_retries(clients: &[Client]) -> u64 {
 pub async fn verify_all(mut clients: Vec<Client>, tally: &Rc<Tally>) -> anyhow::Result<()> {
     let mut written: Vec<_> = clients.iter_mut().map(|client| Rc::new(std::mem::take(&mut client.written))).collect();
     written.rotate_left(1);
-    together(clients.into_iter().zip(written).map(|(client, ops)| client.verify(ops, tally.clone()))).await?;
+    join_clients(clients.into_iter().zip(written).map(|(client, ops)| client.verify(ops, tally.clone()))).await?;
     Ok(())
 }
 
-async fn together(work: impl Iterator<Item = impl Future<Output = Client> + 'static>) -> anyhow::Result<Vec<Client>> {
+async fn join_clients(
+    work: impl Iterator<Item = impl Future<Output = Client> + 'static>,
+) -> anyhow::Result<Vec<Client>> {
     let mut tasks = JoinSet::new();
     for client in work {
         tasks.spawn_local(client);

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use bytes::{BufMut as _, BytesMut};
 
-use super::clients::Failed;
+use super::clients::RequestError;
 use super::workload::Workload;
 use raftlet_client::Url;
-use raftlet_etcd::grpc::{Channel, Refused};
+use raftlet_etcd::grpc::{Channel, Rejection};
 
 /// An answer that takes longer counts as an error.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// etcd's default for operations of one transaction.
 pub const TXN_OPS_MAX: u64 = 128;
 /// gRPC's code for "too many requests" and its like (etcd answers it when its backlog is full).
@@ -33,13 +33,13 @@ impl Etcd {
     pub async fn connect_all(urls: &[Url], connections: usize, workload: Workload) -> anyhow::Result<Vec<Etcd>> {
         let mut all = Vec::with_capacity(urls.len() * connections);
         for url in urls.iter().cycle().take(urls.len() * connections) {
-            let channel = Rc::new(Channel::connect(url, None, ANSWER_TIMEOUT).await?);
+            let channel = Rc::new(Channel::connect(url, None, RESPONSE_TIMEOUT).await?);
             all.push(Etcd { channel, workload, message: BytesMut::new(), value: BytesMut::new() });
         }
         Ok(all)
     }
 
-    pub async fn write(&mut self, ops: Range<u64>) -> Result<(), Failed> {
+    pub async fn write(&mut self, ops: Range<u64>) -> Result<(), RequestError> {
         self.message.clear();
         if ops.end - ops.start == 1 {
             self.put(ops.start);
@@ -60,12 +60,12 @@ impl Etcd {
     }
 
     /// Linearizable: that is a Range's default.
-    pub async fn read(&mut self, op: u64) -> Result<(), Failed> {
+    pub async fn read(&mut self, op: u64) -> Result<(), RequestError> {
         self.message.clear();
         // RangeRequest.key = 1.
         field(&mut self.message, 1, self.workload.path_of(op).as_bytes());
-        let answer = self.call("/etcdserverpb.KV/Range").await?;
-        let found = value_of(&answer).with_context(|| format!("Range {}", self.workload.path_of(op)))?;
+        let response = self.call("/etcdserverpb.KV/Range").await?;
+        let found = value_of(&response).with_context(|| format!("Range {}", self.workload.path_of(op)))?;
         if found != self.workload.value(op, &mut self.value) {
             return Err(anyhow!("Range {}: not the value that was written", self.workload.path_of(op)).into());
         }
@@ -79,11 +79,11 @@ impl Etcd {
         field(&mut self.message, 2, &value);
     }
 
-    async fn call(&self, method: &'static str) -> Result<bytes::Bytes, Failed> {
-        let answered = tokio::time::timeout(ANSWER_TIMEOUT, self.channel.call(method, &self.message)).await;
-        let answered = answered.map_err(|_| anyhow!("{method}: no response within {ANSWER_TIMEOUT:?}"))?;
-        answered.map_err(|Refused { code, detail }| match code {
-            Some(RESOURCE_EXHAUSTED) => Failed::Refused(detail),
+    async fn call(&self, method: &'static str) -> Result<bytes::Bytes, RequestError> {
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, self.channel.call(method, &self.message)).await;
+        let result = result.map_err(|_| anyhow!("{method}: no response within {RESPONSE_TIMEOUT:?}"))?;
+        result.map_err(|Rejection { code, detail }| match code {
+            Some(RESOURCE_EXHAUSTED) => RequestError::Rejection(detail),
             Some(code) => anyhow!("{method}: gRPC status {code}: {detail}").into(),
             None => anyhow!("{method}: {detail}").into(),
         })
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_written_as_protocol_buffers_are() {
+    fn fields_use_protobuf_encoding() {
         let mut message = BytesMut::new();
         field(&mut message, 1, b"foo");
         field(&mut message, 2, &[7; 300]);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_found_behind_numbers_and_a_header() {
+    fn value_is_found_after_header_and_varint_fields() {
         // header {cluster_id: 1}, kvs {key: "a", create_revision: 300, value: "v"}, count: 1.
         let response = b"\x0a\x02\x08\x01\x12\x09\x0a\x01a\x10\xac\x02\x2a\x01v\x20\x01";
         assert_eq!(value_of(response).unwrap(), b"v");

@@ -176,7 +176,7 @@ pub async fn measure(args: &LoadArgs, urls: &[Url]) -> anyhow::Result<()> {
             None => counted(args.ops, "operation"),
         };
         let clients = counted(clients as u64, &format!("{client} client"));
-        say(format_args!(
+        print_line(format_args!(
             "{target}: {work} ({read_percent} % reads) from {clients}, {value_bytes}-byte values, \
              seed {seed}"
         ));
@@ -192,43 +192,43 @@ async fn run_phases(args: &LoadArgs, urls: &[Url], workload: Workload) -> anyhow
 
     let total = if args.duration.is_some() { u64::MAX } else { args.ops };
     let tally = Tally::new(total, args.duration.map(Into::into), args.bulk);
-    let shown = Progress::show(args, "operations", total, &tally);
-    let begun = Instant::now();
+    let progress = Progress::show(args, "operations", total, &tally);
+    let started = Instant::now();
     let clients = match args.rate {
-        Some(rate) => clients::offer(clients, rate, &tally).await?,
-        None => clients::operate_all(clients, &tally).await?,
+        Some(rate) => clients::run_open_loop(clients, rate, &tally).await?,
+        None => clients::run_closed_loop(clients, &tally).await?,
     };
-    let seconds = begun.elapsed().as_secs_f64();
-    drop(shown);
+    let seconds = started.elapsed().as_secs_f64();
+    drop(progress);
 
-    let failures = Failures { errors: tally.errors(), refused: tally.refusals() };
+    let failures = Failures { errors: tally.errors(), refused: tally.rejections() };
     let mut report = Report::new(args.setup(), tally.done(), failures, seconds, &tally.read_us(), &tally.write_us());
     if is_raftlet {
         report.mean_batch = BatchCounts::mean_batch(&before, &batch_counts(urls).await);
     }
     report.retries = args.retry.then(|| tally.retries() + clients::shared_retries(&clients));
-    let mut wrong = 0;
-    let mut quoted = tally.quoted();
+    let mut mismatches = 0;
+    let mut error_samples = tally.error_samples();
     if args.verify {
         let keys = clients::written(&clients);
         let tally = Tally::new(keys, None, 1);
-        let shown = Progress::show(args, "keys read back", keys, &tally);
+        let progress = Progress::show(args, "keys read back", keys, &tally);
         clients::verify_all(clients, &tally).await?;
-        drop(shown);
-        wrong = tally.errors();
-        report.verified = Some(keys - wrong);
-        quoted.extend(tally.quoted());
+        drop(progress);
+        mismatches = tally.errors();
+        report.verified = Some(keys - mismatches);
+        error_samples.extend(tally.error_samples());
     }
-    say(if args.json { serde_json::to_string(&report)? } else { report.to_table() });
-    quoted.iter().for_each(|error| eprintln!("  {error}"));
-    if report.errors > 0 || wrong > 0 {
-        bail!("{} of {} operations failed, and {wrong} keys failed verification", report.errors, report.ops);
+    print_line(if args.json { serde_json::to_string(&report)? } else { report.to_table() });
+    error_samples.iter().for_each(|error| eprintln!("  {error}"));
+    if report.errors > 0 || mismatches > 0 {
+        bail!("{} of {} operations failed, and {mismatches} keys failed verification", report.errors, report.ops);
     }
     Ok(())
 }
 
 /// Prints a line, ignoring a closed pipe (`raftlet bench | head`).
-fn say(line: impl std::fmt::Display) {
+fn print_line(line: impl std::fmt::Display) {
     drop(writeln!(std::io::stdout(), "{line}"));
 }
 

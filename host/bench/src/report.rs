@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_come_from_the_histogram() {
+    fn statistics_come_from_histogram() {
         let Report { ops_per_second, latency_us: l, .. } = report();
         assert_eq!(ops_per_second, 20_000.0);
         assert_eq!((l.p50, l.p90, l.p99, l.p999, l.max), (500, 900, 990, 999, 1000));
@@ -249,14 +249,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_measured_is_no_division_by_zero() {
+    fn empty_run_does_not_divide_by_zero() {
         let histogram = Histogram::new_with_bounds(1, 60_000_000, 3).unwrap();
         let nothing = Report::new(setup(), 5, Failures { errors: 5, refused: 0 }, 0.0, &histogram, &histogram);
         assert_eq!((nothing.ops_per_second, nothing.latency_us.mean, nothing.latency_us.max), (0.0, 0.0, 0));
     }
 
     #[test]
-    fn the_object_has_exactly_the_promised_members() {
+    fn json_has_exactly_documented_fields() {
         let names = |value: &serde_json::Value| {
             let mut names: Vec<_> = value.as_object().unwrap().keys().cloned().collect();
             names.sort();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_no_throughput() {
+    fn rejected_operations_do_not_count_as_throughput() {
         let histogram = Histogram::new_with_bounds(1, 1000, 3).unwrap();
         let setup = Setup { rate: Some(100), ..setup() };
         let report = Report::new(setup, 100, Failures { errors: 10, refused: 40 }, 1.0, &histogram, &histogram);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_and_writes_are_told_apart_if_there_are_both() {
+    fn mixed_workload_reports_reads_and_writes_separately() {
         let histogram = |us: u64| {
             let mut histogram = Histogram::new_with_bounds(1, 10_000, 3).unwrap();
             histogram.record(us).unwrap();

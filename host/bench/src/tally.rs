@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 /// How many error messages are kept for the report.
-const QUOTED_MAX: usize = 5;
+const ERROR_SAMPLES_MAX: usize = 5;
 /// The histogram's largest value, microseconds: longer than any time limit of a client.
 const LATENCY_US_MAX: u64 = 120_000_000;
 
@@ -22,8 +22,8 @@ pub struct Tally {
     done: Cell<u64>,
     errors: Cell<u64>,
     retries: Cell<u64>,
-    refused: Cell<u64>,
-    quoted: RefCell<Vec<String>>,
+    rejected: Cell<u64>,
+    error_samples: RefCell<Vec<String>>,
     read_us: RefCell<Histogram<u64>>,
     write_us: RefCell<Histogram<u64>>,
 }
@@ -47,8 +47,8 @@ impl Tally {
             done: Cell::new(0),
             errors: Cell::new(0),
             retries: Cell::new(0),
-            refused: Cell::new(0),
-            quoted: RefCell::default(),
+            rejected: Cell::new(0),
+            error_samples: RefCell::default(),
             read_us: histogram(),
             write_us: histogram(),
         })
@@ -66,27 +66,27 @@ impl Tally {
     }
 
     /// One request with so many operations.
-    pub fn succeeded(&self, operation: Operation, ops: u64, took: Duration) {
+    pub fn succeeded(&self, operation: Operation, ops: u64, elapsed: Duration) {
         self.done.set(self.done.get() + ops);
         let histogram = match operation {
             Operation::Read => &self.read_us,
             Operation::Write => &self.write_us,
         };
-        histogram.borrow_mut().saturating_record(took.as_micros() as u64);
+        histogram.borrow_mut().saturating_record(elapsed.as_micros() as u64);
     }
 
     /// Counts operations that were rejected because of overload.
-    pub fn refused(&self, ops: u64) {
+    pub fn rejected(&self, ops: u64) {
         self.done.set(self.done.get() + ops);
-        self.refused.set(self.refused.get() + ops);
+        self.rejected.set(self.rejected.get() + ops);
     }
 
     pub fn failed(&self, ops: u64, error: &anyhow::Error) {
         self.done.set(self.done.get() + ops);
         self.errors.set(self.errors.get() + ops);
-        let mut quoted = self.quoted.borrow_mut();
-        if quoted.len() < QUOTED_MAX {
-            quoted.push(format!("{error:#}"));
+        let mut error_samples = self.error_samples.borrow_mut();
+        if error_samples.len() < ERROR_SAMPLES_MAX {
+            error_samples.push(format!("{error:#}"));
         }
     }
 
@@ -109,13 +109,13 @@ impl Tally {
     }
 
     /// Operations that were rejected because of overload.
-    pub fn refusals(&self) -> u64 {
-        self.refused.get()
+    pub fn rejections(&self) -> u64 {
+        self.rejected.get()
     }
 
     /// The first few errors.
-    pub fn quoted(&self) -> Vec<String> {
-        self.quoted.borrow().clone()
+    pub fn error_samples(&self) -> Vec<String> {
+        self.error_samples.borrow().clone()
     }
 
     /// The latencies of requests with reads that were answered.
@@ -134,21 +134,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_are_taken_in_requests_until_none_is_left() {
+    fn operations_are_split_into_requests_until_exhausted() {
         let tally = Tally::new(25, None, 10);
         let taken: Vec<_> = std::iter::from_fn(|| tally.take()).collect();
         assert_eq!(taken, [0..10, 10..20, 20..25]);
         tally.succeeded(Operation::Write, 10, Duration::from_millis(1));
-        tally.refused(10);
+        tally.rejected(10);
         tally.failed(5, &anyhow::anyhow!("oh"));
-        assert_eq!((tally.done(), tally.errors(), tally.refusals(), tally.write_us().len()), (25, 5, 10, 1));
-        assert_eq!(tally.quoted(), ["oh"]);
+        assert_eq!((tally.done(), tally.errors(), tally.rejections(), tally.write_us().len()), (25, 5, 10, 1));
+        assert_eq!(tally.error_samples(), ["oh"]);
         tally.succeeded(Operation::Read, 1, Duration::from_millis(1));
         assert_eq!((tally.read_us().len(), tally.write_us().len()), (1, 1));
     }
 
     #[test]
-    fn none_is_taken_when_the_time_is_over() {
+    fn no_operation_starts_after_deadline() {
         assert_eq!(Tally::new(u64::MAX, Some(Duration::ZERO), 1).take(), None);
         assert_eq!(Tally::new(u64::MAX, Some(Duration::from_secs(1000)), 1).take(), Some(0..1));
     }

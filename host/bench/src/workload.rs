@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_values_memory_is_used_again() {
+    fn dropped_value_buffer_is_reused() {
         let mut buffer = BytesMut::new();
         let first = WORKLOAD.value(0, &mut buffer);
         let place = first.as_ptr();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_come_in_their_share() {
+    fn read_ratio_matches_read_percent() {
         let reads = |read_percent| (0..10_000).filter(|op| Workload { read_percent, ..WORKLOAD }.reads(*op)).count();
         assert_eq!(reads(0), 0);
         assert_eq!(reads(100), 10_000);

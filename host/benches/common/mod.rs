@@ -13,7 +13,8 @@ use raftlet_guest::{Engine, Module};
 use raftlet_machine::{Batch, Method, Request};
 use raftlet_native_sdk::guest::{Backend, Entry as Scanned, KeyRange};
 use raftlet_program::{
-    BatchReplies, CommandStore, Compiler as _, Context, Limits, ModuleReplies, Program as _, ReadStore, ValidBatch,
+    BatchReplies, CommandStore, CompiledModule as _, Compiler as _, Context, Limits, ModuleReplies, ReadStore,
+    ValidBatch,
 };
 use raftlet_state::map::{Entry as Pair, Map};
 use raftlet_state::overlay::{Overlay, Writes};
@@ -63,10 +64,10 @@ pub fn module(engine: &Engine) -> Module {
     Module::compile(engine, KV, Limits::default(), false).expect("the built-in module compiles")
 }
 
-pub type Applied = (BatchReplies, Map, Writes);
+pub type ApplyOutput = (BatchReplies, Map, Writes);
 
 /// The batch through the module, as the state machine does it, without digest and sessions.
-pub fn through_wasm(module: &Module, map: Map, batch: &[u8], first_command: u64) -> Applied {
+pub fn apply_wasm(module: &Module, map: Map, batch: &[u8], first_command: u64) -> ApplyOutput {
     let context = Context {
         log_index: 1,
         term: 1,
@@ -76,11 +77,11 @@ pub fn through_wasm(module: &Module, map: Map, batch: &[u8], first_command: u64)
         level: LEVEL,
         seed: 0,
         store_bytes_max: 0,
-        own: None,
+        secrets: None,
     };
     let batch = ValidBatch::new(batch).expect("the batch is valid");
     let store = Box::new(Overlay::new(map));
-    let raftlet_program::Applied { replies, store, .. } =
+    let raftlet_program::ApplyOutput { replies, store, .. } =
         module.apply(&context, batch, &[], store).expect("this machine is sound");
     let store: Box<dyn std::any::Any> = store;
     let (map, writes) = store.downcast::<Overlay>().expect("it comes back").finish();
@@ -88,7 +89,7 @@ pub fn through_wasm(module: &Module, map: Map, batch: &[u8], first_command: u64)
 }
 
 /// The same logic natively: validated batch, overlay, archived replies, and these taken apart.
-pub fn natively(map: Map, batch: &[u8], first_command: u64) -> Applied {
+pub fn apply_native(map: Map, batch: &[u8], first_command: u64) -> ApplyOutput {
     Batch::access(batch).expect("the batch is valid");
     let mut native = Native(Overlay::new(map));
     let archive = raftlet_native_kv::apply(first_command, batch, &mut native);

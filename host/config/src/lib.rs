@@ -13,13 +13,13 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 pub use values::{ConfigError, HostNames, Origins, Seeds, SkipEntry, check_peer_address, size};
-use values::{client_url, count, or_zero, peers, seeds, time, wide};
+use values::{as_u64, client_url, count, or_zero, peers, seeds, time};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 /// The queue must be able to hold a request body up to this size. It is the default body limit of 0.2.0, so that
 /// configurations written for that release remain valid.
-const BODY_BYTES_HELD: usize = MIB;
+const QUEUEABLE_BODY_BYTES: usize = MIB;
 
 /// The configuration of one node. Call [`NodeConfig::validate`] before using it.
 #[derive(Args, Debug, Clone, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub struct NodeConfig {
     pub module: Option<PathBuf>,
     /// Filled in by `host/src/cli/module/settings.rs`, and only when the node bootstraps a cluster.
     #[arg(skip)]
-    pub founding: Founding,
+    pub bootstrap_options: BootstrapOptions,
     /// Cache directory for compiled modules. Nodes on one machine can share it [default: `compiled` in --dir]
     #[arg(long, env = "RAFTLET_CODE_DIR", value_name = "DIR")]
     pub code_dir: Option<PathBuf>,
@@ -95,17 +95,17 @@ pub struct NodeConfig {
 
 /// The initial configuration of a new cluster's module, in effect from its first request.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Founding {
+pub struct BootstrapOptions {
     /// Values may be secrets, so `Debug` prints only the names.
     pub settings: BTreeMap<String, String>,
     /// Whether the module accepts unauthenticated requests. `None` keeps the value from the backup, or means false.
     pub is_public: Option<bool>,
 }
 
-impl fmt::Debug for Founding {
+impl fmt::Debug for BootstrapOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&String> = self.settings.keys().collect();
-        f.debug_struct("Founding").field("settings", &names).field("is_public", &self.is_public).finish()
+        f.debug_struct("BootstrapOptions").field("settings", &names).field("is_public", &self.is_public).finish()
     }
 }
 
@@ -149,7 +149,7 @@ impl Security {
     }
 
     /// Whether a listener on this address requires authentication.
-    pub fn asks_for_tokens(&self, address: SocketAddr) -> bool {
+    pub fn requires_token(&self, address: SocketAddr) -> bool {
         self.tokens || !(self.insecure || address.ip().is_loopback())
     }
 }
@@ -362,12 +362,12 @@ pub struct DiskConfig {
     // Five times what a fast disk can write between two checks, and enough for many days of votes.
     /// Minimum free disk space. Below it, writes get status 503
     #[arg(long = "disk-free-min", env = "RAFTLET_DISK_FREE_MIN", value_name = "SIZE", default_value = "256MiB",
-        value_parser = wide(size(0..=usize::MAX)))]
+        value_parser = as_u64(size(0..=usize::MAX)))]
     pub free_min_bytes: u64,
     // A new log takes up to three segments of 8 MiB before its first entry.
     /// Maximum size of the data directory. Above it, writes get status 503. 0 means unlimited
     #[arg(long = "disk-quota", env = "RAFTLET_DISK_QUOTA", value_name = "SIZE", default_value = "0",
-        value_parser = or_zero(wide(size(32 * MIB..=usize::MAX))))]
+        value_parser = or_zero(as_u64(size(32 * MIB..=usize::MAX))))]
     pub quota_bytes: u64,
 }
 
@@ -402,7 +402,7 @@ fn defaults<T: Args>() -> T {
     T::from_arg_matches(&matches).expect("each setting has a default")
 }
 
-macro_rules! have_defaults {
+macro_rules! impl_default {
     ($($group:ty)*) => { $(impl Default for $group {
         fn default() -> Self {
             defaults()
@@ -410,10 +410,10 @@ macro_rules! have_defaults {
     })* };
 }
 
-have_defaults!(Settings BatchingConfig HttpLimits RaftTiming SnapshotConfig ChecksConfig DiskConfig);
+impl_default!(Settings BatchingConfig HttpLimits RaftTiming SnapshotConfig ChecksConfig DiskConfig);
 
 /// Returns the error `text` unless `condition` holds.
-fn must(condition: bool, text: impl FnOnce() -> String) -> Result<(), ConfigError> {
+fn require(condition: bool, text: impl FnOnce() -> String) -> Result<(), ConfigError> {
     if condition { Ok(()) } else { Err(ConfigError(text())) }
 }
 
@@ -423,8 +423,10 @@ impl NodeConfig {
     /// # Errors
     /// Names the conflicting settings and the remedy.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        must(self.id > 0, || "--id must be 1 or higher; with --peers, set it to this node's ID in that list".into())?;
-        must(self.peers.contains_key(&self.id), || {
+        require(self.id > 0, || {
+            "--id must be 1 or higher; with --peers, set it to this node's ID in that list".into()
+        })?;
+        require(self.peers.contains_key(&self.id), || {
             let ids: Vec<_> = self.peers.keys().map(u64::to_string).collect();
             format!(
                 "--peers must include this node, but node {} is not among them ({}); add it, or correct --id",
@@ -468,8 +470,8 @@ impl Settings {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let HttpLimits { queue_bytes_max: queue, bulk_bytes_max, body_bytes_max, header_bytes_max, .. } = self.limits;
         // A batch is accounted with a little overhead.
-        let largest = (bulk_bytes_max + KIB).max(body_bytes_max.min(BODY_BYTES_HELD) + header_bytes_max);
-        must(queue >= largest, || {
+        let largest = (bulk_bytes_max + KIB).max(body_bytes_max.min(QUEUEABLE_BODY_BYTES) + header_bytes_max);
+        require(queue >= largest, || {
             format!(
                 "--queue-bytes-max ({queue}) can't hold the largest request of {largest} bytes; raise it, or lower \
                  --bulk-bytes-max or --body-bytes-max"
@@ -478,14 +480,14 @@ impl Settings {
         let text = humantime::format_duration;
         let RaftTiming { heartbeat, election_min, election_max } = self.raft;
         // Two heartbeats may be lost or late without causing an election.
-        must(election_min >= heartbeat.saturating_mul(3), || {
-            let (given, least) = (text(election_min), text(heartbeat.saturating_mul(3)));
+        require(election_min >= heartbeat.saturating_mul(3), || {
+            let (given, minimum) = (text(election_min), text(heartbeat.saturating_mul(3)));
             format!(
-                "--election-min ({given}) is less than three heartbeats; raise it to at least {least}, or lower \
+                "--election-min ({given}) is less than three heartbeats; raise it to at least {minimum}, or lower \
                  --heartbeat"
             )
         })?;
-        must(election_max > election_min, || {
+        require(election_max > election_min, || {
             let (max, min) = (text(election_max), text(election_min));
             format!(
                 "--election-max ({max}) must be longer than --election-min ({min}), or elections end in split votes"

@@ -18,13 +18,13 @@ fn node(flags: &str) -> Result<NodeConfig, String> {
 }
 
 /// Asserts that the flags are rejected with a message that contains both texts.
-fn refused(flags: &str, names: &str, advice: &str) {
+fn assert_rejected(flags: &str, names: &str, advice: &str) {
     let message = node(flags).expect_err(flags);
     assert!(message.contains(names) && message.contains(advice), "{message}");
 }
 
 #[test]
-fn defaults_are_valid_and_those_of_the_flags() {
+fn defaults_are_valid_and_match_flags() {
     let config = node("").unwrap();
     assert_eq!(config.settings, Settings::default());
     assert!(config.listen.ip().is_loopback() && config.peer_listen.ip().is_loopback());
@@ -34,7 +34,7 @@ fn defaults_are_valid_and_those_of_the_flags() {
 }
 
 #[test]
-fn each_setting_has_one_name() {
+fn env_variables_match_flag_names() {
     let command = Settings::augment_args(clap::Command::new("all"));
     for argument in command.get_arguments() {
         let variable = format!("RAFTLET_{}", argument.get_long().unwrap().to_uppercase().replace('-', "_"));
@@ -43,42 +43,42 @@ fn each_setting_has_one_name() {
 }
 
 #[test]
-fn identity_and_peers_are_refused_with_advice() {
-    refused("--id=0", "--id must be 1 or higher", "--peers");
-    refused("--id=4", "node 4", "must include this node");
-    refused("--peers=", "node 1", "must include this node");
-    refused("--peers=1=a:1,2=a:1", "nodes 1 and 2", "same address");
-    refused("--peers=1=a:1,1=b:1", "node 1", "given twice");
+fn invalid_id_and_peers_are_rejected_with_advice() {
+    assert_rejected("--id=0", "--id must be 1 or higher", "--peers");
+    assert_rejected("--id=4", "node 4", "must include this node");
+    assert_rejected("--peers=", "node 1", "must include this node");
+    assert_rejected("--peers=1=a:1,2=a:1", "nodes 1 and 2", "same address");
+    assert_rejected("--peers=1=a:1,1=b:1", "node 1", "given twice");
     for pair in ["1", "x=a:1", "-1=a:1", "0=a:1"] {
-        refused(&format!("--peers={pair}"), "invalid peer", "ID=HOST:PORT");
+        assert_rejected(&format!("--peers={pair}"), "invalid peer", "ID=HOST:PORT");
     }
     for address in ["", "host", "host:", ":9080", "host:0", "host:65536", "host:x"] {
-        refused(&format!("--peers=1={address}"), "node 1", "HOST:PORT");
+        assert_rejected(&format!("--peers=1={address}"), "node 1", "HOST:PORT");
     }
-    refused("--peer-listen=127.0.0.1:8080", "127.0.0.1:8080", "different ports");
-    refused("--admin-listen=127.0.0.1:9080", "127.0.0.1:9080", "different ports");
+    assert_rejected("--peer-listen=127.0.0.1:8080", "127.0.0.1:8080", "different ports");
+    assert_rejected("--admin-listen=127.0.0.1:9080", "127.0.0.1:9080", "different ports");
     let peers = node("--peers=1=a:1,2=b:2,").unwrap().peers;
     assert_eq!(peers, [(1, "a:1".to_string()), (2, "b:2".to_string())].into());
 }
 
 #[test]
-fn one_listen_address_twice_is_fine_if_the_ports_are_chosen_by_the_system() {
+fn duplicate_listen_address_is_allowed_with_port_zero() {
     node("--listen=127.0.0.1:0 --peer-listen=127.0.0.1:0").unwrap();
 }
 
 #[test]
-fn an_entry_to_skip_is_an_index_and_sixteen_digits() {
+fn skip_entry_requires_index_and_16_hex_digits() {
     let skip = SkipEntry { index: 4711, checksum: *b"\x01\x23\x45\x67\x89\xab\xcd\xef" };
     assert_eq!(node("--skip-entry=4711:0123456789abcdef").unwrap().skip, [skip]);
     for text in
         ["", "4711", "4711:", ":0123456789abcdef", "x:0123456789abcdef", "1:0123456789abcde", "1:+123456789abcdef"]
     {
-        refused(&format!("--skip-entry={text}"), "invalid entry", "INDEX:CHECKSUM");
+        assert_rejected(&format!("--skip-entry={text}"), "invalid entry", "INDEX:CHECKSUM");
     }
 }
 
 #[test]
-fn each_limit_is_obeyed_and_violated() {
+fn limits_accept_boundary_values_and_reject_beyond() {
     for edge in [
         "--batch-max-ops=65536 --batch-max-bytes=1024 --batch-max-delay=1s",
         "--body-bytes-max=8MiB --bulk-bytes-max=16MiB --queue-bytes-max=16416KiB --replies-bytes-max=1MiB",
@@ -86,7 +86,7 @@ fn each_limit_is_obeyed_and_violated() {
         "--disk-quota=32MiB --snapshot-bandwidth=64KiB --heartbeat=100ms --election-min=300ms",
         "--disk-quota=0 --snapshot-bandwidth=0 --batching=true",
     ] {
-        node(edge).unwrap_or_else(|why| panic!("{edge}: {why}"));
+        node(edge).unwrap_or_else(|reason| panic!("{edge}: {reason}"));
     }
     for (flags, advice) in [
         ("--batch-max-ops=0", "at least 1"),
@@ -114,7 +114,7 @@ fn each_limit_is_obeyed_and_violated() {
         ("--batching=maybe", "on, fixed, off"),
     ] {
         let setting = flags.split('=').next().unwrap().trim_start_matches('-');
-        refused(flags, setting, advice);
+        assert_rejected(flags, setting, advice);
     }
 }
 
@@ -141,7 +141,7 @@ fn sizes_and_times_have_units_and_may_not_overflow() {
 }
 
 #[test]
-fn a_quota_has_room_for_the_log_between_snapshots() {
+fn quota_determines_log_growth_limits() {
     let mut disk = DiskConfig::default();
     assert_eq!((disk.growth_max(), disk.growth_due()), (None, u64::MAX));
     disk.quota_bytes = 96 * MIB as u64;

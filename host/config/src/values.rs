@@ -23,40 +23,40 @@ impl FromStr for SkipEntry {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let wrong =
+        let invalid =
             || ConfigError(format!("invalid entry {text:?}; expected INDEX:CHECKSUM, as in hold.skip of /_/status"));
-        let (index, digits) = text.split_once(':').ok_or_else(wrong)?;
+        let (index, digits) = text.split_once(':').ok_or_else(invalid)?;
         let is_hex = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
-        let checksum = u64::from_str_radix(digits, 16).ok().filter(|_| is_hex).ok_or_else(wrong)?;
-        Ok(SkipEntry { index: index.parse().map_err(|_| wrong())?, checksum: checksum.to_be_bytes() })
+        let checksum = u64::from_str_radix(digits, 16).ok().filter(|_| is_hex).ok_or_else(invalid)?;
+        Ok(SkipEntry { index: index.parse().map_err(|_| invalid())?, checksum: checksum.to_be_bytes() })
     }
 }
 
-/// Checks that `value` is in the range. `shown` formats a bound for the error message.
-fn within<T: PartialOrd + Copy>(
+/// Checks that `value` is in the range. `display` formats a bound for the error message.
+fn check_range<T: PartialOrd + Copy>(
     value: T,
     allowed: &RangeInclusive<T>,
-    shown: fn(T) -> String,
+    display: fn(T) -> String,
 ) -> Result<T, ConfigError> {
-    let (least, most) = (*allowed.start(), *allowed.end());
-    if value < least {
-        return Err(ConfigError(format!("must be at least {}", shown(least))));
+    let (min, max) = (*allowed.start(), *allowed.end());
+    if value < min {
+        return Err(ConfigError(format!("must be at least {}", display(min))));
     }
-    if value > most { Err(ConfigError(format!("must be at most {}", shown(most)))) } else { Ok(value) }
+    if value > max { Err(ConfigError(format!("must be at most {}", display(max)))) } else { Ok(value) }
 }
 
 /// Parses an integer.
 pub fn count(allowed: RangeInclusive<usize>) -> impl Fn(&str) -> Result<usize, ConfigError> + Clone {
     move |text| {
         let number = text.parse().map_err(|e| ConfigError(format!("{e}")))?;
-        within(number, &allowed, |number| number.to_string())
+        check_range(number, &allowed, |number| number.to_string())
     }
 }
 
 /// Parses a size in bytes, with an optional binary unit: `65536`, `64KiB`, `1MiB`.
 pub fn size(allowed: RangeInclusive<usize>) -> impl Fn(&str) -> Result<usize, ConfigError> + Clone {
     const UNITS: [(&str, usize); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("", 1)];
-    let shown = |bytes| {
+    let display = |bytes| {
         let (name, unit) = UNITS.into_iter().find(|(_, unit)| bytes % unit == 0).expect("1 divides all");
         format!("{}{name}", bytes / unit)
     };
@@ -66,12 +66,12 @@ pub fn size(allowed: RangeInclusive<usize>) -> impl Fn(&str) -> Result<usize, Co
         let bytes = bytes.ok_or_else(|| {
             ConfigError("expected a whole number of bytes, KiB, MiB or GiB, for example 65536 or 64KiB".into())
         })?;
-        within(bytes, &allowed, shown)
+        check_range(bytes, &allowed, display)
     }
 }
 
 /// Widens a size parser's result to `u64`.
-pub fn wide(
+pub fn as_u64(
     read: impl Fn(&str) -> Result<usize, ConfigError> + Clone,
 ) -> impl Fn(&str) -> Result<u64, ConfigError> + Clone {
     move |text| read(text).map(|bytes| bytes as u64)
@@ -82,7 +82,7 @@ pub fn time(allowed: RangeInclusive<u64>) -> impl Fn(&str) -> Result<Duration, C
     let allowed = Duration::from_millis(*allowed.start())..=Duration::from_millis(*allowed.end());
     move |text| {
         let time = humantime::parse_duration(text).map_err(|e| ConfigError(format!("{e}")))?;
-        within(time, &allowed, |time| humantime::format_duration(time).to_string())
+        check_range(time, &allowed, |time| humantime::format_duration(time).to_string())
     }
 }
 
@@ -107,7 +107,7 @@ impl HostNames {
     }
 
     /// Adds the host of this URL, unless it is an IP address.
-    pub fn add_of(&mut self, url: &str) {
+    pub fn add_url_host(&mut self, url: &str) {
         let site = url.split_once("://").map_or(url, |(_, site)| site);
         let name = site.rsplit_once(':').map_or(site, |(name, _)| name);
         let is_address = name.starts_with('[') || name.parse::<IpAddr>().is_ok();
@@ -129,12 +129,12 @@ impl FromStr for HostNames {
         let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
         let check = |name: &str| {
             let is_name = name == "*" || name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-            let wrong = || {
+            let invalid = || {
                 ConfigError(format!(
                     "invalid host name {name:?}; expected a name without a port, such as kv.example.com"
                 ))
             };
-            if is_name { Ok(name.to_owned()) } else { Err(wrong()) }
+            if is_name { Ok(name.to_owned()) } else { Err(invalid()) }
         };
         Ok(HostNames(names.map(check).collect::<Result<_, _>>()?))
     }
@@ -163,12 +163,12 @@ impl FromStr for Origins {
         let check = |origin: &str| {
             let site = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
             let is_site = |site: &str| site.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b));
-            let wrong = || {
+            let invalid = || {
                 ConfigError(format!(
                     "invalid origin {origin:?}; expected SCHEME://HOST[:PORT], such as https://app.example.com"
                 ))
             };
-            let site = site.filter(|site| !site.is_empty() && is_site(site)).ok_or_else(wrong)?;
+            let site = site.filter(|site| !site.is_empty() && is_site(site)).ok_or_else(invalid)?;
             // Browsers omit the default port and send host names in lower case.
             let usual = if origin.starts_with("https") { ":443" } else { ":80" };
             let scheme = &origin[..origin.len() - site.len()];
@@ -217,9 +217,9 @@ pub fn client_url(text: &str) -> Result<String, ConfigError> {
     let site = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let is_site =
         |site: &&str| !site.is_empty() && site.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b));
-    let wrong =
+    let invalid =
         || ConfigError(format!("invalid URL {text:?}; expected one without a path, such as http://10.0.0.1:8080"));
-    site.map(|site| site.trim_end_matches('/')).filter(is_site).ok_or_else(wrong)?;
+    site.map(|site| site.trim_end_matches('/')).filter(is_site).ok_or_else(invalid)?;
     Ok(text.trim_end_matches('/').to_owned())
 }
 

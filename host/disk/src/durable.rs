@@ -45,7 +45,7 @@ pub fn read_checked<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<O
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(io::Error::new(e.kind(), format!("{}: {e}", path.display()))),
     };
-    let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()));
+    let damaged = |reason: String| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", path.display()));
     let Checked { crc32, value } = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
     let read = Checked::of(value);
     if read.crc32 != crc32 {
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_of_a_checked_file_counts() {
+    fn checked_file_detects_every_bit_flip() {
         let dir = tempfile::tempdir().unwrap();
         let value = ("a text".to_owned(), 17u64, vec![1u8, 2]);
         assert_eq!(read_checked::<(String, u64, Vec<u8>)>(dir.path(), "file").unwrap(), None);

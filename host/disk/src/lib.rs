@@ -17,7 +17,7 @@ pub use space::{Growth, Shortage, Space, SpaceState};
 
 /// Advises the kernel to drop a range of the file from the page cache. A `length` of `None` extends to the end of the
 /// file. Does nothing except on Linux.
-pub fn forget_cached(file: &std::fs::File, start: u64, length: Option<std::num::NonZeroU64>) -> std::io::Result<()> {
+pub fn drop_page_cache(file: &std::fs::File, start: u64, length: Option<std::num::NonZeroU64>) -> std::io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::fs::fadvise(file, start, length, rustix::fs::Advice::DontNeed)?;
     let _ = (file, start, length);

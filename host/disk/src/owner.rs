@@ -19,12 +19,12 @@ pub fn make_files_for_owner(dir: &Path) {
     let (user, group) = (Uid::from_raw(owner.uid()), Gid::from_raw(owner.gid()));
     let become_user = |user: Uid| set_thread_res_uid(None, user, None);
     // In a container, root may lack these capabilities. It then keeps creating files as root.
-    let (Ok(rights), Ok(signal)) = (capabilities(None), parent_process_death_signal()) else { return };
-    if !rights.effective.contains(CapabilitySet::DAC_OVERRIDE) || become_user(user).is_err() {
+    let (Ok(capability_sets), Ok(signal)) = (capabilities(None), parent_process_death_signal()) else { return };
+    if !capability_sets.effective.contains(CapabilitySet::DAC_OVERRIDE) || become_user(user).is_err() {
         return;
     }
     // The kernel clears the capabilities and the parent-death signal when the user changes.
-    if set_capabilities(None, rights).is_err() {
+    if set_capabilities(None, capability_sets).is_err() {
         let _ = become_user(Uid::ROOT);
     }
     let _ = set_parent_process_death_signal(signal);
@@ -41,10 +41,10 @@ mod tests {
             return println!("SKIPPED: only root can create files for another user");
         }
         let dir = tempfile::tempdir().unwrap();
-        let (theirs, ours) = (dir.path().join("theirs"), dir.path().join("ours"));
-        [&theirs, &ours].iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        std::os::unix::fs::chown(&theirs, Some(12345), Some(12346)).unwrap();
-        fs::set_permissions(&ours, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
+        let (user_dir, root_dir) = (dir.path().join("theirs"), dir.path().join("ours"));
+        [&user_dir, &root_dir].iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        std::os::unix::fs::chown(&user_dir, Some(12345), Some(12346)).unwrap();
+        fs::set_permissions(&root_dir, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
         let owner = |file: &Path| {
             fs::write(file, "x").unwrap();
             let made = fs::metadata(file).unwrap();
@@ -53,14 +53,14 @@ mod tests {
         // Use a separate thread, because the change of user is permanent.
         std::thread::scope(|scope| {
             let made = scope.spawn(|| {
-                make_files_for_owner(&ours);
-                assert_eq!(owner(&theirs.join("a")), (0, 0));
-                make_files_for_owner(&theirs);
-                std::thread::scope(|scope| scope.spawn(|| owner(&theirs.join("b"))).join().unwrap());
-                [owner(&theirs.join("c")), owner(&ours.join("d"))]
+                make_files_for_owner(&root_dir);
+                assert_eq!(owner(&user_dir.join("a")), (0, 0));
+                make_files_for_owner(&user_dir);
+                std::thread::scope(|scope| scope.spawn(|| owner(&user_dir.join("b"))).join().unwrap());
+                [owner(&user_dir.join("c")), owner(&root_dir.join("d"))]
             });
             assert_eq!(made.join().unwrap(), [(12345, 12346); 2]);
         });
-        assert_eq!(owner(&theirs.join("e")), (0, 0));
+        assert_eq!(owner(&user_dir.join("e")), (0, 0));
     }
 }

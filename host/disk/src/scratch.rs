@@ -57,10 +57,10 @@ mod tests {
     fn a_large_file_is_truncated_after_it_is_dropped() {
         let file = ScratchFile::from(tempfile::tempfile().unwrap());
         file.set_len(2 * FREE_BYTES + 1).unwrap();
-        let (observer, began) = (file.try_clone().unwrap(), Instant::now());
+        let (observer, started) = (file.try_clone().unwrap(), Instant::now());
         drop(file);
         while observer.metadata().unwrap().len() > 0 {
-            assert!(began.elapsed() < Duration::from_secs(60), "it wasn't truncated");
+            assert!(started.elapsed() < Duration::from_secs(60), "it wasn't truncated");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

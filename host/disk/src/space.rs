@@ -38,8 +38,8 @@ pub struct SpaceState {
 
 impl SpaceState {
     /// The shortage, unless it will end with the next snapshot. A lasting shortage is a reason to transfer leadership.
-    pub fn lasting(&self) -> Option<Shortage> {
-        self.shortage.filter(|why| !matches!(why, Shortage::Growth { .. }))
+    pub fn persistent_shortage(&self) -> Option<Shortage> {
+        self.shortage.filter(|reason| !matches!(reason, Shortage::Growth { .. }))
     }
 }
 
@@ -124,8 +124,8 @@ impl Space {
     /// Measures once, and starts a task that keeps measuring. Must be called inside a Tokio runtime.
     pub fn start(dir: &Path, limits: DiskConfig, log: Arc<Growth>) -> io::Result<Space> {
         let (sender, state) = watch::channel(measure(dir, &limits, false)?);
-        if let Some(why) = state.borrow().shortage {
-            tracing::warn!("the disk is nearly full: {why}; writes are rejected until space is freed");
+        if let Some(reason) = state.borrow().shortage {
+            tracing::warn!("the disk is nearly full: {reason}; writes are rejected until space is freed");
         }
         let limits = Arc::new(limits);
         tokio::spawn(watch_disk(dir.to_owned(), limits.clone(), sender));
@@ -155,15 +155,15 @@ impl Space {
     /// Checks whether a snapshot of `bytes` may be written. Half of the reserve must remain for the log.
     ///
     /// The file may exceed the quota temporarily, because older files are deleted afterwards. If the quota is already
-    /// reached, only this node's own snapshot (`makes_room`) is allowed, up to one and a half times the quota, because
+    /// reached, only this node's own snapshot (`frees_space`) is allowed, up to one and a half times the quota, because
     /// nothing else frees space.
     ///
     /// # Errors
     /// There is too little space. The message contains no changing measurements, so that callers can log it once.
-    pub fn check_room(&self, bytes: u64, makes_room: bool) -> Result<(), String> {
+    pub fn check_space(&self, bytes: u64, frees_space: bool) -> Result<(), String> {
         match self.state().shortage {
             Some(Shortage::Quota { used_bytes, quota_bytes })
-                if makes_room && used_bytes.saturating_add(bytes) <= quota_bytes + quota_bytes / 2 => {}
+                if frees_space && used_bytes.saturating_add(bytes) <= quota_bytes + quota_bytes / 2 => {}
             Some(Shortage::Disk { .. }) => return Err("the disk is nearly full (--disk-free-min)".into()),
             Some(Shortage::Quota { .. }) => {
                 return Err("the data directory has reached its quota (--disk-quota)".into());
@@ -176,7 +176,7 @@ impl Space {
     /// Checks only that half of the reserve remains for the log. A backup is worth taking during a shortage too.
     ///
     /// # Errors
-    /// As for [`Space::check_room`].
+    /// As for [`Space::check_space`].
     pub fn check_reserve(&self, bytes: u64) -> Result<(), String> {
         if self.state().free_bytes < bytes.saturating_add(self.limits.free_min_bytes / 2) {
             return Err(format!("writing {bytes} bytes would leave too little free disk space (--disk-free-min)"));
@@ -185,7 +185,7 @@ impl Space {
     }
 
     /// Waits until there is no shortage.
-    pub async fn enough(&self) {
+    pub async fn wait_for_space(&self) {
         loop {
             self.until(|state| state.shortage.is_none()).await;
             if !self.is_low() {
@@ -196,7 +196,7 @@ impl Space {
     }
 
     /// Waits until there is a [lasting](SpaceState::lasting) shortage.
-    pub async fn lack(&self) {
+    pub async fn wait_for_shortage(&self) {
         self.until(|state| state.shortage.is_some()).await
     }
 
@@ -230,8 +230,8 @@ async fn watch_disk(dir: PathBuf, limits: Arc<DiskConfig>, sender: watch::Sender
         };
         failed = false;
         match (before.shortage, state.shortage) {
-            (None, Some(why)) => {
-                tracing::warn!("the disk is nearly full: {why}; writes are rejected until space is freed");
+            (None, Some(reason)) => {
+                tracing::warn!("the disk is nearly full: {reason}; writes are rejected until space is freed");
             }
             (Some(_), None) => tracing::info!("the disk has enough free space again ({} bytes free)", state.free_bytes),
             _ => {}
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn low_begins_at_the_limit_and_ends_beyond_it() {
+    fn shortage_has_hysteresis() {
         let limits = DiskConfig { free_min_bytes: 1600, quota_bytes: 3200 };
         let low = |free, used, was_low| shortage(free, used, &limits, was_low).is_some();
         assert!(!low(1600, 3199, false));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_several_names_counts_once() {
+    fn hard_linked_file_counts_once() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("deep")).unwrap();
         fs::write(dir.path().join("part"), vec![1; 1 << 20]).unwrap();
@@ -320,29 +320,32 @@ mod tests {
         let space = Space::start(dir.path(), limits, Arc::default()).unwrap();
         assert!(!space.is_low());
         fs::write(dir.path().join("deep/ballast"), vec![1; 1 << 20]).unwrap();
-        space.lack().await;
+        space.wait_for_shortage().await;
         let state = space.state();
         assert!(matches!(state.shortage, Some(Shortage::Quota { .. })) && state.used_bytes >= 1 << 20, "{state:?}");
-        assert!(space.check_room(1, false).unwrap_err().contains("--disk-quota"));
-        assert_eq!(space.check_room(1 << 18, true), Ok(()));
-        assert!(space.check_room(1 << 20, true).unwrap_err().contains("--disk-quota"));
+        assert!(space.check_space(1, false).unwrap_err().contains("--disk-quota"));
+        assert_eq!(space.check_space(1 << 18, true), Ok(()));
+        assert!(space.check_space(1 << 20, true).unwrap_err().contains("--disk-quota"));
         fs::remove_file(dir.path().join("deep/ballast")).unwrap();
-        space.enough().await;
+        space.wait_for_space().await;
         assert_eq!(space.state().shortage, None);
     }
 
     #[tokio::test]
-    async fn a_log_that_outgrows_its_part_of_the_quota_waits_for_a_snapshot() {
+    async fn log_exceeding_its_quota_share_waits_for_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let limits = DiskConfig { free_min_bytes: 0, quota_bytes: 800 << 20 };
         let log = Arc::new(Growth::default());
         let space = Space::start(dir.path(), limits, log.clone()).unwrap();
         log.add(100 << 20);
         let state = space.state();
-        assert!(matches!(state.shortage, Some(Shortage::Growth { .. })) && state.lasting().is_none(), "{state:?}");
-        assert_eq!(space.check_room(1 << 20, false), Ok(()), "the snapshot is what it waits for");
+        assert!(
+            matches!(state.shortage, Some(Shortage::Growth { .. })) && state.persistent_shortage().is_none(),
+            "{state:?}"
+        );
+        assert_eq!(space.check_space(1 << 20, false), Ok(()), "the snapshot is what it waits for");
         log.snapshot_at(1);
-        space.enough().await;
+        space.wait_for_space().await;
     }
 
     #[tokio::test]
@@ -356,9 +359,9 @@ mod tests {
             Space::start(dir.path(), DiskConfig { free_min_bytes, quota_bytes: 0 }, Arc::default()).unwrap()
         };
         let space = start(min);
-        assert_eq!(space.check_room(min / 2, false), Ok(()));
-        assert!(space.check_room(free - min / 4, false).unwrap_err().contains("--disk-free-min"));
+        assert_eq!(space.check_space(min / 2, false), Ok(()));
+        assert!(space.check_space(free - min / 4, false).unwrap_err().contains("--disk-free-min"));
         let full = start(u64::MAX);
-        assert!(full.check_room(0, true).unwrap_err().contains("nearly full"));
+        assert!(full.check_space(0, true).unwrap_err().contains("nearly full"));
     }
 }

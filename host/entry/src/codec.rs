@@ -36,8 +36,8 @@ pub enum DecodeError {
     Version(u8),
     #[error("entry has unknown kind {0}")]
     Kind(u8),
-    #[error("entry declares {said} payload bytes but has {found}")]
-    Length { said: u64, found: usize },
+    #[error("entry declares {declared} payload bytes but has {found}")]
+    Length { declared: u64, found: usize },
     #[error("entry contains an invalid membership: {0}")]
     Membership(String),
 }
@@ -82,10 +82,10 @@ pub fn payload_len(header: &[u8]) -> Result<u64, DecodeError> {
 
 /// Decodes one entry that fills `bytes` exactly. The payload is a slice of `bytes`, not a copy.
 pub fn decode(bytes: Bytes) -> Result<Entry, DecodeError> {
-    let said = payload_len(&bytes)?;
+    let declared = payload_len(&bytes)?;
     let found = bytes.len() - HEADER_BYTES;
-    if said != found as u64 {
-        return Err(DecodeError::Length { said, found });
+    if declared != found as u64 {
+        return Err(DecodeError::Length { declared, found });
     }
     if bytes[0] != ENTRY_VERSION {
         return Err(DecodeError::Version(bytes[0]));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_have_the_released_bytes() {
+    fn entries_match_golden_bytes() {
         use Kind::*;
         let kinds = [
             Batch,
@@ -182,10 +182,10 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_entry_are_errors() {
+    fn invalid_entries_fail_to_decode() {
         let good = to_bytes(&normal(Kind::Batch));
         assert_eq!(decode(good.slice(..50)), Err(DecodeError::Short(50)));
-        assert_eq!(decode(good.slice(..good.len() - 1)), Err(DecodeError::Length { said: 9, found: 8 }));
+        assert_eq!(decode(good.slice(..good.len() - 1)), Err(DecodeError::Length { declared: 9, found: 8 }));
         let with = |at: usize, v: u8| {
             let mut b = good.to_vec();
             b[at] = v;

@@ -44,7 +44,7 @@ mod tests {
     use crate::testing::{assert_golden, case};
 
     #[test]
-    fn an_upgrade_has_the_released_bytes() {
+    fn upgrade_matches_golden_bytes() {
         let mut upgrade = Upgrade { level: 2, engine: "engine".into(), secret: Vec::new() };
         let line = case("upgrade", &upgrade, Upgrade::to_bytes, |bytes| Upgrade::read(bytes).unwrap());
         assert_golden("upgrade", [format!("kind {}", Kind::Upgrade as u8), line]);

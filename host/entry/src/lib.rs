@@ -128,7 +128,7 @@ impl fmt::Display for BatchId {
 impl BatchId {
     /// Entries other than client batches use sequence numbers from here on. The ranges must not overlap, because a
     /// leader's rejection names only the sequence number.
-    pub const OTHERS: u64 = 1 << 63;
+    pub const FIRST_NON_BATCH_SEQUENCE: u64 = 1 << 63;
 
     /// A tracing span that adds the batch id to every log line about this batch.
     pub fn span(&self) -> tracing::Span {
@@ -160,12 +160,12 @@ pub enum Kind {
     ChangeSchedule = 10,
     /// A postcard-encoded [`Upgrade`]: raises the cluster's feature level.
     Upgrade = 11,
-    /// A postcard-encoded `state::RestoreOrder`: replaces a module's data with the backup in the preceding chunks.
+    /// A postcard-encoded `state::RestorePayload`: replaces a module's data with the backup in the preceding chunks.
     /// Requires feature level 3.
     RestoreModule = 12,
-    /// A postcard-encoded `state::DataOrder`: an operator's changes to a module's data. Requires feature level 4.
+    /// A postcard-encoded `state::DataChangePayload`: an operator's changes to a module's data. Requires feature level 4.
     ChangeData = 13,
-    /// A postcard-encoded `state::TrackOrder`: records which keys a module writes while its next version is rehearsed.
+    /// A postcard-encoded `state::TrackWritesPayload`: records which keys a module writes while its next version is rehearsed.
     /// Requires feature level 4.
     TrackWrites = 14,
     /// No payload. Written by `raftlet node recover`: acknowledged writes may be lost, so all modules are told about a restore.

@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context as _, bail, ensure};
 
-const HEAD: usize = 16;
-const ENTRY: usize = 16;
+const HEADER_BYTES: usize = 16;
+const ENTRY_BYTES: usize = 16;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const MAGIC: u32 = 0xED0C_DAED;
@@ -57,12 +57,12 @@ struct Meta {
 
 impl Meta {
     fn read(page: &[u8]) -> Option<Meta> {
-        let bytes = page.get(HEAD..HEAD + 64)?;
-        let is_whole =
+        let bytes = page.get(HEADER_BYTES..HEADER_BYTES + 64)?;
+        let is_valid =
             u32_at(bytes, 0) == MAGIC && u32_at(bytes, 4) == VERSION && u64_at(bytes, 56) == fnv(&bytes[..56]);
         let page_size = u32_at(bytes, 8);
         let meta = Meta { page_size, root: u64_at(bytes, 16), end: u64_at(bytes, 40), transaction: u64_at(bytes, 48) };
-        (is_whole && PAGE_SIZES.map(|bits| 1 << bits).any(|size: u32| size == page_size)).then_some(meta)
+        (is_valid && PAGE_SIZES.map(|bits| 1 << bits).any(|size: u32| size == page_size)).then_some(meta)
     }
 }
 
@@ -97,11 +97,11 @@ impl BoltFile {
         ensure!((2..self.meta.end).contains(&id), "reference to page {id}, which doesn't exist");
         let mut page = vec![0; size as usize];
         self.file.read_exact_at(&mut page, id * size)?;
-        let more = u64::from(u32_at(&page, 12));
-        if more > 0 {
-            let is_within = id + more < self.meta.end && (more + 1) * size <= PAGE_BYTES_MAX;
-            ensure!(is_within, "page {id} extends past the end of the file");
-            page.resize((size * (more + 1)) as usize, 0);
+        let overflow = u64::from(u32_at(&page, 12));
+        if overflow > 0 {
+            let is_in_bounds = id + overflow < self.meta.end && (overflow + 1) * size <= PAGE_BYTES_MAX;
+            ensure!(is_in_bounds, "page {id} extends past the end of the file");
+            page.resize((size * (overflow + 1)) as usize, 0);
             self.file.read_exact_at(&mut page[size as usize..], (id + 1) * size)?;
         }
         Ok(page)
@@ -117,11 +117,11 @@ struct Page<'a> {
 impl<'a> Page<'a> {
     fn of(bytes: &'a [u8], id: u64) -> anyhow::Result<Page<'a>> {
         let page = Page { bytes, id };
-        let is_whole = bytes.len() >= HEAD
+        let is_valid = bytes.len() >= HEADER_BYTES
             && u64_at(bytes, 0) == id
             && [BRANCH, LEAF].contains(&page.flags())
-            && HEAD + page.count() * ENTRY <= bytes.len();
-        ensure!(is_whole, "page {id} is corrupt");
+            && HEADER_BYTES + page.count() * ENTRY_BYTES <= bytes.len();
+        ensure!(is_valid, "page {id} is corrupt");
         Ok(page)
     }
 
@@ -139,19 +139,19 @@ impl<'a> Page<'a> {
     }
 
     fn key(&self, i: usize) -> anyhow::Result<&'a [u8]> {
-        let at = HEAD + i * ENTRY;
+        let at = HEADER_BYTES + i * ENTRY_BYTES;
         let skip = if self.flags() == LEAF { 4 } else { 0 };
         self.slice(at + u32_at(self.bytes, at + skip) as usize, u32_at(self.bytes, at + skip + 4))
     }
 
     fn value(&self, i: usize) -> anyhow::Result<&'a [u8]> {
-        let at = HEAD + i * ENTRY;
+        let at = HEADER_BYTES + i * ENTRY_BYTES;
         let key = u32_at(self.bytes, at + 4) as usize + u32_at(self.bytes, at + 8) as usize;
         self.slice(at + key, u32_at(self.bytes, at + 12))
     }
 
     fn child(&self, i: usize) -> u64 {
-        u64_at(self.bytes, HEAD + i * ENTRY + 8)
+        u64_at(self.bytes, HEADER_BYTES + i * ENTRY_BYTES + 8)
     }
 }
 
@@ -162,8 +162,8 @@ pub enum Bucket {
     Inline(Vec<u8>),
 }
 
-/// Calls `each` with an entry's key and value.
-pub type Each<'a> = dyn FnMut(&[u8], &[u8]) -> anyhow::Result<()> + 'a;
+/// Calls `visit` with an entry's key and value.
+pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> anyhow::Result<()> + 'a;
 
 impl Bucket {
     /// Parses a bucket from its value in the parent bucket.
@@ -176,31 +176,37 @@ impl Bucket {
     }
 
     /// Visits all entries in key order.
-    pub fn walk(&self, file: &BoltFile, each: &mut Each) -> anyhow::Result<()> {
+    pub fn walk(&self, file: &BoltFile, visit: &mut Visitor) -> anyhow::Result<()> {
         let mut last = None;
         match self {
-            Bucket::Tree(id) => down(file, *id, DEPTH_MAX, &mut last, each),
-            Bucket::Inline(page) => leaf(&Page::of(page, 0)?, &mut last, each),
+            Bucket::Tree(id) => walk_subtree(file, *id, DEPTH_MAX, &mut last, visit),
+            Bucket::Inline(page) => walk_leaf(&Page::of(page, 0)?, &mut last, visit),
         }
     }
 }
 
 /// `last` is the previous key. Requiring ascending keys also stops the traversal of pages that refer to each other.
-fn down(file: &BoltFile, id: u64, depth: u32, last: &mut Option<Vec<u8>>, each: &mut Each) -> anyhow::Result<()> {
+fn walk_subtree(
+    file: &BoltFile,
+    id: u64,
+    depth: u32,
+    last: &mut Option<Vec<u8>>,
+    visit: &mut Visitor,
+) -> anyhow::Result<()> {
     let bytes = file.page(id)?;
     let page = Page::of(&bytes, id)?;
     if page.flags() == LEAF {
-        return leaf(&page, last, each);
+        return walk_leaf(&page, last, visit);
     }
     let Some(depth) = depth.checked_sub(1) else { bail!("page {id} is too deep in its tree") };
-    (0..page.count()).try_for_each(|i| down(file, page.child(i), depth, last, each))
+    (0..page.count()).try_for_each(|i| walk_subtree(file, page.child(i), depth, last, visit))
 }
 
-fn leaf(page: &Page, last: &mut Option<Vec<u8>>, each: &mut Each) -> anyhow::Result<()> {
+fn walk_leaf(page: &Page, last: &mut Option<Vec<u8>>, visit: &mut Visitor) -> anyhow::Result<()> {
     for i in 0..page.count() {
         let key = page.key(i)?;
         ensure!(last.as_deref().is_none_or(|last| last < key), "the keys of page {} are out of order", page.id);
-        each(key, page.value(i)?)?;
+        visit(key, page.value(i)?)?;
         *last = Some(key.to_vec());
     }
     Ok(())

@@ -35,8 +35,8 @@ pub struct Channel {
     token: Option<HeaderValue>,
 }
 
-/// Builds a TLS connector that trusts this CA (PEM), or else the system's. `own` is a client certificate and its key.
-pub fn tls(authority: Option<&[u8]>, own: Option<(&[u8], &[u8])>) -> anyhow::Result<TlsConnector> {
+/// Builds a TLS connector that trusts this CA (PEM), or else the system's. `identity` is a client certificate and its key.
+pub fn tls(authority: Option<&[u8]>, identity: Option<(&[u8], &[u8])>) -> anyhow::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     match authority {
         Some(pem) => CertificateDer::pem_slice_iter(pem).try_for_each(|one| anyhow::Ok(roots.add(one?)?))?,
@@ -44,7 +44,7 @@ pub fn tls(authority: Option<&[u8]>, own: Option<(&[u8], &[u8])>) -> anyhow::Res
     }
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-    let mut config = match own {
+    let mut config = match identity {
         Some((chain, key)) => {
             let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>()?;
             config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key)?)?
@@ -57,23 +57,23 @@ pub fn tls(authority: Option<&[u8]>, own: Option<(&[u8], &[u8])>) -> anyhow::Res
 
 /// A failed call.
 #[derive(Debug)]
-pub struct Refused {
+pub struct Rejection {
     /// The gRPC status code, or `None` for a transport or protocol error.
     pub code: Option<u16>,
     pub detail: String,
 }
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for Rejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.detail)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for Rejection {}
 
 impl Channel {
     /// `tls` is required for an https URL.
-    pub async fn connect(url: &Url, tls: Option<&TlsConnector>, within: Duration) -> anyhow::Result<Channel> {
+    pub async fn connect(url: &Url, tls: Option<&TlsConnector>, timeout: Duration) -> anyhow::Result<Channel> {
         let connecting = async {
             let stream = TcpStream::connect(url.authority()).await?;
             stream.set_nodelay(true)?;
@@ -82,8 +82,8 @@ impl Channel {
             let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
             handshake(tls.connect(name, stream).await?).await
         };
-        let connected = tokio::time::timeout(within, connecting).await;
-        let connected = connected.unwrap_or_else(|_| Err(anyhow!("no connection within {within:?}")));
+        let connected = tokio::time::timeout(timeout, connecting).await;
+        let connected = connected.unwrap_or_else(|_| Err(anyhow!("no connection within {timeout:?}")));
         let sender = connected.with_context(|| format!("can't connect to {url}"))?;
         Ok(Channel { sender, url: url.clone(), token: None })
     }
@@ -93,33 +93,33 @@ impl Channel {
     }
 
     /// Makes a unary call to `/package.Service/Method`, without a timeout.
-    pub async fn call(&self, method: &'static str, message: &[u8]) -> Result<Bytes, Refused> {
+    pub async fn call(&self, method: &'static str, message: &[u8]) -> Result<Bytes, Rejection> {
         let (head, body) = self.send(method, message).await?.into_parts();
-        let body = body.collect().await.map_err(broken)?;
+        let body = body.collect().await.map_err(transport_error)?;
         // Where there is no message, the trailers may come as the only headers.
-        ended(body.trailers().unwrap_or(&head.headers))?;
-        unframed(body.to_bytes()).ok_or_else(|| broken("the response is not exactly one message"))
+        check_status(body.trailers().unwrap_or(&head.headers))?;
+        unframed(body.to_bytes()).ok_or_else(|| transport_error("the response is not exactly one message"))
     }
 
     /// Makes a server-streaming call.
-    pub async fn stream(&self, method: &'static str, message: &[u8]) -> Result<Messages, Refused> {
+    pub async fn stream(&self, method: &'static str, message: &[u8]) -> Result<Messages, Rejection> {
         let response = self.send(method, message).await?;
         if status(response.headers()).is_some() {
-            ended(response.headers())?;
+            check_status(response.headers())?;
         }
-        Ok(Messages { body: response.into_body(), left: BytesMut::new() })
+        Ok(Messages { body: response.into_body(), buffer: BytesMut::new() })
     }
 
-    async fn send(&self, method: &'static str, message: &[u8]) -> Result<Response<Incoming>, Refused> {
+    async fn send(&self, method: &'static str, message: &[u8]) -> Result<Response<Incoming>, Rejection> {
         let mut body = BytesMut::with_capacity(HEAD_BYTES + message.len());
         body.put_u8(0);
-        body.put_u32(u32::try_from(message.len()).map_err(broken)?);
+        body.put_u32(u32::try_from(message.len()).map_err(transport_error)?);
         body.put_slice(message);
         let mut request = hyper::Request::new(Full::new(body.freeze()));
         *request.method_mut() = Method::POST;
         let scheme = if self.url.is_tls() { "https" } else { "http" };
         let uri = Uri::builder().scheme(scheme).authority(self.url.authority()).path_and_query(method).build();
-        *request.uri_mut() = uri.map_err(broken)?;
+        *request.uri_mut() = uri.map_err(transport_error)?;
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -127,10 +127,10 @@ impl Channel {
             headers.insert("token", token.clone());
         }
         let mut sender = self.sender.clone();
-        sender.ready().await.map_err(broken)?;
-        let response = sender.send_request(request).await.map_err(broken)?;
+        sender.ready().await.map_err(transport_error)?;
+        let response = sender.send_request(request).await.map_err(transport_error)?;
         if response.status() != StatusCode::OK {
-            return Err(broken(format!("HTTP status {}", response.status())));
+            return Err(transport_error(format!("HTTP status {}", response.status())));
         }
         Ok(response)
     }
@@ -150,46 +150,46 @@ async fn handshake(
 /// The messages of a streaming response.
 pub struct Messages {
     body: Incoming,
-    left: BytesMut,
+    buffer: BytesMut,
 }
 
 impl Messages {
     /// Returns `None` at the end of the stream.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Refused> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Rejection> {
         loop {
-            if let Some(head) = self.left.get(..HEAD_BYTES) {
+            if let Some(head) = self.buffer.get(..HEAD_BYTES) {
                 let length = u32::from_be_bytes(head[1..].try_into().expect("four bytes")) as usize;
                 if head[0] != 0 {
-                    return Err(broken("the response is compressed, which isn't supported"));
+                    return Err(transport_error("the response is compressed, which isn't supported"));
                 }
-                if self.left.len() >= HEAD_BYTES + length {
-                    self.left.advance(HEAD_BYTES);
-                    return Ok(Some(self.left.split_to(length).freeze()));
+                if self.buffer.len() >= HEAD_BYTES + length {
+                    self.buffer.advance(HEAD_BYTES);
+                    return Ok(Some(self.buffer.split_to(length).freeze()));
                 }
             }
             let Some(frame) = self.body.frame().await else {
-                return Err(broken("the response ended without trailers"));
+                return Err(transport_error("the response ended without trailers"));
             };
-            match frame.map_err(broken)?.into_data() {
-                Ok(data) => self.left.extend_from_slice(&data),
+            match frame.map_err(transport_error)?.into_data() {
+                Ok(data) => self.buffer.extend_from_slice(&data),
                 Err(frame) => {
-                    return ended(frame.trailers_ref().unwrap_or(&HeaderMap::new())).map(|()| None);
+                    return check_status(frame.trailers_ref().unwrap_or(&HeaderMap::new())).map(|()| None);
                 }
             }
         }
     }
 }
 
-fn broken(error: impl std::fmt::Display) -> Refused {
-    Refused { code: None, detail: error.to_string() }
+fn transport_error(error: impl std::fmt::Display) -> Rejection {
+    Rejection { code: None, detail: error.to_string() }
 }
 
 /// Converts the `grpc-status` trailer to a result.
-fn ended(trailers: &HeaderMap) -> Result<(), Refused> {
+fn check_status(trailers: &HeaderMap) -> Result<(), Rejection> {
     match status(trailers) {
         Some(0) => Ok(()),
-        Some(code) => Err(Refused { code: Some(code), detail: detail(trailers) }),
-        None => Err(broken("the response ended without a status")),
+        Some(code) => Err(Rejection { code: Some(code), detail: detail(trailers) }),
+        None => Err(transport_error("the response ended without a status")),
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_taken_out_of_its_frame() {
+    fn message_is_extracted_from_frame() {
         assert_eq!(unframed(Bytes::from_static(b"\0\0\0\0\x02hi")), Some(Bytes::from_static(b"hi")));
         assert_eq!(unframed(Bytes::from_static(b"\0\0\0\0\0")), Some(Bytes::new()));
         for wrong in [&b""[..], b"\0\0\0\0", b"\x01\0\0\0\x02hi", b"\0\0\0\0\x03hi", b"\0\0\0\0\x01hi"] {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_comes_with_its_text() {
+    fn status_and_message_are_parsed_from_trailers() {
         let mut trailers = HeaderMap::new();
         assert_eq!(status(&trailers), None);
         trailers.insert("grpc-status", HeaderValue::from_static("8"));

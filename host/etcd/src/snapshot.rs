@@ -20,7 +20,7 @@ use anyhow::{Context as _, bail, ensure};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use crate::bolt::{BoltFile, Bucket, Each};
+use crate::bolt::{BoltFile, Bucket, Visitor};
 use crate::messages::{Alarm, Auth, Change, Import, KeyValue, Lease};
 
 /// `etcdctl snapshot save` appends a SHA-256 hash to the database. The file in etcd's data directory has none.
@@ -31,12 +31,12 @@ const HASH_BYTES: u64 = 32;
 pub struct Snapshot {
     file: BoltFile,
     buckets: BTreeMap<Vec<u8>, Bucket>,
-    pub found: Found,
+    pub summary: SnapshotSummary,
 }
 
 /// A summary of a database's contents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct SnapshotSummary {
     /// The number of key changes in the retained history.
     pub changes: u64,
     pub revision: i64,
@@ -82,33 +82,33 @@ impl Snapshot {
             Ok(())
         })?;
         ensure!(buckets.contains_key(&b"key"[..]), "the file is a bbolt database, but not an etcd database");
-        let mut snapshot = Snapshot { file, buckets, found: Found::default() };
-        let mut found = Found { compacted: snapshot.compacted()?, ..Found::default() };
+        let mut snapshot = Snapshot { file, buckets, summary: SnapshotSummary::default() };
+        let mut summary = SnapshotSummary { compacted: snapshot.compacted()?, ..SnapshotSummary::default() };
         let (hasher, mut keys) = (RandomState::new(), HashSet::new());
         snapshot.changes(&mut |Change { kv: KeyValue { key, value, mod_revision, lease, .. }, .. }| {
             let of_key = KEY_BYTES + key.len() + if lease == 0 { 0 } else { ATTACHMENT_BYTES + key.len() };
             let is_new = keys.insert(hasher.hash_one(&key));
-            found.store_bytes += (CHANGE_BYTES + key.len() + value.len() + if is_new { of_key } else { 0 }) as u64;
-            found.key_bytes_max = found.key_bytes_max.max(key.len());
-            found.value_bytes_max = found.value_bytes_max.max(value.len());
-            found.changes += 1;
-            found.revision = mod_revision;
+            summary.store_bytes += (CHANGE_BYTES + key.len() + value.len() + if is_new { of_key } else { 0 }) as u64;
+            summary.key_bytes_max = summary.key_bytes_max.max(key.len());
+            summary.value_bytes_max = summary.value_bytes_max.max(value.len());
+            summary.changes += 1;
+            summary.revision = mod_revision;
             Ok(())
         })?;
-        found.revision = found.revision.max(found.compacted).max(1);
-        found.leases = snapshot.leases()?.len() as u64;
-        found.store_bytes += found.leases * LEASE_BYTES;
+        summary.revision = summary.revision.max(summary.compacted).max(1);
+        summary.leases = snapshot.leases()?.len() as u64;
+        summary.store_bytes += summary.leases * LEASE_BYTES;
         let alarms = snapshot.alarms()?;
-        found.has_nospace_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::NOSPACE);
-        found.has_corrupt_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::CORRUPT);
-        found.users = snapshot.auth()?.users.len() as u64;
-        snapshot.found = found;
+        summary.has_nospace_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::NOSPACE);
+        summary.has_corrupt_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::CORRUPT);
+        summary.users = snapshot.auth()?.users.len() as u64;
+        snapshot.summary = summary;
         Ok(snapshot)
     }
 
-    fn walk(&self, bucket: &str, each: &mut Each) -> anyhow::Result<()> {
+    fn walk(&self, bucket: &str, visit: &mut Visitor) -> anyhow::Result<()> {
         let Some(bucket) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
-        bucket.walk(&self.file, each)
+        bucket.walk(&self.file, visit)
     }
 
     fn entries(&self, bucket: &str) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
@@ -128,11 +128,11 @@ impl Snapshot {
     }
 
     /// Visits the retained history in revision order.
-    pub fn changes(&self, each: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        self.walk("key", &mut |place, value| {
-            let change = change(place, value).context("a key change is corrupt")?;
+    pub fn changes(&self, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.walk("key", &mut |revision_key, value| {
+            let change = change(revision_key, value).context("a key change is corrupt")?;
             // `etcdutl snapshot restore --bump-revision` leaves a record without a key, at a revision that it marks as compacted.
-            if change.kv.key.is_empty() { Ok(()) } else { each(change) }
+            if change.kv.key.is_empty() { Ok(()) } else { visit(change) }
         })
     }
 
@@ -158,9 +158,9 @@ impl Snapshot {
 
     /// The last request of an import: the final revision, users, roles and alarms. `NOSPACE` is left out, because it is
     /// about the source's quota.
-    pub fn rest(&self) -> anyhow::Result<Import> {
+    pub fn final_request(&self) -> anyhow::Result<Import> {
         Ok(Import {
-            revision: self.found.revision,
+            revision: self.summary.revision,
             auth: Some(self.auth()?),
             alarms: self.alarms()?.into_iter().filter(|alarm| alarm.kind != Alarm::NOSPACE).collect(),
             ..Import::default()
@@ -187,11 +187,11 @@ fn check_hash(mut file: &File) -> anyhow::Result<()> {
     if bytes % 512 != HASH_BYTES {
         return Ok(());
     }
-    let (mut hash, mut left, mut piece) = (Sha256::new(), bytes - HASH_BYTES, vec![0; 1 << 20]);
+    let (mut hash, mut left, mut buffer) = (Sha256::new(), bytes - HASH_BYTES, vec![0; 1 << 20]);
     while left > 0 {
         let some = left.min(1 << 20) as usize;
-        file.read_exact(&mut piece[..some])?;
-        hash.update(&piece[..some]);
+        file.read_exact(&mut buffer[..some])?;
+        hash.update(&buffer[..some]);
         left -= some as u64;
     }
     let mut saved = [0; HASH_BYTES as usize];
@@ -204,12 +204,12 @@ fn big_endian(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.get(..8)?.try_into().ok()?))
 }
 
-fn change(place: &[u8], value: &[u8]) -> Option<Change> {
-    let deleted = match place.get(17..)? {
+fn change(revision_key: &[u8], value: &[u8]) -> Option<Change> {
+    let deleted = match revision_key.get(17..)? {
         [] => false,
         b"t" => true,
         _ => return None,
     };
-    let kv = KeyValue { mod_revision: big_endian(place)?, ..KeyValue::decode(value).ok()? };
-    Some(Change { kv, deleted, sub: big_endian(&place[9..])? })
+    let kv = KeyValue { mod_revision: big_endian(revision_key)?, ..KeyValue::decode(value).ok()? };
+    Some(Change { kv, deleted, sub: big_endian(&revision_key[9..])? })
 }

@@ -13,10 +13,10 @@ use raftlet_program::{Compiler, Description, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::secret::{self, Keys};
-use raftlet_state::{Activation, ROOT, Reach, View, check_migrations, check_settings, draw_secret};
+use raftlet_state::{Activation, ROOT, Reach, View, check_migrations, check_settings, generate_secret};
 
 use super::built_in::{KEY_VALUE_MODULE, read_module};
-use super::settings::changed;
+use super::settings::merge_settings;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -32,17 +32,17 @@ pub fn plan(
         Some(path) => Some(checked_module(path, compiler)?),
         None => None,
     };
-    let settings = changed(Settings::new(), &config.founding.settings).map_err(anyhow::Error::msg)?;
+    let settings = merge_settings(Settings::new(), &config.bootstrap_options.settings).map_err(anyhow::Error::msg)?;
     let planned = Bootstrap::pending(&config.dir)?;
     if identity.cluster.is_none() && (config.bootstrap || planned.is_some()) {
         // An existing plan wins: the node crashed after writing it, before it recorded the cluster id.
         if planned.is_none() {
             if let Some(module) = proposed.as_deref().filter(|_| !settings.is_empty()) {
-                check_founding_settings(module, &settings, compiler).map_err(anyhow::Error::msg)?;
+                check_bootstrap_settings(module, &settings, compiler).map_err(anyhow::Error::msg)?;
             }
             Bootstrap::plan(&config.dir, proposed.as_deref().unwrap_or(KEY_VALUE_MODULE))?;
         }
-        secret::keep(&config.dir, &Keys::draw())?;
+        secret::save(&config.dir, &Keys::generate())?;
         identity.join(&config.dir, random())?;
     }
     let module = Bootstrap::pending(&config.dir)?;
@@ -52,19 +52,19 @@ pub fn plan(
     let cluster = identity.cluster.context("the data directory has a bootstrap plan but no cluster id")?;
     let level = initial_level();
     let (engine, view) = (compiler.identity(level).to_owned(), view.clone());
-    let program =
+    let compiled =
         module.as_ref().and_then(|module| compiler.compile(module, Limits::default().of_engine(&engine)).ok());
     // A restored cluster already has its modules, and its plan holds a placeholder that doesn't compile.
-    let needs = program.map(|program| program.description().limits.clone()).unwrap_or_default();
+    let needs = compiled.map(|compiled| compiled.description().limits.clone()).unwrap_or_default();
     let limits = Limits::default().at_least(&needs, &[]);
     let settings = compiler.seal(&settings).map_err(anyhow::Error::msg)?;
-    let reach = config.founding.is_public.map(Reach::without_names);
+    let reach = config.bootstrap_options.is_public.map(Reach::without_names);
     let activation = move |module: &[u8]| {
         let activation = Activation::of(module, cluster, limits, &engine);
-        Activation { settings: settings.clone(), ..activation }.to_order(reach.as_ref())
+        Activation { settings: settings.clone(), ..activation }.to_payload(reach.as_ref())
     };
-    let active = move || view.borrow().is_founded();
-    let secret = compiler.seal(&draw_secret()).map_err(anyhow::Error::msg)?;
+    let active = move || view.borrow().is_bootstrapped();
+    let secret = compiler.seal(&generate_secret()).map_err(anyhow::Error::msg)?;
     let level = Upgrade { level, engine: compiler.identity(level).into(), secret };
     Ok(Some(Bootstrap::new(config.dir.clone(), module, &config.seeds.0, &level, activation, active)))
 }
@@ -78,10 +78,10 @@ fn initial_level() -> u32 {
     LEVEL
 }
 
-fn check_founding_settings(module: &[u8], settings: &Settings, compiler: &dyn Compiler) -> Result<(), String> {
-    let program = compiler.compile(module, Limits::default().of_engine(compiler.identity(LEVEL)))?;
+fn check_bootstrap_settings(module: &[u8], settings: &Settings, compiler: &dyn Compiler) -> Result<(), String> {
+    let compiled = compiler.compile(module, Limits::default().of_engine(compiler.identity(LEVEL)))?;
     let names: Vec<&str> = settings.keys().map(String::as_str).collect();
-    for warning in check_settings(&*program.with_settings(settings.clone()), &names, LEVEL)? {
+    for warning in check_settings(&*compiled.with_settings(settings.clone()), &names, LEVEL)? {
         tracing::warn!("{warning}");
     }
     Ok(())
@@ -97,17 +97,17 @@ fn checked_module(path: &Path, compiler: &dyn Compiler) -> anyhow::Result<Cow<'s
             true => check_migrations(&*compiler.compile(&bytes, limits)?),
             false => Ok(()),
         })
-        .map_err(|why| anyhow::anyhow!("the module {} can't be deployed: {why}", path.display()))?;
+        .map_err(|reason| anyhow::anyhow!("the module {} can't be deployed: {reason}", path.display()))?;
     Ok(bytes)
 }
 
 /// Resolves with an error message if `--module` differs from the module that the cluster runs at `/`. The comparison
 /// waits until this node has caught up.
-pub async fn other_module(config: &NodeConfig, view: &View, needed: &OnceLock<u64>) -> String {
+pub async fn module_mismatch(config: &NodeConfig, view: &View, needed: &OnceLock<u64>) -> String {
     let named =
         config.module.as_ref().filter(|_| !config.bootstrap).and_then(|path| Some((path, read_module(path).ok()?)));
     let Some((path, proposed)) = named else { return std::future::pending().await };
-    while !(needed.get().is_some() && view.borrow().is_founded()) {
+    while !(needed.get().is_some() && view.borrow().is_bootstrapped()) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let state = view.borrow().clone();
@@ -118,7 +118,7 @@ pub async fn other_module(config: &NodeConfig, view: &View, needed: &OnceLock<u6
     let runs = active.map_or_else(
         || "has no module at /".into(),
         |module| {
-            let Description { name, version, .. } = module.program.description();
+            let Description { name, version, .. } = module.compiled.description();
             format!("runs {name} {version}")
         },
     );

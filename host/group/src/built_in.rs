@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_enough_and_a_path_is_a_file() {
+    fn name_selects_built_in_module_and_path_selects_file() {
         assert!(read_module(Path::new("etcd")).unwrap().starts_with(b"\0asm"));
         assert_eq!(read_module(Path::new("kv")).unwrap(), KEY_VALUE_MODULE);
         assert_eq!(read_module(Path::new("./kv")).unwrap_err().kind(), io::ErrorKind::NotFound);

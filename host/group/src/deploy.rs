@@ -14,15 +14,17 @@ use tokio::time::{Instant, sleep, timeout};
 use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
 use super::propose::APPLY_TIMEOUT;
-use super::settings::{changed, check_size};
+use super::settings::{check_size, merge_settings};
 use raftlet_entry::{BatchId, Kind};
 use raftlet_machine::limits::counter_floor;
-use raftlet_program::{ChangeError, Compiler, Credential, Declared, Description, Feature, Limits, Program, Settings};
+use raftlet_program::{
+    ChangeError, CompiledModule, Compiler, Credential, DeclaredMetadata, Description, Feature, Limits, Settings,
+};
 use raftlet_raft::Consensus;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
-    Activation, Deployed, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange, Removal,
+    Activation, ChangeResult, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange, Removal,
     Retained, ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
 };
 
@@ -52,7 +54,7 @@ pub struct NewModule {
     pub limits: Limits,
     pub idempotency: IdempotencyLimits,
     /// The names of the limits that the operator set explicitly. The module's declared needs don't override them.
-    pub chosen: Vec<String>,
+    pub explicit_limits: Vec<String>,
     /// Merged into the current settings. An empty value removes a setting.
     pub set: Settings,
     pub reach: ReachChange,
@@ -66,7 +68,7 @@ pub struct NewModule {
 pub struct CheckedSettings {
     pub warnings: Vec<String>,
     /// Keeps the compiled code for the deployment.
-    _program: Option<Arc<dyn Program>>,
+    _compiled: Option<Arc<dyn CompiledModule>>,
 }
 
 /// Rejects a command number from outside that is implausibly far ahead of the cluster's and of any restore's. When its module is removed, all
@@ -94,24 +96,25 @@ pub(super) fn check(
     state: &State,
     wanted: &Activation,
     module: &[u8],
-) -> Result<Arc<dyn Program>, String> {
-    let present = state.mount(&wanted.path).filter(|mount| mount.is_compiled());
-    let Declared { identity, level_min, .. } = compiler.declared(module);
+) -> Result<Arc<dyn CompiledModule>, String> {
+    let current = state.mount(&wanted.path).filter(|mount| mount.is_compiled());
+    let DeclaredMetadata { identity, level_min, .. } = compiler.declared(module);
     state.check_level(level_min, MODULE_IMPORTS)?;
-    if let Some((mount, (name, schema))) = present.zip(identity) {
+    if let Some((mount, (name, schema))) = current.zip(identity) {
         // 0 stands for a schema that wasn't known when the module was built.
-        mount.may_become(&name, if schema == 0 { mount.module.program.description().schema } else { schema })?;
+        mount
+            .check_replacement(&name, if schema == 0 { mount.module.compiled.description().schema } else { schema })?;
     }
     let limits = wanted.limits.of_engine(&wanted.engine);
-    if !present.is_some_and(|mount| is_known(mount, &wanted.digest)) {
+    if !current.is_some_and(|mount| is_known(mount, &wanted.digest)) {
         compiler.check(module, limits)?;
     }
-    let program = compiler.compile(module, limits)?;
-    state.check_level(program.level_min(), MODULE_IMPORTS)?;
-    let Description { name, schema, .. } = program.description();
-    present
-        .map_or_else(|| check_migrations(&*program), |mount| mount.may_become(name, *schema))
-        .map(|()| program.clone())
+    let compiled = compiler.compile(module, limits)?;
+    state.check_level(compiled.level_min(), MODULE_IMPORTS)?;
+    let Description { name, schema, .. } = compiled.description();
+    current
+        .map_or_else(|| check_migrations(&*compiled), |mount| mount.check_replacement(name, *schema))
+        .map(|()| compiled.clone())
 }
 
 impl Deployer {
@@ -152,7 +155,7 @@ impl Deployer {
             state.mount(path).map_or_else(Vec::new, |mount| mount.module.active.activation.settings.clone());
         if !set.is_empty() {
             let before = sealed.len();
-            sealed = self.compiler.seal(&changed(self.compiler.open(&sealed)?, set)?)?;
+            sealed = self.compiler.seal(&merge_settings(self.compiler.open(&sealed)?, set)?)?;
             let others = state.mounts.iter().filter(|mount| mount.path() != path).map(|mount| {
                 let previous = mount.module.previous.as_ref().map_or(0, |previous| previous.activation.settings.len());
                 mount.module.active.activation.settings.len().max(previous)
@@ -168,10 +171,10 @@ impl Deployer {
     ///
     /// # Errors
     /// The deployment was rejected, or its outcome is unknown.
-    pub async fn deploy(&self, new: NewModule) -> Result<Option<Arc<Deployed>>, ChangeError> {
-        self.founded().await?;
+    pub async fn deploy(&self, new: NewModule) -> Result<Option<Arc<ChangeResult>>, ChangeError> {
+        self.bootstrapped().await?;
         let mut activation = self.activation(&new)?;
-        let NewModule { module, reach, chosen, basis, .. } = new;
+        let NewModule { module, reach, explicit_limits, basis, .. } = new;
         let reach = self.view.borrow().reach(&activation.path, &reach)?;
         // Deploying the same module again resumes a migration that is stuck, and repeats maintenance that needs it.
         let restarts = self
@@ -183,30 +186,30 @@ impl Deployer {
             return Ok(None);
         }
         let _slot = self.upload_slot().await;
-        let program = self.compile(activation.clone(), module.clone()).await?;
-        let is_there = |mount: &Mount| mount.module.active.activation.digest == activation.digest;
-        if !self.view.borrow().mount(&activation.path).is_some_and(is_there) {
-            activation.limits = activation.limits.at_least(&program.description().limits, &chosen);
+        let compiled = self.compile(activation.clone(), module.clone()).await?;
+        let is_deployed = |mount: &Mount| mount.module.active.activation.digest == activation.digest;
+        if !self.view.borrow().mount(&activation.path).is_some_and(is_deployed) {
+            activation.limits = activation.limits.at_least(&compiled.description().limits, &explicit_limits);
         }
         for _ in 0..ATTEMPTS {
             let Some(id) = self.upload(&module, |_| {}).await? else { continue };
             self.prepare(id, &activation, false).await?;
             // As late as possible, because the module has to check the writes that follow it.
             let mut rehearsal = Vec::new();
-            if self.needs_rehearsal(&activation.path, &*program) {
-                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), program).await?;
+            if self.needs_rehearsal(&activation.path, &*compiled) {
+                rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), compiled).await?;
             }
-            let order = activation.to_rehearsed_order(reach.as_ref(), &rehearsal);
-            return match self.change_at(id, Kind::ActivateModule, order, basis).await {
+            let payload = activation.to_rehearsed_payload(reach.as_ref(), &rehearsal);
+            return match self.change_at(id, Kind::ActivateModule, payload, basis).await {
                 Ok(deployed) => Ok(Some(deployed)),
-                Err(ChangeError::Rejected(why)) if why == REHEARSAL_OUTDATED => Err(ChangeError::Outdated),
+                Err(ChangeError::Rejected(reason)) if reason == REHEARSAL_OUTDATED => Err(ChangeError::Outdated),
                 // The entry may still be applied, and would need the tracked writes.
                 Err(unknown @ ChangeError::Unknown(_)) => Err(unknown),
-                Err(why) => {
+                Err(reason) => {
                     if !rehearsal.is_empty() {
                         drop(self.track_writes(&activation.path, Duration::ZERO).await);
                     }
-                    Err(why)
+                    Err(reason)
                 }
             };
         }
@@ -224,14 +227,14 @@ impl Deployer {
         if new.set.is_empty() {
             return Ok(CheckedSettings::default());
         }
-        self.founded().await?;
+        self.bootstrapped().await?;
         let activation = self.activation(new)?;
         let settings = self.compiler.open(&activation.settings)?;
-        let program = self.compile(activation, new.module.clone()).await?.with_settings(settings);
+        let compiled = self.compile(activation, new.module.clone()).await?.with_settings(settings);
         let (set, level) = (new.set.clone(), self.view.borrow().level);
         let checked = tokio::task::spawn_blocking(move || {
-            let warnings = check_settings(&*program, &Vec::from_iter(set.keys().map(String::as_str)), level)?;
-            Ok(CheckedSettings { warnings, _program: Some(program) })
+            let warnings = check_settings(&*compiled, &Vec::from_iter(set.keys().map(String::as_str)), level)?;
+            Ok(CheckedSettings { warnings, _compiled: Some(compiled) })
         });
         checked.await.map_err(|e| e.to_string())?
     }
@@ -245,7 +248,7 @@ impl Deployer {
     }
 
     /// Runs [`check`] on a blocking thread.
-    pub(super) async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn Program>, String> {
+    pub(super) async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn CompiledModule>, String> {
         let (compiler, state) = (self.compiler.clone(), self.view.borrow().clone());
         let checked = tokio::task::spawn_blocking(move || check(&*compiler, &state, &wanted, &module));
         checked.await.map_err(|e| e.to_string())?
@@ -270,7 +273,7 @@ impl Deployer {
     ///
     /// # Errors
     /// As for [`Deployer::deploy`].
-    pub async fn remove(&self, path: &str) -> Result<Arc<Deployed>, ChangeError> {
+    pub async fn remove(&self, path: &str) -> Result<Arc<ChangeResult>, ChangeError> {
         loop {
             let is_bounded = self.view.borrow().has(Feature::NumberBounds);
             if is_bounded {
@@ -288,18 +291,18 @@ impl Deployer {
 
     /// # Errors
     /// As [`Deployer::deploy`].
-    pub async fn change_tokens(&self, change: &TokenChange) -> Result<Arc<Deployed>, ChangeError> {
+    pub async fn change_tokens(&self, change: &TokenChange) -> Result<Arc<ChangeResult>, ChangeError> {
         self.change(self.new_id(), Kind::ChangeTokens, change.to_bytes()).await
     }
 
     /// Records when tokens were last used. Best effort: a later call makes up for a lost entry.
-    pub async fn note_uses(&self, uses: Vec<(Credential, u64)>) {
+    pub async fn record_token_uses(&self, uses: Vec<(Credential, u64)>) {
         drop(self.propose(self.new_id(), Kind::ChangeTokens, TokenChange::Used(uses).to_bytes()).await);
     }
 
     /// # Errors
     /// As [`Deployer::deploy`].
-    pub async fn change_schedule(&self, change: &ScheduleChange) -> Result<Arc<Deployed>, ChangeError> {
+    pub async fn change_schedule(&self, change: &ScheduleChange) -> Result<Arc<ChangeResult>, ChangeError> {
         self.change(self.new_id(), Kind::ChangeSchedule, change.to_bytes()).await
     }
 
@@ -323,31 +326,31 @@ impl Deployer {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
             let is_ready = prepare(&*self.compiler, &self.view, id, activation);
-            let (ready, busy, away) = self.consensus.prepare(id, activation).await;
-            let voters = ready.len() + busy.len() + away.len() + 1;
+            let (ready, busy, unreachable) = self.consensus.prepare(id, activation).await;
+            let voters = ready.len() + busy.len() + unreachable.len() + 1;
             let is_enough = is_ready && ready.len() + 1 > voters / 2;
-            if is_enough && busy.is_empty() && (away.is_empty() || !by_all) {
+            if is_enough && busy.is_empty() && (unreachable.is_empty() || !by_all) {
                 return Ok(());
             }
             if Instant::now() >= until {
-                let why = format!(
-                    "not all nodes compiled the module in time (not compiled: {busy:?}, unreachable: {away:?})"
+                let reason = format!(
+                    "not all nodes compiled the module in time (not compiled: {busy:?}, unreachable: {unreachable:?})"
                 );
                 if is_enough && !by_all {
-                    tracing::warn!("{why}; activating it anyway, because a quorum is ready");
+                    tracing::warn!("{reason}; activating it anyway, because a quorum is ready");
                     return Ok(());
                 }
-                return Err(format!("{why}; nothing has changed. Check these nodes and their logs, and try again"));
+                return Err(format!("{reason}; nothing has changed. Check these nodes and their logs, and try again"));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until this node is the leader. Returns the term, or None if the node is shutting down.
-    pub(super) async fn leads(&self) -> Option<u64> {
+    pub(super) async fn leader_term(&self) -> Option<u64> {
         let mut leader = self.consensus.leader.clone();
-        let leads = leader.wait_for(|leader| leader.is_some_and(|leader| leader.here)).await.ok()?;
-        leads.map(|leader| leader.term)
+        let leader_term = leader.wait_for(|leader| leader.is_some_and(|leader| leader.local)).await.ok()?;
+        leader_term.map(|leader| leader.term)
     }
 }
 
@@ -371,7 +374,7 @@ pub(super) fn prepare(compiler: &dyn Compiler, view: &View, id: BatchId, activat
         let active = active.find(|active| active.activation.digest == activation.digest);
         active
             .map(|active| active.module.clone())
-            .or_else(|| state.uploads.whole(id).map(|chunks| chunks.concat().into()))
+            .or_else(|| state.uploads.completed(id).map(|chunks| chunks.concat().into()))
     };
     compiler.prepare(&activation.digest, activation.limits.of_engine(&activation.engine), &module)
 }

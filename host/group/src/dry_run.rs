@@ -16,20 +16,20 @@ use openraft::EntryPayload;
 use raftlet_entry::{Entry, Kind, Proposal};
 use raftlet_machine::{ArchivedReply, Batch, Method};
 use raftlet_program::{Compiler, Description, Feature, LocalFault, ReplyView, Secret};
-use raftlet_state::{Activation, Active, Backlog, ConsistentState, Loader, Replica, State, TakenOver, View};
+use raftlet_state::{Activation, Active, Backlog, ConsistentState, Loader, MigrationResult, Replica, State, View};
 use serde::Serialize;
 
 /// Interval between retained states. A copy is O(1), and uses memory only for data that is overwritten later.
 const RETAIN_INTERVAL: Duration = Duration::from_secs(10);
-const KEPT: usize = 2;
+const RETAINED_STATES: usize = 2;
 /// Time limit for the replay, and for testing the rollback.
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(3);
-const ENTRIES_AT_ONCE: u64 = 64;
+const ENTRIES_PER_READ: u64 = 64;
 const EXAMPLES_MAX: usize = 5;
 const KEYS_SHOWN_MAX: usize = 10;
 const TEXT_SHOWN_MAX: usize = 200;
 /// How many bytes of the common prefix of two bodies are shown before the first difference.
-const ALIKE_SHOWN_MAX: usize = 40;
+const COMMON_PREFIX_SHOWN_MAX: usize = 40;
 
 /// Recent states of this node, oldest first. A replay starts from one of them.
 #[derive(Default)]
@@ -79,9 +79,9 @@ pub struct Example {
 
 impl RecentStates {
     /// Background task: retains a state at regular intervals.
-    pub(super) async fn remember(self: Arc<Self>, mut view: View, loader: Loader) {
+    pub(super) async fn retain_periodically(self: Arc<Self>, mut view: View, loader: Loader) {
         // Retain the first state right after bootstrap, so that a new cluster's first commands can be replayed.
-        drop(view.wait_for(|state| state.is_founded()).await);
+        drop(view.wait_for(|state| state.is_bootstrapped()).await);
         loop {
             if let Ok(state) = loader.consistent_state().await {
                 self.keep(state);
@@ -95,7 +95,7 @@ impl RecentStates {
         if states.back().is_none_or(|last| last.applied < state.applied) {
             states.push_back(state);
         }
-        if states.len() > KEPT {
+        if states.len() > RETAINED_STATES {
             states.pop_front();
         }
     }
@@ -133,15 +133,15 @@ impl DryRun {
         let (limits, path) = (activation.limits.of_engine(&activation.engine), activation.path.clone());
         check(&*compiler, &now, &activation, &module)?;
         let fault = |fault: LocalFault| fault.to_string();
-        let randomness = Secret::draw();
+        let randomness = Secret::generate();
         let replica = |state: &State| replica(state, compiler.clone(), randomness);
         let mut then = replica(&now);
         // Compile before the pause is measured, as a real deployment does.
         drop(compiler.compile(&module, limits)?);
-        let TakenOver { keys, took, migrations } =
-            then.try_out(activation.clone(), module.clone()).map_err(fault)??;
+        let MigrationResult { keys, took, migrations } =
+            then.try_deploy(activation.clone(), module.clone()).map_err(fault)??;
         let mount = then.state.mount(&path).expect("it has just taken over");
-        let Description { name, version, schema, .. } = mount.module.program.description().clone();
+        let Description { name, version, schema, .. } = mount.module.compiled.description().clone();
         let mut report = Report {
             name,
             version,
@@ -153,11 +153,11 @@ impl DryRun {
             more_steps: mount.migration.is_some(),
             ..Report::default()
         };
-        let has_maintenance = mount.module.program.description().has_maintenance && now.has(Feature::Maintenance);
+        let has_maintenance = mount.module.compiled.description().has_maintenance && now.has(Feature::Maintenance);
         let time_max = if has_maintenance { time_max(mount.map.len()) } else { REPLAY_TIME_MAX };
         match finish(&mut then, &path, time_max)? {
             Ok(is_done) => report.is_incomplete = !is_done,
-            Err(why) => report.would_get_stuck = Some(why),
+            Err(reason) => report.would_get_stuck = Some(reason),
         }
         if let Some(maintenance) = then.state.mount(&path).and_then(|mount| mount.maintenance()) {
             let starts = now.mount(&path).is_some_and(|mount| mount.restarts_maintenance(&activation.digest));
@@ -167,13 +167,13 @@ impl DryRun {
         report.warnings.extend(then.state.mount(&path).and_then(|mount| mount.unused_database()).map(Into::into));
         if let Some(mount) = now.mount(&path) {
             if !now.has(Feature::Maintenance)
-                && then.state.mount(&path).is_some_and(|new| !new.module.program.description().tables.is_empty())
+                && then.state.mount(&path).is_some_and(|new| !new.module.compiled.description().tables.is_empty())
             {
                 report.warnings.push(
                     "below feature level 4, indexes aren't checked or updated; run `raftlet cluster upgrade`".into(),
                 );
             }
-            if !report.index_changes.is_empty() && !mount.module.program.description().has_maintenance {
+            if !report.index_changes.is_empty() && !mount.module.compiled.description().has_maintenance {
                 report.warnings.push(
                     "the current version was built with an SDK before 0.4.0, so after a rollback it wouldn't restore an index \
                      that this deployment changes or drops; rebuild and deploy the current version first"
@@ -188,7 +188,7 @@ impl DryRun {
         let (mut next, end) = (before.applied_index() + 1, now.applied_index() + 1);
         let (mut now, mut then) = (replica(&before), replica(&before));
         // The module may be unable to migrate the earlier data.
-        if next == end || then.try_out(activation, module).map_err(fault)?.is_err() {
+        if next == end || then.try_deploy(activation, module).map_err(fault)?.is_err() {
             return Ok(report);
         }
         // Otherwise, requests would differ only because an index isn't ready.
@@ -198,7 +198,7 @@ impl DryRun {
         let until = Instant::now() + REPLAY_TIME_MAX;
         while next < end && Instant::now() < until {
             // If the log has been purged, fewer commands are compared.
-            let Ok(entries) = log.read(next, end.min(next + ENTRIES_AT_ONCE)) else { break };
+            let Ok(entries) = log.read(next, end.min(next + ENTRIES_PER_READ)) else { break };
             if entries.first().is_none_or(|entry| entry.log_id.index != next) {
                 break;
             }
@@ -231,8 +231,8 @@ impl DryRun {
                         report.examples.push(Example {
                             id: format!("{}.{position}", entry.log_id.index),
                             request: format!("{} {}", Method::from(request.method).name(), request.path),
-                            now: shown(old, new),
-                            then: shown(new, old),
+                            now: format_reply(old, new),
+                            then: format_reply(new, old),
                         });
                     }
                 }
@@ -257,10 +257,10 @@ fn is_same(old: ReplyView<'_>, new: ReplyView<'_>) -> bool {
 }
 
 /// Tests a rollback, and returns why it would fail. `then` is a copy of the state with the new module active.
-fn no_way_back(mut then: Replica, present: &Active) -> Result<Option<String>, String> {
-    match then.try_out(present.activation.clone(), present.module.clone()).map_err(|fault| fault.to_string())? {
-        Ok(_) => Ok(finish(&mut then, &present.activation.path, REPLAY_TIME_MAX)?.err()),
-        Err(why) => Ok(Some(why)),
+fn no_way_back(mut then: Replica, current: &Active) -> Result<Option<String>, String> {
+    match then.try_deploy(current.activation.clone(), current.module.clone()).map_err(|fault| fault.to_string())? {
+        Ok(_) => Ok(finish(&mut then, &current.activation.path, REPLAY_TIME_MAX)?.err()),
+        Err(reason) => Ok(Some(reason)),
     }
 }
 
@@ -270,25 +270,25 @@ fn is_same_reply(old: &ArchivedReply, new: &ArchivedReply) -> bool {
 
 /// The response's headers, including the content type.
 fn headers(reply: &ArchivedReply) -> impl Iterator<Item = (&str, &[u8])> {
-    let own = reply.headers.iter().map(|header| (header.name.as_str(), header.value.as_slice()));
-    std::iter::once(("content-type", reply.content_type.as_bytes())).chain(own)
+    let explicit = reply.headers.iter().map(|header| (header.name.as_str(), header.value.as_slice()));
+    std::iter::once(("content-type", reply.content_type.as_bytes())).chain(explicit)
 }
 
 /// Formats a response for the report, starting shortly before it differs from `other`.
-fn shown(reply: ReplyView<'_>, other: ReplyView<'_>) -> String {
+fn format_reply(reply: ReplyView<'_>, other: ReplyView<'_>) -> String {
     let reply = match reply {
         ReplyView::Module(reply) => reply,
         ReplyView::Failed(failure) => return failure.to_string(),
-        ReplyView::Replayed(first) => return shown(first.view(), other),
+        ReplyView::Replayed(first) => return format_reply(first.view(), other),
     };
     let (mut text, mut from) = (reply.status.to_string(), 0);
     if let ReplyView::Module(other) = other {
         for (name, value) in headers(reply).filter(|header| !headers(other).any(|other| other == *header)) {
             text.push_str(&format!(" {name}: {}", String::from_utf8_lossy(value)));
         }
-        let alike = reply.body.iter().zip(other.body.iter()).take_while(|(own, other)| own == other).count();
+        let common_prefix = reply.body.iter().zip(other.body.iter()).take_while(|(byte, other)| byte == other).count();
         if reply.body.as_slice() != other.body.as_slice() {
-            from = alike.saturating_sub(ALIKE_SHOWN_MAX);
+            from = common_prefix.saturating_sub(COMMON_PREFIX_SHOWN_MAX);
         }
     }
     let body = String::from_utf8_lossy(&reply.body[from..]);
@@ -311,14 +311,14 @@ mod tests {
         };
         let long = "x".repeat(1000);
         let pair = |old: Reply, new: Reply| {
-            let replies = BatchReplies::whole(Replies { replies: vec![old, new] }.to_bytes().into()).unwrap();
+            let replies = BatchReplies::from_archive(Replies { replies: vec![old, new] }.to_bytes().into()).unwrap();
             let [old, new] = replies.iter().collect::<Vec<_>>()[..] else { panic!("two") };
             assert!(!is_same(old, new));
-            [shown(old, new), shown(new, old)]
+            [format_reply(old, new), format_reply(new, old)]
         };
         let [old, new] = pair(reply(200, "1", format!("{long}old")), reply(200, "1", format!("{long}new")));
-        let alike = "x".repeat(ALIKE_SHOWN_MAX);
-        assert_eq!([old, new], [format!("200 …{alike}old"), format!("200 …{alike}new")]);
+        let common_prefix = "x".repeat(COMMON_PREFIX_SHOWN_MAX);
+        assert_eq!([old, new], [format!("200 …{common_prefix}old"), format!("200 …{common_prefix}new")]);
         assert_eq!(pair(reply(200, "1", "a".into()), reply(404, "1", "b".into())), ["200 a", "404 b"]);
         assert_eq!(pair(reply(200, "1", "a".into()), reply(200, "2", "a".into())), ["200 etag: 1 a", "200 etag: 2 a"]);
     }

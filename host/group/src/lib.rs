@@ -4,7 +4,7 @@
 //! to the batcher's pending batches. A process could run several groups; what they would share is `Process`, in the
 //! binary.
 //!
-//! This crate sees modules only through [`Compiler`] and `Program`. That way openraft's generic code, which is
+//! This crate sees modules only through [`Compiler`] and `CompiledModule`. That way openraft's generic code, which is
 //! instantiated here, compiles in parallel with wasmtime.
 
 use std::future::Future;
@@ -23,27 +23,27 @@ use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, LEVEL, LogId};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_machine::Request;
 use raftlet_metrics::Metrics;
-use raftlet_program::{BatchReplies, Changed, Compiler, Followed, Refusal};
+use raftlet_program::{BatchReplies, Changed, Compiler, RequestError, SubscriptionResponse};
 use raftlet_raft::identity::{Identity, random};
-use raftlet_raft::{Consensus, Contact, Due, InFlightProposals, Parts, StateSummary, quarantine};
+use raftlet_raft::{Consensus, Contact, InFlightProposals, Parts, SnapshotThreshold, StateSummary, quarantine};
 use raftlet_state::health::Health;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{
-    Applied, ApplyControl, ApplyFault, Backlog, Deployed, ExitGuard, Gate, Queries, State, StateHandles, StateMachine,
-    Subscribers, Uploads, View,
+    ApplyControl, ApplyFault, ApplyObserver, Backlog, ChangeResult, ExitGuard, Gate, Queries, State, StateHandles,
+    StateMachine, Subscribers, Uploads, View,
 };
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
-use bootstrap::{other_module, plan};
+use bootstrap::{module_mismatch, plan};
 pub use built_in::{built_in_digest, read_module};
 pub use deploy::{CheckedSettings, Deployer, NewModule};
 use dry_run::RecentStates;
 use port::Port;
 pub use port::admitted_tasks;
 pub use restore::CheckedBackup;
-pub use settings::{Sealing, changed, seal};
+pub use settings::{SealingCompiler, merge_settings, seal};
 
 mod bootstrap;
 mod built_in;
@@ -71,7 +71,7 @@ pub const LOG_DIR: &str = "raft-log";
 const READ_INDEX_RETRY: Duration = Duration::from_millis(50);
 
 /// A group's open on-disk storage.
-pub struct Stored {
+pub struct Storage {
     pub log: SledLog,
     pub snapshots: Arc<Snapshots>,
 }
@@ -94,10 +94,10 @@ pub struct Group {
     tasks: [AbortHandle; 7],
 }
 
-impl Stored {
+impl Storage {
     /// Opens and verifies the log and the snapshots. If `is_member`, the log must exist: a member that started with an
     /// empty one would have forgotten entries that it acknowledged.
-    pub async fn open(config: &NodeConfig, is_member: bool, metrics: &Arc<Metrics>) -> anyhow::Result<Stored> {
+    pub async fn open(config: &NodeConfig, is_member: bool, metrics: &Arc<Metrics>) -> anyhow::Result<Storage> {
         let (observed, quota_bytes) = (metrics.clone(), config.settings.disk.quota_bytes);
         // The log's lock also protects the snapshots. From then on, both are read at the same time.
         let (locked, is_locked) = std::sync::mpsc::channel();
@@ -107,7 +107,7 @@ impl Stored {
             create: !is_member,
             on_locked: Some(Arc::new(move || _ = notify.send(()))),
             on_commit: Some(Arc::new(move |commit| observed.fsync_seconds.observe(commit.fsync_us as f64 / 1e6))),
-            ..LogOptions::within(quota_bytes)
+            ..LogOptions::for_quota(quota_bytes)
         };
         let log_dir = config.dir.join(LOG_DIR);
         let opened = tokio::task::spawn_blocking(move || SledLog::open(&log_dir, options)).await?;
@@ -121,7 +121,7 @@ impl Stored {
         }
         // For a log that was just created.
         _ = locked.send(());
-        Ok(Stored { log, snapshots: snapshots.await??? })
+        Ok(Storage { log, snapshots: snapshots.await??? })
     }
 }
 
@@ -132,7 +132,7 @@ impl Group {
         config: NodeConfig,
         compiler: Arc<dyn Compiler>,
         metrics: Arc<Metrics>,
-        stored: Stored,
+        stored: Storage,
         identity: Identity,
         peers: TcpListener,
     ) -> BoxFuture<'static, anyhow::Result<(Group, ExitGuard)>> {
@@ -144,24 +144,24 @@ impl Group {
         config: NodeConfig,
         compiler: Arc<dyn Compiler>,
         metrics: Arc<Metrics>,
-        stored: Stored,
+        stored: Storage,
         mut identity: Identity,
         peers: TcpListener,
     ) -> anyhow::Result<(Group, ExitGuard)> {
-        let Stored { log, snapshots } = stored;
-        let compiler: Arc<dyn Compiler> = Arc::new(Sealing { compiler, dir: config.dir.clone() });
+        let Storage { log, snapshots } = stored;
+        let compiler: Arc<dyn Compiler> = Arc::new(SealingCompiler { compiler, dir: config.dir.clone() });
         let log_growth = log.metrics().growth.clone();
         let gate = Gate::open(&config.dir, &config.skip, quarantine::read(&config.dir)?)?;
         let exit = ExitGuard(gate.clone());
         let space = Space::start(&config.dir, config.settings.disk.clone(), log_growth.clone())?;
-        let asked = space.clone();
-        snapshots.set_space_check(Box::new(move |bytes, makes_room| asked.check_room(bytes, makes_room)));
+        let checked_space = space.clone();
+        snapshots.set_space_check(Box::new(move |bytes, makes_room| checked_space.check_space(bytes, makes_room)));
 
         let pending = PendingBatches::new(config.id, random(), metrics.clone());
         let log_reader = LogReader { log: log.clone(), runtime: tokio::runtime::Handle::current() };
         let backlog = Box::new(log_reader.clone());
-        let last_before = log.clone().get_log_state().await?.last_log_id.map_or(0, |last| last.index);
-        let control = ApplyControl { gate: gate.clone(), backlog, last_before };
+        let last_index_at_start = log.clone().get_log_state().await?.last_log_id.map_or(0, |last| last.index);
+        let control = ApplyControl { gate: gate.clone(), backlog, last_index_at_start };
         let in_flight = Arc::<InFlightProposals>::default();
         let sink = Arc::new(ApplyListener { pending: pending.clone(), in_flight: in_flight.clone() });
         let (state_machine, StateHandles { view, subscribers, fault: apply_fault }) =
@@ -184,14 +184,17 @@ impl Group {
             state_machine,
             view: view.clone(),
             snapshots,
-            due: Due { least: config.settings.snapshots.log_bytes as u64, most: config.settings.disk.growth_due() },
+            due: SnapshotThreshold {
+                min_bytes: config.settings.snapshots.log_bytes as u64,
+                max_bytes: config.settings.disk.growth_due(),
+            },
             metrics: metrics.clone(),
             listener: peers,
             in_flight,
             state_summary: Box::new(move || {
                 let (index, digest) = stamp_gate.stamp();
                 let state = stamped.borrow();
-                StateSummary { index, digest, time_ms: state.is_founded().then_some(state.time_ms) }
+                StateSummary { index, digest, time_ms: state.is_bootstrapped().then_some(state.time_ms) }
             }),
             bootstrap,
             gate: gate.clone(),
@@ -228,7 +231,7 @@ impl Group {
             known.get_or_init(|| index);
         });
         let recent_states = Arc::new(RecentStates::default());
-        let remembering = tokio::spawn(recent_states.clone().remember(view.clone(), loader));
+        let retaining = tokio::spawn(recent_states.clone().retain_periodically(view.clone(), loader));
         let consensus_too = consensus.clone();
         let deployer = Arc::new(Deployer {
             consensus: consensus_too,
@@ -242,9 +245,9 @@ impl Group {
         let migrating = tokio::spawn(deployer.clone().migrate());
         let ticking = tokio::spawn(deployer.clone().tick());
         let polling = tokio::spawn(deployer.clone().poll_peers());
-        let marking = tokio::spawn(mark(log.clone(), view.clone()));
-        let tasks =
-            [catching_up, remembering, migrating, ticking, polling, marking, freeing].map(|task| task.abort_handle());
+        let recording_levels = tokio::spawn(record_levels(log.clone(), view.clone()));
+        let tasks = [catching_up, retaining, migrating, ticking, polling, recording_levels, freeing]
+            .map(|task| task.abort_handle());
         let group = Group {
             config,
             consensus,
@@ -265,14 +268,14 @@ impl Group {
 
     /// Resolves with the reason when the group has a fatal fault. The node must then exit.
     pub fn failed(&self) -> impl Future<Output = String> + Send + 'static {
-        let (raft, log, apply) = (self.consensus.failed(), self.log.clone(), self.apply_fault.clone().met());
+        let (raft, log, apply) = (self.consensus.failed(), self.log.clone(), self.apply_fault.clone().wait());
         let (config, view, needed) = (self.config.clone(), self.view.clone(), self.needed.clone());
         async move {
             tokio::select! {
-                why = raft => why,
-                why = other_module(&config, &view, &needed) => why,
-                why = apply => format!("can't apply log entries: {why}"),
-                why = log.failed() => format!("the log failed: {why}"),
+                reason = raft => reason,
+                reason = module_mismatch(&config, &view, &needed) => reason,
+                reason = apply => format!("can't apply log entries: {reason}"),
+                reason = log.failed() => format!("the log failed: {reason}"),
             }
         }
     }
@@ -284,16 +287,16 @@ impl Group {
         request: Request,
         stale: bool,
         is_repeat: bool,
-    ) -> Result<Followed, Refusal> {
+    ) -> Result<SubscriptionResponse, RequestError> {
         let subscriber = self.subscribers.join();
-        let mut answer = self.reads.follow(client, request, stale, is_repeat).await?;
-        let (read_sets, index) = (answer.read_set.take().unwrap_or_default(), answer.index);
+        let mut response = self.reads.follow(client, request, stale, is_repeat).await?;
+        let (read_sets, index) = (response.read_set.take().unwrap_or_default(), response.index);
         let parts =
             read_sets.parts.iter().map(|part| Box::pin(subscriber.fork().changed(part.clone(), index)) as Changed);
-        Ok(Followed {
+        Ok(SubscriptionResponse {
             parts: parts.collect(),
             changed: Box::pin(subscriber.changed(read_sets.query.clone(), index)),
-            answer,
+            response,
         })
     }
 
@@ -319,15 +322,15 @@ impl Group {
     }
 
     /// Stops accepting writes, and waits up to `within` for those in flight.
-    pub async fn drain(&self, within: Duration) {
-        self.batcher.drain(within).await;
+    pub async fn drain(&self, timeout: Duration) {
+        self.batcher.drain(timeout).await;
     }
 
     /// Stops what [`Group::start`] started, in reverse order.
     pub async fn stop(&self) {
         self.tasks.iter().for_each(AbortHandle::abort);
         self.consensus.shutdown().await;
-        self.gate.ending();
+        self.gate.begin_shutdown();
         if let Err(e) = self.log.close().await {
             tracing::warn!("the log was not closed cleanly: {e}");
         }
@@ -340,12 +343,12 @@ struct ApplyListener {
     in_flight: Arc<InFlightProposals>,
 }
 
-impl Applied for ApplyListener {
+impl ApplyObserver for ApplyListener {
     fn applied(&self, id: BatchId, log_id: LogId, replies: BatchReplies) {
         self.pending.applied(id, log_id, replies);
     }
 
-    fn changed(&self, result: Deployed) {
+    fn changed(&self, result: ChangeResult) {
         self.in_flight.changed(result);
     }
 
@@ -364,11 +367,11 @@ impl Applied for ApplyListener {
 
 /// Records each new feature level in the log's metadata. A level that arrives in a snapshot has no entry that would do
 /// so. Errors are ignored here, because the log reports them on its next write.
-async fn mark(log: SledLog, mut view: View) {
-    let mut marked = FIRST_LEVEL;
-    while let Ok(state) = view.wait_for(|state| state.level > marked).await.map(|state| state.clone()) {
+async fn record_levels(log: SledLog, mut view: View) {
+    let mut recorded_level = FIRST_LEVEL;
+    while let Ok(state) = view.wait_for(|state| state.level > recorded_level).await.map(|state| state.clone()) {
         drop(log.raise(state.level).await);
-        marked = state.level;
+        recorded_level = state.level;
     }
 }
 
@@ -392,12 +395,12 @@ async fn free_queues(batcher: Batcher, reads: Reads, port: Arc<Port>) {
 ///
 /// # Errors
 /// The node is in quarantine, or its state may have diverged.
-pub fn doubts(gate: &Gate) -> Result<(), Refusal> {
-    let Health { quarantine, doubt, .. } = gate.health();
+pub fn check_health(gate: &Gate) -> Result<(), RequestError> {
+    let Health { quarantine, mismatch, .. } = gate.health();
     if let Some(quarantine) = quarantine {
-        return Err(Refusal::Quarantined(quarantine.to_string()));
+        return Err(RequestError::Quarantined(quarantine.to_string()));
     }
-    doubt.map_or(Ok(()), |doubt| Err(Refusal::Held(doubt.to_string())))
+    mismatch.map_or(Ok(()), |mismatch| Err(RequestError::Held(mismatch.to_string())))
 }
 
 /// Waits until this node has applied every entry that it may have acknowledged before it stopped, and returns that
@@ -408,32 +411,32 @@ pub fn doubts(gate: &Gate) -> Result<(), Refusal> {
 ///
 /// A module that was lagging on the leader too is slow on every node, so the node doesn't wait for it.
 async fn catch_up(port: &Port, contact: &Contact, committed: u64) -> u64 {
-    let is_there = |state: &State, index: u64| {
+    let has_applied = |state: &State, index: u64| {
         state.applied_index() >= index && state.covers(&[], index.min(state.leader_settled))
     };
     let newest = async {
         loop {
             match port.read_index().await {
                 Some(index) => {
-                    drop(port.view.clone().wait_for(|state| is_there(state, index)).await);
+                    drop(port.view.clone().wait_for(|state| has_applied(state, index)).await);
                     return index;
                 }
                 None => tokio::time::sleep(CATCH_UP_RETRY).await,
             }
         }
     };
-    let alone = async {
+    let leaderless = async {
         loop {
             if port.gate.health().poison.is_some() {
                 return 0;
             }
-            if committed > 0 && contact.absence().is_some() && is_there(&port.view.borrow(), committed) {
+            if committed > 0 && contact.outage().is_some() && has_applied(&port.view.borrow(), committed) {
                 return committed;
             }
             tokio::time::sleep(CATCH_UP_RETRY).await;
         }
     };
-    tokio::select! { index = newest => index, index = alone => index }
+    tokio::select! { index = newest => index, index = leaderless => index }
 }
 
 /// Blocking access to the log, for entries that arrived while apply was suspended, and for dry runs.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftlet_entry::Kind;
-use raftlet_state::{State, Step, TrackOrder};
+use raftlet_state::{State, Step, TrackWritesPayload};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Deployer;
@@ -26,8 +26,8 @@ impl Deployer {
         let now_ms =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64).max(state.time_ms);
         for mount in state.mounts.iter().filter(|mount| mount.tracked_until_ms().is_some_and(|until| until < now_ms)) {
-            let order = TrackOrder { path: mount.path().into(), for_ms: 0 };
-            drop(self.propose(self.new_id(), Kind::TrackWrites, order.to_bytes()).await);
+            let payload = TrackWritesPayload { path: mount.path().into(), for_ms: 0 };
+            drop(self.propose(self.new_id(), Kind::TrackWrites, payload.to_bytes()).await);
         }
     }
 
@@ -37,7 +37,7 @@ impl Deployer {
         // By path: the step that was proposed last, with the term and the time.
         let mut proposed: BTreeMap<String, (u64, u64, Instant)> = BTreeMap::new();
         let mut swept = Instant::now();
-        while let Some(term) = self.leads().await {
+        while let Some(term) = self.leader_term().await {
             let state = view.borrow_and_update().clone();
             if swept.elapsed() >= RETRY {
                 swept = Instant::now();

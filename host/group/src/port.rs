@@ -6,14 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Either, Map};
-use raftlet_batcher::{MixedWindows, PendingBatches, Propose, Ran, ReadPort};
+use raftlet_batcher::{MixedWindows, PendingBatches, Propose, QueryResults, ReadPort};
 use raftlet_entry::{Kind, LogId};
-use raftlet_program::{Refusal, Run};
+use raftlet_program::{RequestError, Run};
 use raftlet_raft::{Proposals, Proposed, Resolution};
 use raftlet_state::{Gate, Lag, Queries, State, View};
 use tokio::time::timeout;
 
-use super::doubts;
+use super::check_health;
 
 /// How long a module's oldest task may have waited before its further batches are held back.
 const BACKLOG_MAX: Duration = Duration::from_millis(200);
@@ -33,10 +33,10 @@ pub(super) struct Port {
 }
 
 impl Port {
-    async fn wait_for_disk_space(&self) -> Result<(), Refusal> {
-        while self.proposals.no_room().is_some() {
-            if let Some(why) = self.proposals.lasting_shortage() {
-                return Err(Refusal::DiskFull(why));
+    async fn wait_for_disk_space(&self) -> Result<(), RequestError> {
+        while self.proposals.disk_full_reason().is_some() {
+            if let Some(reason) = self.proposals.persistent_shortage() {
+                return Err(RequestError::DiskFull(reason));
             }
             tokio::time::sleep(SHORTAGE_POLL_INTERVAL).await;
         }
@@ -44,22 +44,22 @@ impl Port {
     }
 
     /// Waits until the batch's modules can take it, and returns the index at which it is still up to date.
-    async fn wait_for_modules(&self, batch: &[u8], basis: u64) -> Result<u64, Refusal> {
+    async fn wait_for_modules(&self, batch: &[u8], basis: u64) -> Result<u64, RequestError> {
         let is_outdated = |state: &State| state.is_outdated(basis, Kind::Batch, batch);
         // Backpressure: the log must not grow faster than the module applies it. Also, until the module has applied its
         // last change, commands that were prepared again would only be outdated again.
         let is_ready =
             |state: &Arc<State>| !(is_backlogged(state, batch) || is_outdated(state) && is_changing(state, batch));
         let mut view = self.view.clone();
-        let state = view.wait_for(is_ready).await.map_err(|_| Refusal::ShuttingDown)?;
-        if is_outdated(&state) { Err(Refusal::Outdated) } else { Ok(state.applied_index()) }
+        let state = view.wait_for(is_ready).await.map_err(|_| RequestError::ShuttingDown)?;
+        if is_outdated(&state) { Err(RequestError::Outdated) } else { Ok(state.applied_index()) }
     }
 }
 
 impl Propose for Port {
-    type Lost = Map<Either<Proposed, BoxFuture<'static, Resolution>>, fn(Resolution) -> Result<(), Refusal>>;
+    type Lost = Map<Either<Proposed, BoxFuture<'static, Resolution>>, fn(Resolution) -> Result<(), RequestError>>;
 
-    async fn propose(&self, sequence: u64, batch: Bytes, basis: u64) -> Result<Self::Lost, Refusal> {
+    async fn propose(&self, sequence: u64, batch: Bytes, basis: u64) -> Result<Self::Lost, RequestError> {
         let modules = self.view.borrow().queue_keys_of_batch(&batch);
         let (basis, slots) = loop {
             self.wait_for_disk_space().await?;
@@ -70,24 +70,27 @@ impl Propose for Port {
             }
         };
         let proposed = self.proposals.propose_at(self.pending.id(sequence), Kind::Batch, batch, Some(basis)).await;
-        let proposed = proposed.map_err(|_| Refusal::ShuttingDown)?;
+        let proposed = proposed.map_err(|_| RequestError::ShuttingDown)?;
         let resolution = match slots {
             None => Either::Left(proposed),
             Some(slots) => Either::Right(slots.hold(BACKLOG_MAX, proposed).boxed()),
         };
         Ok(resolution.map(|resolution| match resolution {
             Resolution::Lost => Ok(()),
-            Resolution::Unknown(why) => Err(why),
+            Resolution::Unknown(reason) => Err(reason),
             Resolution::Changed(_) => unreachable!("a batch is not an operator's change"),
         }))
     }
 
-    fn refusal(&self, batch: &[u8]) -> Option<Refusal> {
+    fn rejection(&self, batch: &[u8]) -> Option<RequestError> {
         let is_busy = || {
             let state = self.view.borrow();
             is_backlogged(&state, batch) || is_changing(&state, batch)
         };
-        self.proposals.no_room().map(Refusal::DiskFull).or_else(|| is_busy().then_some(Refusal::ModuleBusy))
+        self.proposals
+            .disk_full_reason()
+            .map(RequestError::DiskFull)
+            .or_else(|| is_busy().then_some(RequestError::ModuleBusy))
     }
 }
 
@@ -125,22 +128,22 @@ impl ReadPort for Port {
         }
     }
 
-    async fn run(&self, batch: Bytes, run: Run) -> Result<Ran, Refusal> {
+    async fn run(&self, batch: Bytes, run: Run) -> Result<QueryResults, RequestError> {
         let mut view = self.view.clone();
         let can_run = |state: &Arc<State>| !state.any_module_of(&batch, |mount| !mount.is_compiled());
         let waited_ms = self.deadline.as_millis() as u64;
         let state = timeout(self.deadline, view.wait_for(can_run))
             .await
-            .map_err(|_| Refusal::Lagging { waited_ms })?
-            .map_err(|_| Refusal::ShuttingDown)?
+            .map_err(|_| RequestError::Lagging { waited_ms })?
+            .map_err(|_| RequestError::ShuttingDown)?
             .clone();
         let LogId { leader_id, index } = state.context_of_batch(&batch).log_id;
-        let (replies, read_sets) = self.queries.run(state, batch, run).await.map_err(|why| {
-            tracing::error!("this node failed to run queries: {why}");
-            Refusal::LocalFault(why)
+        let (replies, read_sets) = self.queries.run(state, batch, run).await.map_err(|reason| {
+            tracing::error!("this node failed to run queries: {reason}");
+            RequestError::LocalFault(reason)
         })?;
         // Checked after the read, because divergence may have been detected while the queries ran.
-        doubts(&self.gate)?;
-        Ok(Ran { index, term: leader_id.term, replies, read_sets })
+        check_health(&self.gate)?;
+        Ok(QueryResults { index, term: leader_id.term, replies, read_sets })
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_program::ChangeError;
 use raftlet_raft::{Proposed, Resolution};
-use raftlet_state::Deployed;
+use raftlet_state::ChangeResult;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Deployer;
@@ -33,10 +33,10 @@ impl Deployer {
         self.consensus.proposals.new_id()
     }
 
-    pub(super) async fn founded(&self) -> Result<(), String> {
+    pub(super) async fn bootstrapped(&self) -> Result<(), String> {
         let mut view = self.view.clone();
-        let founded = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_founded())).await;
-        founded.map_err(|_| STARTING)?.map(drop).map_err(|e| e.to_string())
+        let bootstrapped = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_bootstrapped())).await;
+        bootstrapped.map_err(|_| STARTING)?.map(drop).map_err(|e| e.to_string())
     }
 
     /// Proposes an entry once. An error means that it wasn't submitted.
@@ -54,7 +54,7 @@ impl Deployer {
     }
 
     /// Proposes an operator's change, again whenever it is certainly lost, and returns its result.
-    pub(super) async fn change(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Arc<Deployed>, ChangeError> {
+    pub(super) async fn change(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Arc<ChangeResult>, ChangeError> {
         self.change_at(id, kind, bytes, None).await
     }
 
@@ -65,9 +65,9 @@ impl Deployer {
         kind: Kind,
         bytes: Bytes,
         basis: Option<u64>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
         let loads = matches!(kind, Kind::RestoreModule | Kind::CreateFromBackup);
-        let within = if loads { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
+        let time_limit = if loads { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
         let checked = |basis| {
             let state = self.view.borrow();
             if state.is_outdated(basis, kind, &bytes) { Err(ChangeError::Outdated) } else { Ok(state.applied_index()) }
@@ -75,22 +75,22 @@ impl Deployer {
         let mut first_lost = None;
         loop {
             let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
-            match timeout(within, proposed).await {
+            match timeout(time_limit, proposed).await {
                 Ok(Resolution::Changed(done)) => {
                     return match &done.result {
                         Ok(_) => Ok(done),
-                        Err(why) => Err(ChangeError::Rejected(why.clone())),
+                        Err(reason) => Err(ChangeError::Rejected(reason.clone())),
                     };
                 }
-                Ok(Resolution::Unknown(why)) => return Err(ChangeError::Unknown(why.to_string())),
+                Ok(Resolution::Unknown(reason)) => return Err(ChangeError::Unknown(reason.to_string())),
                 Ok(Resolution::Lost) if first_lost.get_or_insert_with(Instant::now).elapsed() >= APPLY_TIMEOUT => {
                     return Err(ChangeError::Rejected(NO_LEADER.into()));
                 }
                 Ok(Resolution::Lost) => sleep(RETRY_PAUSE).await,
                 Err(_) => {
-                    let seconds = within.as_secs();
-                    let why = format!("the change was not applied within {seconds} s, but it may still take effect");
-                    return Err(ChangeError::Unknown(why));
+                    let seconds = time_limit.as_secs();
+                    let reason = format!("the change was not applied within {seconds} s, but it may still take effect");
+                    return Err(ChangeError::Unknown(reason));
                 }
             }
         }

@@ -9,9 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftlet_entry::Kind;
-use raftlet_program::{ChangeError, Compiler, Feature, Limits, LocalFault, Program, STACK_BYTES, Secret, Settings};
+use raftlet_program::{
+    ChangeError, CompiledModule, Compiler, Feature, Limits, LocalFault, STACK_BYTES, Secret, Settings,
+};
 use raftlet_state::{
-    Activation, Active, ClusterSecret, ConsistentState, Installed, Rehearsal, Replica, RestoreOrder, State, TrackOrder,
+    Activation, Active, ClusterSecret, ConsistentState, Installed, Rehearsal, Replica, RestorePayload, State,
+    TrackWritesPayload,
 };
 use tokio::sync::oneshot;
 
@@ -46,7 +49,7 @@ pub(super) fn replica(state: &State, compiler: Arc<dyn Compiler>, randomness: Se
     secret.replace_randomness(randomness);
     state.cluster.secret = Arc::new(secret);
     let mut replica = Replica::of(ConsistentState { state, digest: [0; 32] }, compiler, Arc::default());
-    replica.tools.last_before = u64::MAX;
+    replica.task_context.last_index_at_start = u64::MAX;
     replica
 }
 
@@ -63,11 +66,11 @@ pub(super) fn in_turn<T>(work: impl FnOnce() -> Result<T, LocalFault>) -> Result
 
 /// Runs the module's migration and maintenance for at most this long. Returns whether they have ended. The inner error is
 /// that of a step.
-pub(super) fn finish(replica: &mut Replica, path: &str, within: Duration) -> Result<Result<bool, String>, String> {
-    let until = Instant::now() + within;
+pub(super) fn finish(replica: &mut Replica, path: &str, timeout: Duration) -> Result<Result<bool, String>, String> {
+    let until = Instant::now() + timeout;
     loop {
-        if let Err(why) = in_turn(|| replica.migrate_all(path, Some(Instant::now() + TURN)))? {
-            return Ok(Err(why));
+        if let Err(reason) = in_turn(|| replica.migrate_all(path, Some(Instant::now() + TURN)))? {
+            return Ok(Err(reason));
         }
         let is_done =
             replica.state.mount(path).is_none_or(|mount| mount.migration.is_none() && mount.next_step().is_none());
@@ -79,11 +82,11 @@ pub(super) fn finish(replica: &mut Replica, path: &str, within: Duration) -> Res
 
 impl Deployer {
     /// Whether a deployment of this program will start maintenance on existing data.
-    pub(super) fn needs_rehearsal(&self, path: &str, program: &dyn Program) -> bool {
+    pub(super) fn needs_rehearsal(&self, path: &str, compiled: &dyn CompiledModule) -> bool {
         let state = self.view.borrow();
         let starts =
-            state.mount(path).is_some_and(|mount| mount.is_compiled() && mount.restarts_maintenance(program.digest()));
-        starts && program.description().has_maintenance && state.has(Feature::Maintenance)
+            state.mount(path).is_some_and(|mount| mount.is_compiled() && mount.restarts_maintenance(compiled.digest()));
+        starts && compiled.description().has_maintenance && state.has(Feature::Maintenance)
     }
 
     /// Returns the result for the log entry.
@@ -95,7 +98,7 @@ impl Deployer {
         &self,
         activation: Activation,
         module: Bytes,
-        program: Arc<dyn Program>,
+        compiled: Arc<dyn CompiledModule>,
     ) -> Result<Vec<u8>, String> {
         let path = activation.path.clone();
         let keys = self.view.borrow().mount(&path).map_or(0, |mount| mount.map.len());
@@ -105,29 +108,30 @@ impl Deployer {
         let tracked_since = Some(state.mount(&path).and_then(|mount| mount.tracked_since()).unwrap_or(0));
         let may_get_stuck =
             state.mount(&path).is_some_and(|mount| mount.is_stuck() || is_known(mount, &activation.digest));
-        let compiler = Arc::new(Precompiled { program, others: self.compiler.clone() });
+        let compiler = Arc::new(Precompiled { compiled, others: self.compiler.clone() });
         let rehearsed = on_thread(move || {
             let begin = |excess| {
-                let mut replica = replica(&state, compiler.clone(), Secret::draw());
-                in_turn(|| replica.try_out(with_excess(&activation, excess), module.clone()))??;
+                let mut replica = replica(&state, compiler.clone(), Secret::generate());
+                in_turn(|| replica.try_deploy(with_excess(&activation, excess), module.clone()))??;
                 Ok(replica)
             };
             rehearse(&activation.path, may_get_stuck, begin)
         });
         match rehearsed.await {
             Ok(rehearsal) => Ok(Rehearsal { tracked_since, ..rehearsal }.to_bytes()),
-            Err(why) => {
+            Err(reason) => {
                 drop(self.track_writes(&path, Duration::ZERO).await);
-                Err(why)
+                Err(reason)
             }
         }
     }
 
     /// Starts to track the writes at this path for at most this long, or stops if that is zero.
-    pub(super) async fn track_writes(&self, path: &str, within: Duration) -> Result<(), String> {
-        let order = TrackOrder { path: path.into(), for_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
+    pub(super) async fn track_writes(&self, path: &str, duration: Duration) -> Result<(), String> {
+        let payload =
+            TrackWritesPayload { path: path.into(), for_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX) };
         // Tracking only prepares a deployment, and expires by itself. So whatever becomes of it, nothing is deployed.
-        self.change(self.new_id(), Kind::TrackWrites, order.to_bytes()).await.map(drop).map_err(|error| match error {
+        self.change(self.new_id(), Kind::TrackWrites, payload.to_bytes()).await.map(drop).map_err(|error| match error {
             ChangeError::Unknown(_) => {
                 "the cluster didn't confirm the start of the rehearsal; nothing has changed, so try \
                                         again when it has a stable leader"
@@ -140,43 +144,43 @@ impl Deployer {
     /// Returns the result for the log entry, or nothing if the module has no maintenance. `created` is the module to deploy first.
     pub(super) async fn rehearse_restore(
         &self,
-        order: RestoreOrder,
+        payload: RestorePayload,
         backup: Bytes,
-        created: Option<(Active, Arc<dyn Program>)>,
+        created: Option<(Active, Arc<dyn CompiledModule>)>,
     ) -> Result<Vec<u8>, String> {
         let (state, mut compiler) = (self.view.borrow().clone(), self.compiler.clone());
-        let present = || state.mount(&order.path).map(|mount| &mount.module.program);
-        let program = created.as_ref().map(|(_, program)| program).or_else(present);
+        let present = || state.mount(&payload.path).map(|mount| &mount.module.compiled);
+        let compiled = created.as_ref().map(|(_, compiled)| compiled).or_else(present);
         let has_maintenance =
-            program.is_some_and(|program| program.description().has_maintenance) && state.has(Feature::Maintenance);
+            compiled.is_some_and(|compiled| compiled.description().has_maintenance) && state.has(Feature::Maintenance);
         if !has_maintenance && created.is_none() {
             return Ok(Vec::new());
         }
-        if let Some((_, program)) = &created {
-            compiler = Arc::new(Precompiled { program: program.clone(), others: compiler });
+        if let Some((_, compiled)) = &created {
+            compiler = Arc::new(Precompiled { compiled: compiled.clone(), others: compiler });
         }
         on_thread(move || {
             let begin = |excess| {
-                let mut replica = replica(&state, compiler.clone(), Secret::draw());
+                let mut replica = replica(&state, compiler.clone(), Secret::generate());
                 if let Some((Active { activation, module }, _)) = &created {
-                    in_turn(|| replica.try_out(activation.clone(), module.clone()))??;
+                    in_turn(|| replica.try_deploy(activation.clone(), module.clone()))??;
                 }
-                if let Ok(at) = replica.state.find(&order.path) {
+                if let Ok(at) = replica.state.find(&payload.path) {
                     let mount = &mut replica.state.mounts[at];
-                    let Installed { active, program, .. } = &*mount.module;
+                    let Installed { active, compiled, .. } = &*mount.module;
                     let active =
                         Active { activation: with_excess(&active.activation, excess), module: active.module.clone() };
                     Arc::make_mut(mount).module =
-                        Arc::new(Installed { active, program: program.clone(), previous: None });
+                        Arc::new(Installed { active, compiled: compiled.clone(), previous: None });
                 }
-                in_turn(|| replica.try_restore(&order, &backup))??;
+                in_turn(|| replica.try_restore(&payload, &backup))??;
                 Ok(replica)
             };
             if !has_maintenance {
                 return begin(1).map(|_| Vec::new());
             }
             // Data that is needed back is restored even if its maintenance will fail.
-            rehearse(&order.path, true, begin).map(|rehearsal| rehearsal.to_bytes())
+            rehearse(&payload.path, true, begin).map(|rehearsal| rehearsal.to_bytes())
         })
         .await
     }
@@ -189,18 +193,18 @@ fn rehearse(
     begin: impl Fn(u64) -> Result<Replica, String>,
 ) -> Result<Rehearsal, String> {
     let mut replica = begin(1)?;
-    let within = time_max(replica.state.mount(path).map_or(0, |mount| mount.map.len()));
-    let mut result = finish(&mut replica, path, within)?;
-    if let Err(why) = &result {
+    let timeout = time_max(replica.state.mount(path).map_or(0, |mount| mount.map.len()));
+    let mut result = finish(&mut replica, path, timeout)?;
+    if let Err(reason) = &result {
         if !may_get_stuck {
             return Err(format!(
-                "the new version was tried on a copy of the data, and {why}. Nothing has changed at {path}"
+                "the new version was tried on a copy of the data, and {reason}. Nothing has changed at {path}"
             ));
         }
         // If the quota has stopped it, this finds out about the remaining indexes, so that the unchanged ones stay usable.
         if replica.state.mount(path).is_some_and(|mount| mount.module.active.activation.limits.store_bytes_max > 0) {
             replica = begin(QUOTA_EXCESS)?;
-            result = finish(&mut replica, path, within)?;
+            result = finish(&mut replica, path, timeout)?;
         }
     }
     Ok(Rehearsal { is_incomplete: result != Ok(true), tracked_since: None, cursor: replica.maintenance_cursor })
@@ -213,7 +217,7 @@ fn with_excess(activation: &Activation, factor: u64) -> Activation {
 
 /// Returns a program that is already compiled, and so leaves the one that was prepared for the real deployment alone.
 struct Precompiled {
-    program: Arc<dyn Program>,
+    compiled: Arc<dyn CompiledModule>,
     others: Arc<dyn Compiler>,
 }
 
@@ -222,10 +226,10 @@ impl Compiler for Precompiled {
         self.others.identity(level)
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
-        let is_same = self.program.limits().without_store() == limits.without_store()
-            && blake3::hash(module) == *self.program.digest();
-        if is_same { Ok(self.program.clone()) } else { self.others.compile(module, limits) }
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+        let is_same = self.compiled.limits().without_store() == limits.without_store()
+            && blake3::hash(module) == *self.compiled.digest();
+        if is_same { Ok(self.compiled.clone()) } else { self.others.compile(module, limits) }
     }
 
     fn open(&self, sealed: &[u8]) -> Result<Settings, String> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
 use raftlet_state::snapshot::{BACKUP_BYTES_MAX, read_module};
-use raftlet_state::{Active, Creation, Deployed, Reach, RestoreOrder};
+use raftlet_state::{Active, ChangeResult, Creation, Reach, RestorePayload};
 use tokio::sync::{MutexGuard, watch};
 
 use super::deploy::{ATTEMPTS, check_command_number};
@@ -16,7 +16,7 @@ use super::{Deployer, NewModule};
 /// A valid backup of a module.
 pub struct CheckedBackup {
     /// The payload that restores it.
-    pub order: RestoreOrder,
+    pub payload: RestorePayload,
     /// The module's bytes.
     pub module: Bytes,
     pub store_bytes: u64,
@@ -49,17 +49,17 @@ impl Deployer {
             let module = loaded.module(activation);
             let limits = activation.limits.of_engine(compiler.identity(level));
             compiler.check(&module, limits)?;
-            let program = compiler.compile(&module, limits)?;
-            Ok((program.description().clone(), module, store_bytes, loaded.header.mounts[0].clone()))
+            let compiled = compiler.compile(&module, limits)?;
+            Ok((compiled.description().clone(), module, store_bytes, loaded.header.mounts[0].clone()))
         });
         let (Description { name, schema, .. }, module, store_bytes, head) = read.await.map_err(|e| e.to_string())??;
-        let order = RestoreOrder { path: path.into(), name, schema, rehearsal: Vec::new() };
+        let payload = RestorePayload { path: path.into(), name, schema, rehearsal: Vec::new() };
         // Below feature level 4, nothing checks this when the entry is applied.
-        let deployed = self.view.borrow().mount(path).map(|mount| mount.module.program.description().clone());
-        if let Some(deployed) = deployed.filter(|deployed| deployed.name == order.name) {
-            order.check_migration(head.migration.as_ref(), deployed.schema)?;
+        let deployed = self.view.borrow().mount(path).map(|mount| mount.module.compiled.description().clone());
+        if let Some(deployed) = deployed.filter(|deployed| deployed.name == payload.name) {
+            payload.check_migration(head.migration.as_ref(), deployed.schema)?;
         }
-        Ok(CheckedBackup { order, module, store_bytes, reach: head.reach })
+        Ok(CheckedBackup { payload, module, store_bytes, reach: head.reach })
     }
 
     /// Replaces a module's data with that of a backup. For `basis`, see [`NewModule::basis`]. At an unused path, `new` is the
@@ -69,38 +69,38 @@ impl Deployer {
     /// As for [`Deployer::deploy`].
     pub async fn restore(
         &self,
-        order: &RestoreOrder,
+        payload: &RestorePayload,
         backup: &Bytes,
         (new, basis): (Option<NewModule>, Option<u64>),
         progress: &watch::Sender<RestoreProgress>,
         before_creation: impl Future<Output = Result<(), ChangeError>>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
         let _turn = self.turn_to_restore(backup).await;
         let is_atomic = self.view.borrow().has(Feature::LargeRestores);
         match new {
-            None => self.replace_data(order, backup, basis, progress).await,
-            Some(new) if is_atomic => self.create_from_backup(new, order, backup, progress, before_creation).await,
+            None => self.replace_data(payload, backup, basis, progress).await,
+            Some(new) if is_atomic => self.create_from_backup(new, payload, backup, progress, before_creation).await,
             Some(new) => {
                 before_creation.await?;
                 let basis = self.deploy(new).await?.map(|created| created.index).or(basis);
-                let restored = self.replace_data(order, backup, basis, progress).await;
-                restored.map_err(|error| error.after(&format!("an empty module was deployed at {}", order.path)))
+                let restored = self.replace_data(payload, backup, basis, progress).await;
+                restored.map_err(|error| error.after(&format!("an empty module was deployed at {}", payload.path)))
             }
         }
     }
 
     async fn replace_data(
         &self,
-        order: &RestoreOrder,
+        payload: &RestorePayload,
         backup: &Bytes,
         basis: Option<u64>,
         progress: &watch::Sender<RestoreProgress>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
         let _slot = self.upload_slot().await;
-        let rehearsal = self.rehearse_restore(order.clone(), backup.clone(), None).await?;
+        let rehearsal = self.rehearse_restore(payload.clone(), backup.clone(), None).await?;
         let id = self.upload_all(backup, reporter(progress)).await?;
         progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
-        self.change_at(id, Kind::RestoreModule, RestoreOrder { rehearsal, ..order.clone() }.to_bytes(), basis).await
+        self.change_at(id, Kind::RestoreModule, RestorePayload { rehearsal, ..payload.clone() }.to_bytes(), basis).await
     }
 
     /// Creates a module that has the backup's data from its first moment. The entry can't undo the creation if the module
@@ -108,19 +108,19 @@ impl Deployer {
     async fn create_from_backup(
         &self,
         new: NewModule,
-        order: &RestoreOrder,
+        payload: &RestorePayload,
         backup: &Bytes,
         progress: &watch::Sender<RestoreProgress>,
         before_creation: impl Future<Output = Result<(), ChangeError>>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
-        self.founded().await?;
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
+        self.bootstrapped().await?;
         let mut activation = self.activation(&new)?;
         let reach = self.view.borrow().reach(&new.path, &new.reach)?.unwrap_or_default();
         let _slot = self.upload_slot().await;
-        let program = self.compile(activation.clone(), new.module.clone()).await?;
-        activation.limits = activation.limits.at_least(&program.description().limits, &new.chosen);
-        let created = (Active { activation: activation.clone(), module: new.module.clone() }, program);
-        let rehearsal = self.rehearse_restore(order.clone(), backup.clone(), Some(created)).await?;
+        let compiled = self.compile(activation.clone(), new.module.clone()).await?;
+        activation.limits = activation.limits.at_least(&compiled.description().limits, &new.explicit_limits);
+        let created = (Active { activation: activation.clone(), module: new.module.clone() }, compiled);
+        let rehearsal = self.rehearse_restore(payload.clone(), backup.clone(), Some(created)).await?;
         let upload_module = async || {
             let id = self.upload_all(&new.module, |_| {}).await?;
             self.prepare(id, &activation, false).await.map(|()| id)
@@ -129,12 +129,12 @@ impl Deployer {
         let mut id = upload_module().await?;
         let backup = self.upload_all(backup, reporter(progress)).await?;
         // If that took long, the module's upload has expired or was evicted.
-        if self.view.borrow().uploads.whole(id).is_none() {
+        if self.view.borrow().uploads.completed(id).is_none() {
             id = upload_module().await?;
         }
         before_creation.await?;
         progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
-        let creation = Creation { activation, reach, backup, order: RestoreOrder { rehearsal, ..order.clone() } };
+        let creation = Creation { activation, reach, backup, payload: RestorePayload { rehearsal, ..payload.clone() } };
         let since = || self.view.borrow().mount(&new.path).map(|mount| mount.since);
         let before = since();
         self.change_at(id, Kind::CreateFromBackup, creation.to_bytes(), new.basis).await.map_err(|error| match error {

@@ -1,5 +1,5 @@
 //! Encrypts module settings with the cluster key, so that neither the log nor a backup reveals them. The format is a
-//! random nonce followed by XChaCha20-Poly1305 ciphertext. [`Sealing`] wraps the compiler, because the state machine
+//! random nonce followed by XChaCha20-Poly1305 ciphertext. [`SealingCompiler`] wraps the compiler, because the state machine
 //! asks the compiler for the settings when it loads a module.
 
 mod oidc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use chacha20poly1305::aead::Aead;
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
-use raftlet_program::{Compiler, Limits, Program, Settings};
+use raftlet_program::{CompiledModule, Compiler, Limits, Settings};
 use raftlet_raft::secret::{self, Keys};
 
 const NONCE_BYTES: usize = 24;
@@ -22,20 +22,20 @@ const CLUSTER_BYTES_MAX: usize = 384 << 10;
 /// Maximum size of one module's encrypted settings.
 const MODULE_BYTES_MAX: usize = 128 << 10;
 
-pub struct Sealing {
+pub struct SealingCompiler {
     pub compiler: Arc<dyn Compiler>,
     /// The data directory. The key is read on each use, because a joining node receives it after this is created.
     pub dir: PathBuf,
 }
 
-impl Sealing {
+impl SealingCompiler {
     fn keys(&self) -> Result<Keys, String> {
         let keys = secret::read(&self.dir).map_err(|e| format!("can't read the cluster key: {e}"))?;
         keys.ok_or_else(|| "this node has no cluster key; copy cluster-key.json from another member".into())
     }
 }
 
-impl Compiler for Sealing {
+impl Compiler for SealingCompiler {
     fn identity(&self, level: u32) -> &str {
         #[cfg(debug_assertions)]
         if raftlet_disk::failpoint_hit!("engine.other") {
@@ -48,7 +48,7 @@ impl Compiler for Sealing {
         self.compiler.runs_max()
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
         self.compiler.compile(module, limits)
     }
 
@@ -56,7 +56,7 @@ impl Compiler for Sealing {
         self.compiler.prepare(digest, limits, module)
     }
 
-    fn declared(&self, module: &[u8]) -> raftlet_program::Declared {
+    fn declared(&self, module: &[u8]) -> raftlet_program::DeclaredMetadata {
         self.compiler.declared(module)
     }
 
@@ -85,7 +85,7 @@ impl Compiler for Sealing {
 ///
 /// # Errors
 /// A name is reserved, or an OpenID Connect issuer's document is unusable.
-pub fn changed(mut settings: Settings, set: &Settings) -> Result<Settings, String> {
+pub fn merge_settings(mut settings: Settings, set: &Settings) -> Result<Settings, String> {
     if let Some(name) = set.keys().find(|name| name.starts_with(RESERVED)) {
         return Err(format!(
             "{name:?} can't be set: the prefix {RESERVED} is reserved for the host, so choose another name"
@@ -133,13 +133,13 @@ pub fn seal(keys: &Keys, settings: &Settings) -> Result<Vec<u8>, String> {
 mod tests {
     use super::*;
 
-    struct Nothing;
+    struct NoCompiler;
 
-    impl Compiler for Nothing {
+    impl Compiler for NoCompiler {
         fn identity(&self, _: u32) -> &str {
             ""
         }
-        fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn Program>, String> {
+        fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn CompiledModule>, String> {
             Err("not here".into())
         }
     }
@@ -147,10 +147,10 @@ mod tests {
     #[test]
     fn only_the_clusters_nodes_can_read_settings() {
         let dir = tempfile::tempdir().unwrap();
-        let sealing = Sealing { compiler: Arc::new(Nothing), dir: dir.path().into() };
+        let sealing = SealingCompiler { compiler: Arc::new(NoCompiler), dir: dir.path().into() };
         let settings = Settings::from([("token".into(), "s3cret".into())]);
         assert!(sealing.seal(&settings).is_err(), "there is no key yet");
-        secret::keep(dir.path(), &Keys::draw()).unwrap();
+        secret::save(dir.path(), &Keys::generate()).unwrap();
         let sealed = sealing.seal(&settings).unwrap();
         assert!(!sealed.windows(6).any(|part| part == b"s3cret"));
         assert_ne!(sealed, sealing.seal(&settings).unwrap());
@@ -161,7 +161,7 @@ mod tests {
             assert!(sealing.open(&other).is_err(), "byte {at}");
         }
         assert_eq!(sealing.open(&sealing.seal(&Settings::new()).unwrap()), Ok(Settings::new()));
-        secret::keep(dir.path(), &Keys::draw()).unwrap();
+        secret::save(dir.path(), &Keys::generate()).unwrap();
         assert!(sealing.open(&sealed).is_err());
     }
 
@@ -175,10 +175,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_released_node_has_sealed_can_be_read() {
+    fn settings_encrypted_by_released_version_are_readable() {
         let dir = tempfile::tempdir().unwrap();
-        secret::keep(dir.path(), &Keys { valid: vec![[7; 32]], old: Vec::new() }).unwrap();
-        let sealing = Sealing { compiler: Arc::new(Nothing), dir: dir.path().into() };
+        secret::save(dir.path(), &Keys { valid: vec![[7; 32]], old: Vec::new() }).unwrap();
+        let sealing = SealingCompiler { compiler: Arc::new(NoCompiler), dir: dir.path().into() };
         let settings = Settings::from([("token".into(), "s3cret".into())]);
         let sealed =
             b"\x08\x99\xc1\xbe\xd4Uk\x16:L\xc2x\xb4\xb9T&\xe9\xaf!\xc0Q\xff85'\xb4\x97\xd2^\r\xfc\x19\x80\xea\x9cn\

@@ -8,7 +8,7 @@ use raftlet_entry::Kind;
 use raftlet_machine::sql::{Rows, Value};
 use raftlet_program::{ChangeError, Randomness, RestoreProgress, Secret, Secrets, StepContext};
 use raftlet_raft::clock::now_ms;
-use raftlet_state::{DataChange, Deployed, Mount, RestoreOrder};
+use raftlet_state::{ChangeResult, DataChange, Mount, RestorePayload};
 use tokio::sync::{Semaphore, watch};
 
 use super::Deployer;
@@ -55,8 +55,8 @@ impl Deployer {
     ) -> Result<Arc<Rows>, ChangeError> {
         mount.check_has_sql()?;
         let (path, text) = (mount.path().to_owned(), statements.clone());
-        let own = Secrets { key: Secret::draw(), randomness: Randomness::Derived };
-        let context = StepContext { time_ms: Some(now_ms()), own: Some(own), is_local: true };
+        let secrets = Secrets { key: Secret::generate(), randomness: Randomness::Derived };
+        let context = StepContext { time_ms: Some(now_ms()), secrets: Some(secrets), is_local: true };
         match in_background(move || mount.read_sql(&text, &context)).await? {
             Ok(rows) if rows.values.iter().map(memory_bytes).sum::<usize>() > RESULT_BYTES_MAX => Err(format!(
                 "the result is larger than {} MiB; select fewer rows at a time, or use `raftlet sql export`",
@@ -82,19 +82,19 @@ impl Deployer {
         (path, basis): (&str, Option<u64>),
         (file, baseline): (Bytes, Option<u64>),
         progress: &watch::Sender<RestoreProgress>,
-    ) -> Result<Arc<Deployed>, ChangeError> {
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
         let state = self.view.borrow().clone();
         state.mount(path).ok_or_else(|| format!("no module is deployed at {path}"))?.check_has_sql()?;
-        let order = RestoreOrder::of_database(path, baseline);
-        let (compiler, tried) = (self.compiler.clone(), (order.clone(), file.clone()));
+        let payload = RestorePayload::of_database(path, baseline);
+        let (compiler, tried) = (self.compiler.clone(), (payload.clone(), file.clone()));
         let rehearse = move || {
-            let imported = replica(&state, compiler, Secret::draw()).try_restore(&tried.0, &tried.1);
-            imported.map_err(|fault| fault.to_string())?.map_err(|why| format!("{why}. Nothing has changed"))
+            let imported = replica(&state, compiler, Secret::generate()).try_restore(&tried.0, &tried.1);
+            imported.map_err(|fault| fault.to_string())?.map_err(|reason| format!("{reason}. Nothing has changed"))
         };
         in_background(rehearse).await?;
         let (_turn, _slot) = (self.turn_to_restore(&file).await, self.upload_slot().await);
         let id = self.upload_all(&file, reporter(progress)).await?;
         progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
-        self.change_at(id, Kind::RestoreModule, order.to_bytes(), basis).await
+        self.change_at(id, Kind::RestoreModule, payload.to_bytes(), basis).await
     }
 }

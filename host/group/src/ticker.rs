@@ -18,15 +18,15 @@ impl Deployer {
     /// Background task: runs until the node shuts down.
     pub(super) async fn tick(self: Arc<Self>) {
         let mut view = self.view.clone();
-        while let Some(term) = self.leads().await {
+        while let Some(term) = self.leader_term().await {
             let (next, known) = {
                 let state = view.borrow_and_update();
-                (state.next_due(), if state.is_founded() { state.leading.term } else { u64::MAX })
+                (state.next_due(), if state.is_bootstrapped() { state.leadership.term } else { u64::MAX })
             };
             // The first tick of a term sets `leading_since_ms`.
             if term > known {
                 drop(self.propose(self.new_id(), Kind::Tick, Bytes::new()).await);
-                drop(timeout(APPLY_TIMEOUT, view.wait_for(|state| state.leading.term > known)).await);
+                drop(timeout(APPLY_TIMEOUT, view.wait_for(|state| state.leadership.term > known)).await);
                 continue;
             }
             let Some(next) = next else {

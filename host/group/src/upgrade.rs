@@ -8,7 +8,7 @@ use raftlet_entry::{Kind, LEVEL, Upgrade};
 use raftlet_machine::CLUSTER;
 use raftlet_program::ChangeError;
 use raftlet_raft::Build;
-use raftlet_state::{Activation, Deployed, State, draw_secret};
+use raftlet_state::{Activation, ChangeResult, State, generate_secret};
 use tokio::time::sleep;
 
 use super::deploy::Deployer;
@@ -22,23 +22,23 @@ impl Deployer {
     ///
     /// # Errors
     /// The upgrade was rejected, or its outcome is unknown.
-    pub async fn upgrade(&self) -> Result<Option<Arc<Deployed>>, ChangeError> {
+    pub async fn upgrade(&self) -> Result<Option<Arc<ChangeResult>>, ChangeError> {
         let mut upgrade = self.latest();
         if is_done(&self.view.borrow(), &upgrade) {
             return Ok(None);
         }
         if !self.view.borrow().has_secret() {
-            upgrade.secret = self.compiler.seal(&draw_secret())?;
+            upgrade.secret = self.compiler.seal(&generate_secret())?;
         }
-        let ours = Build::ours();
+        let local = Build::local();
         let others = self.consensus.builds().await.into_iter().filter_map(|(node, build)| match build {
-            Ok(build) if build.is_same(&ours) => None,
+            Ok(build) if build.is_same(&local) => None,
             Ok(build) => Some(format!("node {node} runs raftlet {}", build.version)),
-            Err(why) => Some(format!("node {node} is unreachable: {why}")),
+            Err(reason) => Some(format!("node {node} is unreachable: {reason}")),
         });
         let others: Vec<String> = others.collect();
         if !others.is_empty() {
-            let (others, version) = (others.join("; "), &ours.version);
+            let (others, version) = (others.join("; "), &local.version);
             return Err(format!(
                 "all members must run raftlet {version} and be reachable, but {others}; nothing has changed"
             )
@@ -56,7 +56,7 @@ impl Deployer {
             if active.limits.of_engine(engine) != active.limits.of_engine(&active.engine) {
                 let next = Activation { engine: engine.into(), ..active.clone() };
                 let prepared = self.prepare(self.new_id(), &next, true).await;
-                prepared.map_err(|why| format!("can't recompile the module at {}: {why}", active.path))?;
+                prepared.map_err(|reason| format!("can't recompile the module at {}: {reason}", active.path))?;
             }
         }
         Ok(())
@@ -71,24 +71,24 @@ impl Deployer {
         if !self.view.borrow().has_secret() {
             return Ok(());
         }
-        let upgrade = Upgrade { level, engine: String::new(), secret: self.compiler.seal(&draw_secret())? };
+        let upgrade = Upgrade { level, engine: String::new(), secret: self.compiler.seal(&generate_secret())? };
         self.change(self.new_id(), Kind::Upgrade, upgrade.to_bytes()).await.map(drop)
     }
 
     /// Describes the pending upgrade and the nodes that it waits for, as far as this node knows. Returns None if the
     /// cluster is up to date.
-    pub fn outlook(&self) -> Option<String> {
-        let (state, ours) = (self.view.borrow().clone(), Build::ours());
-        if !state.is_founded() || is_done(&state, &self.latest()) {
+    pub fn upgrade_hint(&self) -> Option<String> {
+        let (state, local) = (self.view.borrow().clone(), Build::local());
+        if !state.is_bootstrapped() || is_done(&state, &self.latest()) {
             return None;
         }
-        let gain = match ours.level > state.level {
-            true => format!("raises the feature level from {} to {}", state.level, ours.level),
+        let gain = match local.level > state.level {
+            true => format!("raises the feature level from {} to {}", state.level, local.level),
             false => "switches all modules to the new WebAssembly engine".into(),
         };
         let members = self.consensus.status().members.into_iter();
         let others = members.filter_map(|(node, ..)| match self.consensus.build_of(node) {
-            Some(build) if build.is_same(&ours) => None,
+            Some(build) if build.is_same(&local) => None,
             Some(build) => Some(format!("node {node} runs {}", build.version)),
             None => Some(format!("node {node} has not reported its version yet")),
         });
@@ -97,7 +97,7 @@ impl Deployer {
             true => format!("`raftlet cluster upgrade` {gain}; after that, no node can be downgraded"),
             false => format!(
                 "`raftlet cluster upgrade` {gain}, once all nodes run raftlet {}: {}",
-                ours.version,
+                local.version,
                 others.join(", ")
             ),
         })
@@ -118,8 +118,8 @@ impl Deployer {
     }
 
     fn is_cluster_header_requested(&self) -> bool {
-        let asked = self.view.borrow().request_headers(None);
-        asked.is_some_and(|asked| asked.iter().any(|name| name == CLUSTER))
+        let requested = self.view.borrow().request_headers(None);
+        requested.is_some_and(|requested| requested.iter().any(|name| name == CLUSTER))
     }
 
     fn are_clients_urls_known(&self) -> bool {

@@ -16,7 +16,7 @@ use super::deploy::ATTEMPTS;
 use super::propose::{APPLY_TIMEOUT, RETRY_PAUSE};
 
 /// How many chunks of an upload are in the log and not yet applied. Other modules' writes queue behind them.
-const CHUNKS_AT_ONCE: usize = 4;
+const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 /// Further deployments and restores on this node wait for these.
 const UPLOADS_PER_NODE_MAX: usize = 8;
 /// How many completed rounds of chunks a voter may lack when the next one begins.
@@ -50,7 +50,7 @@ impl Deployer {
             let consensus = &self.consensus;
             pacer.begin_round(consensus.settled(), consensus.other_voters(), |node| consensus.settled_on(node)).await;
             let mut proposed = Vec::new();
-            for (at, chunk) in bytes.chunks(CHUNK_BYTES).enumerate().skip(arrived).take(CHUNKS_AT_ONCE) {
+            for (at, chunk) in bytes.chunks(CHUNK_BYTES).enumerate().skip(arrived).take(CHUNKS_IN_FLIGHT_MAX) {
                 // Copied, because a slice would keep the whole upload alive for as long as the log caches the entry.
                 proposed.push(self.propose(id(at), Kind::ModuleChunk, Bytes::copy_from_slice(chunk)).await?);
             }
@@ -99,17 +99,17 @@ struct Pacer {
 }
 
 impl Pacer {
-    /// Waits until the voters are close to this node, which has applied `own`. `applied` asks one for its progress, and
+    /// Waits until the voters are close to this node, which has applied `local_index`. `applied` asks one for its progress, and
     /// returns None if it is useless to wait for it.
     async fn begin_round<F: Future<Output = Option<u64>>>(
         &mut self,
-        own: u64,
+        local_index: u64,
         mut voters: Vec<NodeId>,
         applied: impl Fn(NodeId) -> F,
     ) {
         // A small upload never waits.
         if std::mem::replace(&mut self.is_begun, true) {
-            self.rounds.push_back(own);
+            self.rounds.push_back(local_index);
         }
         if self.rounds.len() <= ROUNDS_BEHIND_MAX {
             return;
@@ -153,13 +153,13 @@ mod tests {
     async fn upload(voter: impl Fn(Duration) -> Option<u64>) -> (Duration, u64) {
         let (mut pacer, began, mut lag) = (Pacer::default(), Instant::now(), 0);
         for round in 0..u64::from(ROUNDS) {
-            let ask = async |_| {
+            let poll_voter = async |_| {
                 let index = voter(began.elapsed());
                 // Dialing a frozen node fails only after a while.
                 sleep(Duration::from_secs(index.is_none().into())).await;
                 index
             };
-            pacer.begin_round(round, vec![2], &ask).await;
+            pacer.begin_round(round, vec![2], &poll_voter).await;
             lag = lag.max(round.saturating_sub(voter(began.elapsed()).unwrap_or(0)));
             sleep(ROUND).await;
         }

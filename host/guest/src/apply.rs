@@ -2,7 +2,7 @@
 //! and the module, so all replicas make the same one.
 //!
 //! When a command fails, the batch's writes are discarded and the batch runs again on a fresh instance without that
-//! command. After [`CULPRITS_MAX`] failures, or when a failure can't be attributed to one command, the remaining
+//! command. After [`RERUNS_MAX`] failures, or when a failure can't be attributed to one command, the remaining
 //! commands run one by one. From feature level 4 they also do when a command runs out of fuel. `raftlet-state` then takes the store's writes and the responses.
 
 use std::collections::BTreeMap;
@@ -13,32 +13,32 @@ use raftlet_machine::sql::wire::{Call, Response};
 use raftlet_machine::{Batch, Method, Request};
 use raftlet_program::database::SqlJob;
 use raftlet_program::{
-    Applied, BatchReplies, CommandReply, CommandStore, Context, Description, Failure, Feature, Finding, KeyRange,
-    Limits, LocalFault, MaintenanceCall, Notice, Program, Progress, QueryBounds, ReadStore, RecordChange, RequestId,
-    Settings, StepContext, Stepped, ValidBatch,
+    ApplyOutput, BatchReplies, CommandReply, CommandStore, CompiledModule, Context, Description, Failure, Feature,
+    Finding, KeyRange, LifecycleEvent, Limits, LocalFault, MaintenanceCall, Progress, QueryBounds, ReadStore,
+    RecordChange, RequestId, Settings, StepContext, StepResult, ValidBatch,
 };
 use wasmtime::AsContextMut as _;
 
-use super::attempt::{Attempt, Job, Verdict};
+use super::attempt::{Attempt, AttemptOutcome, Job};
 use super::component::{self, EntryPoint};
 use super::engine::TICK;
-use super::fault::{End, classify};
+use super::fault::{Termination, classify};
 use super::host::{Backing, Quota};
 use super::module::Module;
 use super::optional::Exports;
 use super::sql;
 
 /// How many times a batch is rerun without a failed command before the rest runs one by one.
-pub const CULPRITS_MAX: usize = 8;
+pub const RERUNS_MAX: usize = 8;
 
-/// An interrupted query counts as timed out if it ran alone for 1/`OWN_TIME` of the time limit. Otherwise the other
+/// An interrupted query counts as timed out if it ran alone for 1/`SOLO_TIME_DIVISOR` of the time limit. Otherwise the other
 /// queries used up the time.
-const OWN_TIME: u32 = 4;
+const SOLO_TIME_DIVISOR: u32 = 4;
 
 /// Maximum number of failures that are logged per batch.
 const LOGGED_FAILURES_MAX: usize = 10;
 
-impl Program for Module {
+impl CompiledModule for Module {
     fn digest(&self) -> &[u8; 32] {
         Module::digest(self)
     }
@@ -55,7 +55,7 @@ impl Program for Module {
         Module::level_min(self)
     }
 
-    fn with_settings(&self, settings: Settings) -> Arc<dyn Program> {
+    fn with_settings(&self, settings: Settings) -> Arc<dyn CompiledModule> {
         Arc::new(Module::with_settings(self, settings))
     }
 
@@ -65,7 +65,7 @@ impl Program for Module {
         batch: ValidBatch<'_>,
         run: &[u32],
         store: Box<dyn CommandStore>,
-    ) -> Result<Applied, LocalFault> {
+    ) -> Result<ApplyOutput, LocalFault> {
         let job = self.job(context, batch);
         let run = positions(run, job.count)?;
         let id = RequestId::of_commands(context.log_index);
@@ -74,7 +74,7 @@ impl Program for Module {
         let Backing::Command(store) = batch_run.backing else {
             return Err(LocalFault("the store was not returned after a batch".into()));
         };
-        Ok(Applied { replies, store })
+        Ok(ApplyOutput { replies, store })
     }
 
     fn migrate(
@@ -83,7 +83,7 @@ impl Program for Module {
         cursor: &[u8],
         context: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Stepped<Option<Vec<u8>>> {
+    ) -> StepResult<Option<Vec<u8>>> {
         let migrate = |exports: Exports<'_>| component::migrate(exports, from_schema, cursor);
         self.apply_entry_point().step(self.configuration(), context, store, true, migrate)
     }
@@ -93,33 +93,38 @@ impl Program for Module {
         call: MaintenanceCall<'_>,
         context: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Stepped<Progress> {
+    ) -> StepResult<Progress> {
         self.apply_entry_point()
             .step(self.configuration(), context, store, false, |exports| exports.maintain(call).map(Ok))
     }
 
-    fn check_written(&self, keys: &[&[u8]], context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<u32> {
+    fn check_written(&self, keys: &[&[u8]], context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<u32> {
         let check = |exports: Exports<'_>| exports.check_written(keys).map(Ok);
         self.apply_entry_point().step(self.configuration(), context, store, false, check)
     }
 
-    fn before_restore(&self, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<Vec<u8>> {
+    fn before_restore(&self, context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<Vec<u8>> {
         let call = |exports: Exports<'_>| exports.before_restore().map(Ok);
         self.apply_entry_point().step(self.configuration(), context, store, false, call)
     }
 
     fn notify(
         &self,
-        notice: Notice<'_>,
+        notice: LifecycleEvent<'_>,
         context: &Context,
         step: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Stepped<()> {
+    ) -> StepResult<()> {
         let call = |exports: Exports<'_>| exports.notify(notice, context).map(Ok);
         self.apply_entry_point().step(self.configuration(), step, store, false, call)
     }
 
-    fn check_settings(&self, names: &[&str], context: &Context, store: Box<dyn CommandStore>) -> Stepped<Vec<Finding>> {
+    fn check_settings(
+        &self,
+        names: &[&str],
+        context: &Context,
+        store: Box<dyn CommandStore>,
+    ) -> StepResult<Vec<Finding>> {
         let call = |exports: Exports<'_>| exports.check_settings(names, context).map(Ok);
         self.apply_entry_point().step(self.configuration(), &StepContext::default(), store, false, call)
     }
@@ -130,12 +135,12 @@ impl Program for Module {
         force: bool,
         context: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Stepped<Vec<(u32, String)>> {
+    ) -> StepResult<Vec<(u32, String)>> {
         let change = |exports: Exports<'_>| exports.change_records(changes, force).map(Ok);
         self.apply_entry_point().step(self.configuration(), context, store, false, change)
     }
 
-    fn run_sql(&self, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<Response> {
+    fn run_sql(&self, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<Response> {
         let _slot = context.is_local.then(|| self.engine().query_slot());
         let (mut limits, settings) = self.configuration();
         let execute = |statements: &str, may_write| Call::Execute {
@@ -160,7 +165,7 @@ impl Program for Module {
         self.apply_entry_point().run_step((limits, settings), context, store, false, |store| {
             store.data_mut().quota = quota;
             match sql::transaction(&mut store.as_context_mut(), &call) {
-                Err(error) if matches!(classify(&error), Ok(End::Failure(Failure::OutOfFuel))) => Ok(Err(format!(
+                Err(error) if matches!(classify(&error), Ok(Termination::Failure(Failure::OutOfFuel))) => Ok(Err(format!(
                     "the statements need more than {} units of fuel; do less in one transaction, or deploy the module with a \
                      higher --limit fuel_per_batch",
                     limits.fuel_per_batch
@@ -179,7 +184,7 @@ impl Program for Module {
         store: Box<dyn ReadStore>,
         bounds: QueryBounds,
     ) -> Result<BatchReplies, LocalFault> {
-        let time = Time { start: Instant::now(), within: bounds.within };
+        let time = TimeLimit { start: Instant::now(), timeout: bounds.timeout };
         let _slot = self.engine().query_slot();
         let mut job = self.job(context, batch);
         // Queries get more fuel, because they block no command and have a time limit.
@@ -228,7 +233,7 @@ impl Module {
             first_command: 1,
             seed: 0,
             store_bytes_max: 0,
-            own: None,
+            secrets: None,
             level: 1,
         };
         let started = Instant::now();
@@ -261,16 +266,16 @@ fn positions(run: &[u32], count: usize) -> Result<Vec<u32>, LocalFault> {
 
 /// The time limit of a batch of queries.
 #[derive(Clone, Copy)]
-struct Time {
+struct TimeLimit {
     start: Instant,
-    within: Duration,
+    timeout: Duration,
 }
 
-impl Time {
+impl TimeLimit {
     /// The number of epoch ticks left for a run of this many queries. A joint run gets half of the time, which leaves
     /// the other half for running them one by one.
     fn ticks(self, queries: usize) -> u64 {
-        let share = if queries > 1 { self.within / 2 } else { self.within };
+        let share = if queries > 1 { self.timeout / 2 } else { self.timeout };
         let left = (self.start + share).saturating_duration_since(Instant::now());
         left.as_nanos().div_ceil(TICK.as_nanos()) as u64
     }
@@ -284,10 +289,10 @@ struct BatchRun<'a> {
     id: RequestId,
     backing: Backing,
     /// Only queries have a time limit.
-    time: Option<Time>,
+    time: Option<TimeLimit>,
     /// The batch's remaining fuel, after what failed commands have consumed.
     budget: u64,
-    settled: BTreeMap<u32, CommandReply>,
+    finished: BTreeMap<u32, CommandReply>,
     /// Remaining size budget for the responses to requests that run one by one.
     reply_bytes_left: usize,
     /// See [`QueryBounds::memory_bytes_max`].
@@ -297,9 +302,15 @@ struct BatchRun<'a> {
 }
 
 impl<'a> BatchRun<'a> {
-    fn new(entry_point: &'a EntryPoint, job: Job<'a>, id: RequestId, backing: Backing, time: Option<Time>) -> Self {
+    fn new(
+        entry_point: &'a EntryPoint,
+        job: Job<'a>,
+        id: RequestId,
+        backing: Backing,
+        time: Option<TimeLimit>,
+    ) -> Self {
         let budget = job.limits.fuel_per_batch;
-        let (settled, reply_bytes_left) = (BTreeMap::new(), usize::MAX);
+        let (finished, reply_bytes_left) = (BTreeMap::new(), usize::MAX);
         BatchRun {
             entry_point,
             job,
@@ -307,7 +318,7 @@ impl<'a> BatchRun<'a> {
             backing,
             time,
             budget,
-            settled,
+            finished,
             reply_bytes_left,
             has_less_memory: false,
             failures: 0,
@@ -315,67 +326,67 @@ impl<'a> BatchRun<'a> {
     }
 
     fn finish(&mut self, run: Vec<u32>) -> Result<BatchReplies, LocalFault> {
-        let whole = self.together(run)?;
-        Ok(whole.unwrap_or_else(|| BatchReplies::Each(std::mem::take(&mut self.settled).into_values().collect())))
+        let unsplit = self.run_together(run)?;
+        Ok(unsplit.unwrap_or_else(|| BatchReplies::Each(std::mem::take(&mut self.finished).into_values().collect())))
     }
 
     /// Runs the requests together until each has a result. If the first attempt succeeds, returns its archive as it is.
-    /// Otherwise the results are in `settled`.
-    fn together(&mut self, mut run: Vec<u32>) -> Result<Option<BatchReplies>, LocalFault> {
-        let mut culprits = 0;
+    /// Otherwise the results are in `finished`.
+    fn run_together(&mut self, mut run: Vec<u32>) -> Result<Option<BatchReplies>, LocalFault> {
+        let mut reruns = 0;
         while !run.is_empty() {
             if self.budget == 0 {
                 run.drain(..).for_each(|position| self.fail(position, Failure::BatchBudget));
                 break;
             }
-            let began = Instant::now();
-            let Attempt { verdict, burnt, trace, .. } = self.attempt(&run)?;
-            if let Verdict::Done(replies) = verdict {
+            let started = Instant::now();
+            let Attempt { outcome, fuel_spent, trace, .. } = self.attempt(&run)?;
+            if let AttemptOutcome::Done(replies) = outcome {
                 let replies = BatchReplies::Whole(replies);
-                if self.settled.is_empty() && replies.len() == run.len() {
+                if self.finished.is_empty() && replies.len() == run.len() {
                     return Ok(Some(replies));
                 }
                 run.drain(replies.len()..).for_each(|position| self.fail(position, Failure::BatchBudget));
-                self.settled.extend(run.into_iter().zip(replies.into_each()));
+                self.finished.extend(run.into_iter().zip(replies.into_each()));
                 return Ok(None);
             }
             if let Backing::Command(store) = &mut self.backing {
                 store.discard();
             }
-            match verdict {
+            match outcome {
                 // Alone, a command also has the frame's fuel, and it is the one that initializes the instance. Only
                 // that result counts, so that it doesn't depend on the command's position.
-                Verdict::Culprit(_, Failure::OutOfFuel)
+                AttemptOutcome::CommandFailed(_, Failure::OutOfFuel)
                     if run.len() > 1 && Feature::FuelRetry.is_enabled_at(self.job.context.level) =>
                 {
-                    return self.one_by_one(run).map(|()| None);
+                    return self.run_individually(run).map(|()| None);
                 }
-                Verdict::Culprit(at, failure) if culprits < CULPRITS_MAX => {
-                    culprits += 1;
-                    self.budget = self.budget.saturating_sub(burnt);
+                AttemptOutcome::CommandFailed(at, failure) if reruns < RERUNS_MAX => {
+                    reruns += 1;
+                    self.budget = self.budget.saturating_sub(fuel_spent);
                     let position = run.remove(at);
                     self.log_failure(position, &failure, &trace);
                     self.fail(position, failure);
                 }
-                Verdict::Deadline(_) if run.len() == 1 => {
-                    let failure = self.cut_off(began);
+                AttemptOutcome::Deadline(_) if run.len() == 1 => {
+                    let failure = self.deadline_failure(started);
                     self.fail(run.remove(0), failure);
                 }
-                Verdict::Deadline(at) => {
+                AttemptOutcome::Deadline(at) => {
                     // Move the interrupted query to the end, so that the others get their responses even if it is the
                     // slow one.
                     let last = run.remove(at);
                     run.push(last);
-                    return self.one_by_one(run).map(|()| None);
+                    return self.run_individually(run).map(|()| None);
                 }
-                _ => return self.one_by_one(run).map(|()| None),
+                _ => return self.run_individually(run).map(|()| None),
             }
         }
         Ok(None)
     }
 
     /// Runs each request on its own instance, and keeps the writes of those that succeed.
-    fn one_by_one(&mut self, run: Vec<u32>) -> Result<(), LocalFault> {
+    fn run_individually(&mut self, run: Vec<u32>) -> Result<(), LocalFault> {
         for position in run {
             if self.budget == 0 || self.reply_bytes_left == 0 {
                 self.fail(position, Failure::BatchBudget);
@@ -384,21 +395,21 @@ impl<'a> BatchRun<'a> {
             if let Backing::Command(store) = &mut self.backing {
                 store.begin();
             }
-            let began = Instant::now();
-            let Attempt { verdict, budget, trace, .. } = self.attempt(&[position])?;
+            let started = Instant::now();
+            let Attempt { outcome, budget, trace, .. } = self.attempt(&[position])?;
             self.budget = budget;
-            let failure = match verdict {
-                Verdict::Done(replies) => {
+            let failure = match outcome {
+                AttemptOutcome::Done(replies) => {
                     self.reply_bytes_left = self.reply_bytes_left.saturating_sub(replies.archive().len());
                     let replies = BatchReplies::Whole(replies).into_each();
-                    self.settled.extend(replies.into_iter().map(|reply| (position, reply)));
+                    self.finished.extend(replies.into_iter().map(|reply| (position, reply)));
                     continue;
                 }
-                Verdict::Culprit(_, failure) | Verdict::Unclear(failure) => {
+                AttemptOutcome::CommandFailed(_, failure) | AttemptOutcome::Unattributed(failure) => {
                     self.log_failure(position, &failure, &trace);
                     failure
                 }
-                Verdict::Deadline(_) => self.cut_off(began),
+                AttemptOutcome::Deadline(_) => self.deadline_failure(started),
             };
             if let Backing::Command(store) = &mut self.backing {
                 store.rollback();
@@ -408,17 +419,24 @@ impl<'a> BatchRun<'a> {
         Ok(())
     }
 
-    /// The failure for a query that ran alone from `began` until the deadline.
-    fn cut_off(&self, began: Instant) -> Failure {
-        let had_time = self.time.is_some_and(|time| began.elapsed() >= time.within / OWN_TIME);
+    /// The failure for a query that ran alone from `started` until the deadline.
+    fn deadline_failure(&self, started: Instant) -> Failure {
+        let had_time = self.time.is_some_and(|time| started.elapsed() >= time.timeout / SOLO_TIME_DIVISOR);
         if had_time { Failure::QueryTimeout } else { Failure::BatchBudget }
     }
 
     fn attempt(&mut self, run: &[u32]) -> Result<Attempt, LocalFault> {
         let ticks = self.time.map(|time| time.ticks(run.len()));
         if ticks == Some(0) {
-            let (verdict, budget) = (Verdict::Deadline(0), self.budget);
-            return Ok(Attempt { verdict, backing: Backing::Closed, burnt: 0, budget, used: 0, trace: String::new() });
+            let (outcome, budget) = (AttemptOutcome::Deadline(0), self.budget);
+            return Ok(Attempt {
+                outcome,
+                backing: Backing::Closed,
+                fuel_spent: 0,
+                budget,
+                used: 0,
+                trace: String::new(),
+            });
         }
         let backing = std::mem::replace(&mut self.backing, Backing::Closed);
         let mut attempt = self.entry_point.attempt(&self.job, run, backing, self.budget, ticks)?;
@@ -440,7 +458,7 @@ impl<'a> BatchRun<'a> {
         let request = &batch.get().commands[position as usize];
         let method = Method::from(request.method).name();
         let path = request.path.replace(char::is_control, " ");
-        let id = self.id.at(batch.place(position as usize)).to_string();
+        let id = self.id.at(batch.original_position(position as usize)).to_string();
         let limit = match failure {
             Failure::OutOfFuel => format!(" (the limit from fuel_per_command is {})", limits.fuel_per_command),
             Failure::OutOfMemory => format!(" (memory_bytes_max is {})", limits.memory_bytes_max),
@@ -453,6 +471,6 @@ impl<'a> BatchRun<'a> {
     }
 
     fn fail(&mut self, position: u32, failure: Failure) {
-        self.settled.insert(position, CommandReply::Failed(failure));
+        self.finished.insert(position, CommandReply::Failed(failure));
     }
 }

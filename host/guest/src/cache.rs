@@ -39,8 +39,8 @@ pub(super) fn name(engine: &Engine, component: &[u8], is_counted: bool) -> Strin
 pub(super) fn find(dir: &Path, name: &str) -> Option<Vec<u8>> {
     let path = dir.join(name);
     let mut file = fs::read(&path).ok()?;
-    let is_whole = file.split_first_chunk::<HASH_BYTES>().is_some_and(|(hash, code)| blake3::hash(code) == *hash);
-    if !is_whole {
+    let is_intact = file.split_first_chunk::<HASH_BYTES>().is_some_and(|(hash, code)| blake3::hash(code) == *hash);
+    if !is_intact {
         tracing::warn!("the cache file {} is damaged; recompiling the module", path.display());
         return None;
     }
@@ -69,7 +69,7 @@ impl CompileLock {
     }
 }
 
-pub(super) fn keep(dir: &Path, name: &str, code: &[u8]) -> io::Result<()> {
+pub(super) fn save(dir: &Path, name: &str, code: &[u8]) -> io::Result<()> {
     let unfinished = dir.join(name).with_extension("unfinished");
     fs::write(&unfinished, [&blake3::hash(code).as_bytes()[..], code].concat())?;
     fs::rename(unfinished, dir.join(name))
@@ -85,7 +85,7 @@ pub(super) fn evict(dir: &Path, in_use: &HashSet<String>, bytes_max: u64) -> io:
     let mut modules: BTreeMap<PathBuf, Vec<(PathBuf, Metadata)>> = BTreeMap::new();
     for file in fs::read_dir(dir)? {
         let path = file?.path();
-        if !is_own(&path) || is_used(&path) {
+        if !is_cache_file(&path) || is_used(&path) {
             continue;
         }
         // Another node that shares the directory may have deleted or renamed it.
@@ -112,7 +112,7 @@ pub(super) fn evict(dir: &Path, in_use: &HashSet<String>, bytes_max: u64) -> io:
 }
 
 /// The operator chooses the directory, so it may contain other files too.
-fn is_own(path: &Path) -> bool {
+fn is_cache_file(path: &Path) -> bool {
     let Some((stem, extension)) = path.file_name().and_then(|name| name.to_str()?.split_once('.')) else {
         return false;
     };
@@ -128,25 +128,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = &dir.path().join("compiled");
         assert_eq!(find(dir, "a"), None);
-        let (turn, other) = (CompileLock::new(dir, "a").unwrap(), CompileLock::new(dir, "a").unwrap());
-        assert!(turn.try_acquire() && !other.try_acquire());
-        drop(turn);
+        let (lock, other) = (CompileLock::new(dir, "a").unwrap(), CompileLock::new(dir, "a").unwrap());
+        assert!(lock.try_acquire() && !other.try_acquire());
+        drop(lock);
         assert!(other.try_acquire());
-        keep(dir, "a", b"the code").unwrap();
+        save(dir, "a", b"the code").unwrap();
         assert_eq!(find(dir, "a").unwrap(), b"the code");
-        let whole = fs::read(dir.join("a")).unwrap();
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
+        let intact = fs::read(dir.join("a")).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[at] ^= 4;
             fs::write(dir.join("a"), &damaged).unwrap();
             assert_eq!(find(dir, "a"), None, "byte {at}");
         }
-        fs::write(dir.join("a"), &whole[..7]).unwrap();
+        fs::write(dir.join("a"), &intact[..7]).unwrap();
         assert_eq!(find(dir, "a"), None);
     }
 
     #[test]
-    fn the_most_recently_used_modules_stay_by_count_and_older_ones_by_size() {
+    fn eviction_keeps_recent_modules_by_count_and_older_ones_by_size() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let name = |age: usize| format!("{age:064x}.code");
@@ -156,22 +156,22 @@ mod tests {
         let total = MODULES_MIN + 10;
         for age in 0..total {
             drop(CompileLock::new(dir, &name(age)).unwrap());
-            keep(dir, &name(age), b"x").unwrap();
+            save(dir, &name(age), b"x").unwrap();
             let used = SystemTime::now() - std::time::Duration::from_secs(60 + age as u64);
             for file in [name(age), format!("{age:064x}.lock")] {
                 File::options().append(true).open(dir.join(file)).unwrap().set_modified(used).unwrap();
             }
         }
-        let kept = || (0..total).filter(|age| dir.join(name(*age)).exists()).collect::<Vec<_>>();
-        assert_eq!(kept().len(), total, "small modules are all kept");
+        let cached = || (0..total).filter(|age| dir.join(name(*age)).exists()).collect::<Vec<_>>();
+        assert_eq!(cached().len(), total, "small modules are all kept");
         assert!(find(dir, &name(total - 1)).is_some(), "the oldest is used again");
         evict(dir, &HashSet::new(), (MODULES_MIN as u64 + 4) * 2 * FILE_BYTES_MIN).unwrap();
-        assert_eq!(kept(), (0..MODULES_MIN + 3).chain([total - 1]).collect::<Vec<_>>());
+        assert_eq!(cached(), (0..MODULES_MIN + 3).chain([total - 1]).collect::<Vec<_>>());
         evict(dir, &[name(MODULES_MIN), name(MODULES_MIN + 1)].into(), 0).unwrap();
         let used = [MODULES_MIN, MODULES_MIN + 1, total - 1];
-        assert_eq!(kept(), (0..MODULES_MIN - 1).chain(used).collect::<Vec<_>>(), "those in use are kept in addition");
+        assert_eq!(cached(), (0..MODULES_MIN - 1).chain(used).collect::<Vec<_>>(), "those in use are kept in addition");
         evict(dir, &HashSet::new(), 0).unwrap();
-        assert_eq!(kept(), (0..MODULES_MIN - 3).chain(used).collect::<Vec<_>>());
+        assert_eq!(cached(), (0..MODULES_MIN - 3).chain(used).collect::<Vec<_>>());
         assert_eq!(fs::read_dir(dir).unwrap().count(), 2 * MODULES_MIN + 2, "locks go, other files stay");
     }
 }

@@ -67,7 +67,7 @@ impl LiveCode {
         compile: impl FnOnce() -> Result<Code, ModuleError>,
     ) -> Result<Arc<Code>, ModuleError> {
         let compiling = lock(&self.0).entry(key).or_default().compiling.clone();
-        let _turn = lock(&compiling);
+        let _guard = lock(&compiling);
         if let Some(code) = lock(&self.0).get(&key).and_then(|slot| slot.code.upgrade()) {
             return Ok(code);
         }

@@ -13,11 +13,11 @@ use wasmtime::component::{
 use wasmtime::{Engine, Store};
 
 use raftlet_program::schedule::{self, RESERVED, ScheduledRequest};
-use raftlet_program::{CommandStore, Context, Description, KeyRange, LocalFault, Migrated, Order, Route};
+use raftlet_program::{CommandStore, Context, Description, KeyRange, LocalFault, MigrationStepResult, Order, Route};
 
 use super::attempt::Job;
 use super::crypto;
-use super::fault::{Stop, of_call, of_counted};
+use super::fault::{HostError, normalize_call_error, translate_depth_error};
 use super::host::{
     self, Backing, Bounds, Caller, FUEL_CALL, FUEL_COUNT, FUEL_KEY, FUEL_MESSAGE, FUEL_WRITE, HostState, LOG, Level,
     SCHEDULE, SETTINGS, STORE, TEXT,
@@ -42,8 +42,8 @@ pub(super) struct EntryPoint {
 }
 
 /// The parameters of `apply` and `query` in each of the two worlds.
-type TakesArchive<'a> = (WasmContext, &'a [u8], &'a [u32]);
-type TakesRecords<'a> = (WasmContext, &'a [WasmRequest<'a>]);
+type ArchiveParams<'a> = (WasmContext, &'a [u8], &'a [u32]);
+type RecordParams<'a> = (WasmContext, &'a [WasmRequest<'a>]);
 
 #[derive(ComponentType, Lower)]
 #[component(record)]
@@ -180,8 +180,8 @@ impl EntryPoint {
     }
 
     /// Translates the error that ended a run, if the module counts its call depth.
-    pub(super) fn ended(&self, error: wasmtime::Error) -> wasmtime::Error {
-        if self.counts_depth { of_counted(error) } else { error }
+    pub(super) fn translate_error(&self, error: wasmtime::Error) -> wasmtime::Error {
+        if self.counts_depth { translate_depth_error(error) } else { error }
     }
 
     pub(super) fn engine(&self) -> &Engine {
@@ -195,15 +195,15 @@ impl EntryPoint {
         if self.is_typed {
             context.seed = store.data_mut().secrets.seed().unwrap_or(context.seed);
             let requests = requests(job, run);
-            let function = instance.get_typed_func::<TakesRecords<'_>, (Vec<WasmReply>,)>(&mut *store, &self.export)?;
-            let replies = function.call(store, (context, &requests)).map_err(of_call)?.0;
+            let function = instance.get_typed_func::<RecordParams<'_>, (Vec<WasmReply>,)>(&mut *store, &self.export)?;
+            let replies = function.call(store, (context, &requests)).map_err(normalize_call_error)?.0;
             let replies = replies.into_iter().map(Reply::from).collect();
             return Ok(Replies { replies }.to_bytes());
         }
         // The reply is lifted with its one copy: wasmtime calls the guest's post-return, which frees it, before `call`
         // returns, so that it can't be read in place afterwards.
-        let function = instance.get_typed_func::<TakesArchive<'_>, (Vec<u8>,)>(&mut *store, &self.export)?;
-        Ok(function.call(store, (context, job.batch.bytes(), run)).map_err(of_call)?.0)
+        let function = instance.get_typed_func::<ArchiveParams<'_>, (Vec<u8>,)>(&mut *store, &self.export)?;
+        Ok(function.call(store, (context, job.batch.bytes(), run)).map_err(normalize_call_error)?.0)
     }
 
     /// Creates a fresh instance, for a call outside of a batch.
@@ -218,18 +218,18 @@ impl EntryPoint {
         let checked = (|| {
             for export in ["apply", "query"] {
                 if self.is_typed {
-                    instance.get_typed_func::<TakesRecords<'_>, (Vec<WasmReply>,)>(&mut *store, export)?;
+                    instance.get_typed_func::<RecordParams<'_>, (Vec<WasmReply>,)>(&mut *store, export)?;
                 } else {
-                    instance.get_typed_func::<TakesArchive<'_>, (Vec<u8>,)>(&mut *store, export)?;
+                    instance.get_typed_func::<ArchiveParams<'_>, (Vec<u8>,)>(&mut *store, export)?;
                 }
             }
-            instance.get_typed_func::<(u32, &[u8]), (Migrated,)>(&mut *store, "migrate")?;
+            instance.get_typed_func::<(u32, &[u8]), (MigrationStepResult,)>(&mut *store, "migrate")?;
             instance.get_typed_func::<(), (WasmDescription,)>(&mut *store, "describe")
         })();
         match checked {
             Ok(describe) => {
                 let (mut described, has_sql) =
-                    (describe.call(&mut *store, ()).map_err(of_call)?.0, self.sqlite.is_some());
+                    (describe.call(&mut *store, ()).map_err(normalize_call_error)?.0, self.sqlite.is_some());
                 let migrations = described.routes.extract_if(.., |route| has_sql && route.method == MIGRATION);
                 let migrations = migrations.map(|route| Migration { name: route.path, sql: route.summary }).collect();
                 let mut description = Description { has_sql, migrations, ..described.into() };
@@ -245,9 +245,9 @@ pub(super) fn migrate(
     Exports(instance, store): Exports<'_>,
     from_schema: u32,
     cursor: &[u8],
-) -> wasmtime::Result<Migrated> {
-    let function = instance.get_typed_func::<(u32, &[u8]), (Migrated,)>(&mut *store, "migrate")?;
-    Ok(function.call(store, (from_schema, cursor)).map_err(of_call)?.0)
+) -> wasmtime::Result<MigrationStepResult> {
+    let function = instance.get_typed_func::<(u32, &[u8]), (MigrationStepResult,)>(&mut *store, "migrate")?;
+    Ok(function.call(store, (from_schema, cursor)).map_err(normalize_call_error)?.0)
 }
 
 /// Converts the commands of a run to records. An empty `run` means all positions.
@@ -308,14 +308,14 @@ fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
 
 fn get(mut caller: Caller<'_>, (key,): (WasmList<u8>,)) -> wasmtime::Result<(Option<Vec<u8>>,)> {
     host::charge_bytes(&mut caller, FUEL_CALL + FUEL_KEY, key.len())?;
-    host::touch(&mut caller, 1)?;
+    host::count_keys(&mut caller, 1)?;
     host::check_key(key.as_le_slice(&caller))?;
     let left = caller.get_fuel()?;
     let Some(found) = caller.data().backing.reader()?.get(key.as_le_slice(&caller)) else { return Ok((None,)) };
     // Check the price before copying the value, but charge it afterwards, when the store is no longer borrowed.
     let price = host::FUEL_BYTE.saturating_mul(found.len() as u64);
     let value = (price <= left).then(|| found.to_vec());
-    host::spend(&mut caller, left.saturating_sub(price), value.is_none())?;
+    host::set_remaining_fuel(&mut caller, left.saturating_sub(price), value.is_none())?;
     Ok((value,))
 }
 
@@ -326,9 +326,9 @@ fn write<R>(
     work: impl FnOnce(&Caller<'_>, &mut dyn CommandStore) -> R,
 ) -> wasmtime::Result<R> {
     caller.data().check_write()?;
-    let mut lent = mem::replace(&mut caller.data_mut().backing, Backing::Closed);
-    let result = lent.writer().map(|store| work(caller, store));
-    caller.data_mut().backing = lent;
+    let mut backing = mem::replace(&mut caller.data_mut().backing, Backing::Closed);
+    let result = backing.writer().map(|store| work(caller, store));
+    caller.data_mut().backing = backing;
     Ok(result?)
 }
 
@@ -337,38 +337,38 @@ fn set(mut caller: Caller<'_>, (key, value): (WasmList<u8>, WasmList<u8>)) -> wa
     let limits = caller.data().limits;
     host::check("key", key.len(), limits.key_bytes_max)?;
     host::check("value", value.len(), limits.value_bytes_max)?;
-    host::touch(&mut caller, 1)?;
+    host::count_keys(&mut caller, 1)?;
     host::check_key(key.as_le_slice(&caller))?;
     Ok((write(&mut caller, |memory, store| store.set(key.as_le_slice(memory), value.as_le_slice(memory)))?,))
 }
 
 fn delete(mut caller: Caller<'_>, (key,): (WasmList<u8>,)) -> wasmtime::Result<(bool,)> {
     host::charge_bytes(&mut caller, FUEL_CALL + FUEL_WRITE, key.len())?;
-    host::touch(&mut caller, 1)?;
+    host::count_keys(&mut caller, 1)?;
     host::check_key(key.as_le_slice(&caller))?;
     Ok((write(&mut caller, |memory, store| store.delete(key.as_le_slice(memory)))?,))
 }
 
 fn scan(caller: Caller<'_>, (range, limit, max_bytes): (ScanRange, u32, u32)) -> wasmtime::Result<(Vec<WasmEntry>,)> {
-    scan_within(caller, &range, &Bounds { entries: limit, bytes: max_bytes, head_bytes: u32::MAX })
+    scan_bounded(caller, &range, &Bounds { entries: limit, bytes: max_bytes, head_bytes: u32::MAX })
 }
 
 fn scan_heads(
     caller: Caller<'_>,
     (range, limit, max_bytes, head_bytes): (ScanRange, u32, u32, u32),
 ) -> wasmtime::Result<(Vec<WasmEntry>,)> {
-    scan_within(caller, &range, &Bounds { entries: limit, bytes: max_bytes, head_bytes })
+    scan_bounded(caller, &range, &Bounds { entries: limit, bytes: max_bytes, head_bytes })
 }
 
-fn scan_within(mut caller: Caller<'_>, range: &ScanRange, bounds: &Bounds) -> wasmtime::Result<(Vec<WasmEntry>,)> {
+fn scan_bounded(mut caller: Caller<'_>, range: &ScanRange, bounds: &Bounds) -> wasmtime::Result<(Vec<WasmEntry>,)> {
     host::charge_bytes(&mut caller, FUEL_CALL + FUEL_KEY, range.len())?;
     let mut fuel = caller.get_fuel()?;
     let store = caller.data().backing.reader()?;
-    let (entries, starved) = host::visit(store, range.read(&caller), bounds, &mut fuel);
+    let (entries, out_of_fuel) = host::collect_scan(store, range.read(&caller), bounds, &mut fuel);
     let entry = |(key, value): host::Pair<'_>| WasmEntry { key: key.to_vec(), value: value.to_vec() };
     let entries: Vec<WasmEntry> = entries.into_iter().map(entry).collect();
-    host::spend(&mut caller, fuel, starved)?;
-    host::touch(&mut caller, entries.len() as u64)?;
+    host::set_remaining_fuel(&mut caller, fuel, out_of_fuel)?;
+    host::count_keys(&mut caller, entries.len() as u64)?;
     Ok((entries,))
 }
 
@@ -381,9 +381,9 @@ fn delete_range(mut caller: Caller<'_>, (range,): (ScanRange,)) -> wasmtime::Res
     host::charge_bytes(&mut caller, FUEL_CALL + FUEL_KEY, range.len())?;
     caller.data().check_write()?;
     let fuel = caller.get_fuel()?;
-    let (keys, left, starved) = host::price_of_deleting(caller.data().backing.reader()?, range.read(&caller), fuel);
-    host::spend(&mut caller, left, starved)?;
-    host::touch(&mut caller, keys)?;
+    let (keys, left, out_of_fuel) = host::delete_range_cost(caller.data().backing.reader()?, range.read(&caller), fuel);
+    host::set_remaining_fuel(&mut caller, left, out_of_fuel)?;
+    host::count_keys(&mut caller, keys)?;
     Ok((write(&mut caller, |memory, store| store.delete_range(range.read(memory)))?,))
 }
 
@@ -404,9 +404,10 @@ fn schedule_put(
 ) -> wasmtime::Result<()> {
     let WasmScheduledRequest { method, path, query, headers, body } = request;
     let method = Method::of_name(&method).filter(|method| !method.is_query());
-    let method = method.ok_or_else(|| host::breach("a scheduled request is a POST, PUT, PATCH or DELETE"))?;
+    let method =
+        method.ok_or_else(|| host::contract_violation("a scheduled request is a POST, PUT, PATCH or DELETE"))?;
     if !path.starts_with('/') {
-        return Err(host::breach("the path of a scheduled request begins with /").into());
+        return Err(host::contract_violation("the path of a scheduled request begins with /").into());
     }
     let headers = headers.into_iter().map(|(name, value)| Header { name: name.to_lowercase(), value: value.into() });
     let later = ScheduledRequest::new(name, Request { method, path, query, headers: headers.collect(), body });
@@ -414,13 +415,13 @@ fn schedule_put(
     let limits = caller.data().limits;
     host::check("scheduled request's name", later.name.len(), limits.key_bytes_max)?;
     host::check("scheduled request", later.bytes(), limits.value_bytes_max)?;
-    host::touch(&mut caller, 1)?;
+    host::count_keys(&mut caller, 1)?;
     write(&mut caller, |_, store| schedule::put(store, time_ms, &later))
 }
 
 fn schedule_delete(mut caller: Caller<'_>, (name,): (String,)) -> wasmtime::Result<(bool,)> {
     host::charge_bytes(&mut caller, FUEL_CALL + 2 * FUEL_WRITE, name.len())?;
-    host::touch(&mut caller, 1)?;
+    host::count_keys(&mut caller, 1)?;
     Ok((write(&mut caller, |_, store| schedule::delete(store, &name))?,))
 }
 
@@ -432,11 +433,13 @@ fn get_setting(mut caller: Caller<'_>, (name,): (WasmStr,)) -> wasmtime::Result<
         Some("room") if state.quota.bytes_max > 0 => {
             Some(format!("{}/{}", state.backing.reader()?.bytes(), state.quota.bytes_max))
         }
-        Some("sizes") if state.tells_sizes => {
+        Some("sizes") if state.exposes_sizes => {
             Some(format!("{}/{}", state.limits.key_bytes_max, state.limits.value_bytes_max))
         }
-        Some(name) if let Some(why) = name.strip_prefix("not-ready/").filter(|_| state.may_be_unready) => {
-            return Err(Stop::NotReady(why[..why.floor_char_boundary(host::MESSAGE_BYTES_MAX)].into()).into());
+        Some(name) if let Some(reason) = name.strip_prefix("not-ready/").filter(|_| state.allows_not_ready) => {
+            return Err(
+                HostError::NotReady(reason[..reason.floor_char_boundary(host::MESSAGE_BYTES_MAX)].into()).into()
+            );
         }
         Some(name) => state.secrets.get(name, state.meter.position())?,
         None => None,

@@ -15,16 +15,16 @@ pub(super) fn check_types(component: &[u8]) -> Result<(), ModuleError> {
     let Ok(DecodedWasm::Component(own, world)) = decode(component) else { return Ok(()) };
     let mut contract = Resolve { all_features: true, ..Resolve::default() };
     let package = contract.push_str("machine.wit", CONTRACT).expect("the contract is valid");
-    let wrong = |name: &str| {
+    let mismatch = |name: &str| {
         let wanted = contract.select_world(&[package], Some(name)).expect("it has this world");
         REQUIRED_EXPORTS.into_iter().find_map(|export| {
-            let (is, should_be) = (signature(&own, world, export)?, signature(&contract, wanted, export)?);
-            (is != should_be).then(|| format!("{export} is {is}, but the contract requires {should_be}"))
+            let (actual, expected) = (signature(&own, world, export)?, signature(&contract, wanted, export)?);
+            (actual != expected).then(|| format!("{export} is {actual}, but the contract requires {expected}"))
         })
     };
     // JavaScript modules implement the world `typed`.
-    match wrong("state-machine").filter(|_| wrong("typed").is_some()) {
-        Some(why) => Err(ModuleError::Types(why)),
+    match mismatch("state-machine").filter(|_| mismatch("typed").is_some()) {
+        Some(reason) => Err(ModuleError::Types(reason)),
         None => Ok(()),
     }
 }

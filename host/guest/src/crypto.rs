@@ -7,7 +7,7 @@
 use raftlet_machine::crypto::{self, Argon2Params, Curve, Hash, INPUT_BYTES_MAX, RSA_BITS, RsaPadding, Verdict};
 use wasmtime::component::{ComponentType, Lift, Linker, Lower, WasmList};
 
-use super::fault::Stop;
+use super::fault::HostError;
 use super::host::{self, CRYPTO, Caller, HostState};
 
 /// For each call. It covers the fixed blocks of an HMAC.
@@ -99,15 +99,15 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
 }
 
 /// Charges a call, and only then gives access to its arguments. `fuel` is the price of the algorithm itself.
-fn paid<'a, const N: usize>(
+fn charge_and_read<'a, const N: usize>(
     caller: &'a mut Caller<'_>,
     fuel: u64,
     arguments: [&Bytes; N],
 ) -> wasmtime::Result<[&'a [u8]; N]> {
     let bytes: u64 = arguments.iter().map(|list| list.len() as u64).sum();
     if bytes > INPUT_BYTES_MAX as u64 {
-        let why = format!("the arguments of a call to crypto have {bytes} bytes, {INPUT_BYTES_MAX} are allowed");
-        return Err(Stop::Contract(why).into());
+        let reason = format!("the arguments of a call to crypto have {bytes} bytes, {INPUT_BYTES_MAX} are allowed");
+        return Err(HostError::Contract(reason).into());
     }
     host::charge(caller, FUEL_CALL + fuel + FUEL_BYTE * bytes)?;
     let caller = &*caller;
@@ -115,12 +115,12 @@ fn paid<'a, const N: usize>(
 }
 
 fn digest(mut caller: Caller<'_>, (hash, data): (WasmHash, Bytes)) -> wasmtime::Result<(Vec<u8>,)> {
-    let [data] = paid(&mut caller, 0, [&data])?;
+    let [data] = charge_and_read(&mut caller, 0, [&data])?;
     Ok((crypto::digest(hash.into(), data),))
 }
 
 fn hmac(mut caller: Caller<'_>, (hash, key, data): (WasmHash, Bytes, Bytes)) -> wasmtime::Result<(Vec<u8>,)> {
-    let [key, data] = paid(&mut caller, 0, [&key, &data])?;
+    let [key, data] = charge_and_read(&mut caller, 0, [&key, &data])?;
     Ok((crypto::hmac(hash.into(), key, data),))
 }
 
@@ -129,22 +129,22 @@ fn argon2id(
     (password, salt, memory_kib, passes, lanes, output_bytes): (Bytes, Bytes, u32, u32, u32, u32),
 ) -> wasmtime::Result<(Vec<u8>,)> {
     let params = Argon2Params { memory_kib, passes, lanes, output_bytes };
-    params.check(password.len(), salt.len()).map_err(|error| Stop::Contract(error.to_string()))?;
+    params.check(password.len(), salt.len()).map_err(|error| HostError::Contract(error.to_string()))?;
     // Not added to the module's own memory, whose size depends on the earlier commands of the batch.
     if u64::from(memory_kib) << 10 > caller.data().limits.memory_bytes_max {
-        return Err(Stop::Memory.into());
+        return Err(HostError::Memory.into());
     }
     let fuel = FUEL_ARGON2_KIB * u64::from(memory_kib) * u64::from(passes + 1) + FUEL_ARGON2_LANE * u64::from(lanes);
-    let [password, salt] = paid(&mut caller, fuel, [&password, &salt])?;
+    let [password, salt] = charge_and_read(&mut caller, fuel, [&password, &salt])?;
     // The arguments were checked, so only this machine can fail here.
-    Ok((crypto::argon2id(password, salt, params).map_err(|error| Stop::Refused(error.to_string()))?,))
+    Ok((crypto::argon2id(password, salt, params).map_err(|error| HostError::AllocationFailed(error.to_string()))?,))
 }
 
 /// The Rust SDK has never made such hashes, so this function is not in `raftlet_machine::crypto`.
 fn legacy_scrypt(mut caller: Caller<'_>, (password, salt): (Bytes, Bytes)) -> wasmtime::Result<(Vec<u8>,)> {
     // It hashes the password twice, and the salt once for each of 32 blocks.
     let fuel = FUEL_LEGACY_SCRYPT + FUEL_BYTE * (password.len() as u64 + 31 * salt.len() as u64);
-    let [password, salt] = paid(&mut caller, fuel, [&password, &salt])?;
+    let [password, salt] = charge_and_read(&mut caller, fuel, [&password, &salt])?;
     let mut output = vec![0; 32];
     let params = scrypt::Params::new(8, 8, 1, output.len()).expect("they are valid");
     scrypt::scrypt(password, salt, &params, &mut output).expect("the output is not empty");
@@ -157,7 +157,8 @@ fn verify_rsa(
 ) -> wasmtime::Result<(WasmVerdict,)> {
     // A longer modulus has leading zeros, or is rejected without any arithmetic.
     let fuel = FUEL_RSA * (modulus.len().min(RSA_BITS.end() / 8) as u64).pow(2);
-    let [modulus, exponent, message, signature] = paid(&mut caller, fuel, [&modulus, &exponent, &message, &signature])?;
+    let [modulus, exponent, message, signature] =
+        charge_and_read(&mut caller, fuel, [&modulus, &exponent, &message, &signature])?;
     let padding = salt_bytes.map_or(RsaPadding::Pkcs1v15, |salt_bytes| RsaPadding::Pss { salt_bytes });
     Ok((crypto::verify_rsa(hash.into(), padding, modulus, exponent, message, signature).into(),))
 }
@@ -170,7 +171,7 @@ fn verify_ecdsa(
         WasmCurve::P256 => (Curve::P256, FUEL_P256),
         WasmCurve::P384 => (Curve::P384, FUEL_P384),
     };
-    let [key, message, signature] = paid(&mut caller, fuel, [&key, &message, &signature])?;
+    let [key, message, signature] = charge_and_read(&mut caller, fuel, [&key, &message, &signature])?;
     Ok((crypto::verify_ecdsa(curve, hash.into(), key, message, signature).into(),))
 }
 
@@ -178,6 +179,6 @@ fn verify_ed25519(
     mut caller: Caller<'_>,
     (key, message, signature): (Bytes, Bytes, Bytes),
 ) -> wasmtime::Result<(WasmVerdict,)> {
-    let [key, message, signature] = paid(&mut caller, FUEL_ED25519, [&key, &message, &signature])?;
+    let [key, message, signature] = charge_and_read(&mut caller, FUEL_ED25519, [&key, &message, &signature])?;
     Ok((crypto::verify_ed25519(key, message, signature).into(),))
 }

@@ -34,21 +34,21 @@ const LEAF_BYTES: u64 = 4096;
 ///
 /// # Errors
 /// It is invalid.
-pub(super) fn count(component: &[u8]) -> Result<Vec<u8>, String> {
+pub(super) fn instrument(component: &[u8]) -> Result<Vec<u8>, String> {
     if Parser::is_core_wasm(component) {
         let mut counted = Module::new();
-        let counting = Counting::default().parse_core_module(&mut counted, Parser::new(0), component);
+        let counting = Instrumenter::default().parse_core_module(&mut counted, Parser::new(0), component);
         return counting.map(|()| counted.finish()).map_err(|error| error.to_string());
     }
     let mut counted = Component::new();
-    let counting = Counting::default().parse_component(&mut counted, Parser::new(0), component);
+    let counting = Instrumenter::default().parse_component(&mut counted, Parser::new(0), component);
     counting.map_err(|error| error.to_string())?;
     Ok(counted.finish())
 }
 
 /// What a first pass collects about a core module before it is rewritten.
 #[derive(Default)]
-struct Core {
+struct ModuleInfo {
     /// The cost of each defined function, or None if it isn't instrumented.
     costs: Vec<Option<i32>>,
     /// The type index of each defined function.
@@ -62,19 +62,19 @@ struct Core {
 
 /// Rewrites one core module at a time.
 #[derive(Default)]
-struct Counting {
-    core: Core,
+struct Instrumenter {
+    core: ModuleInfo,
     /// The index of the next function body.
     at: usize,
     /// Maps each function type with several results to a block type with the same results.
     blocks: HashMap<u32, u32>,
     /// The index of the type `[] -> []`, for the function that traps on overflow.
-    nothing: u32,
+    void_type: u32,
 }
 
-impl Core {
-    fn read(module: &[u8]) -> Result<Core, BinaryReaderError> {
-        let mut core = Core::default();
+impl ModuleInfo {
+    fn read(module: &[u8]) -> Result<ModuleInfo, BinaryReaderError> {
+        let mut core = ModuleInfo::default();
         let mut validator = Validator::new_with_features(WasmFeatures::all());
         let mut allocations = FuncValidatorAllocations::default();
         for payload in Parser::new(0).parse_all(module) {
@@ -136,17 +136,17 @@ impl Core {
     }
 
     /// Whether any function needs instrumentation.
-    fn is_deep(&self) -> bool {
+    fn needs_instrumentation(&self) -> bool {
         self.costs.iter().any(Option::is_some)
     }
 
     /// The index of the added global, which holds the remaining depth budget.
-    fn left(&self) -> u32 {
+    fn budget_global(&self) -> u32 {
         self.globals
     }
 
     /// The index of the added function that traps on overflow. It is the module's last function.
-    fn end(&self) -> u32 {
+    fn overflow_function(&self) -> u32 {
         self.functions_imported + self.types.len() as u32
     }
 }
@@ -158,32 +158,32 @@ fn write(function: &mut Function, instructions: &[Instruction<'_>]) {
 }
 
 /// The type and the initial value of the added global.
-fn left() -> (GlobalType, ConstExpr) {
+fn budget_global() -> (GlobalType, ConstExpr) {
     let ty = GlobalType { val_type: ValType::I32, mutable: true, shared: false };
     (ty, ConstExpr::i32_const(DEPTH_BYTES as i32))
 }
 
-type Written = Result<(), Error<Infallible>>;
+type ReencodeResult = Result<(), Error<Infallible>>;
 
-impl Reencode for Counting {
+impl Reencode for Instrumenter {
     type Error = Infallible;
 
-    fn parse_core_module(&mut self, module: &mut Module, parser: Parser, data: &[u8]) -> Written {
-        *self = Counting { core: Core::read(data)?, ..Counting::default() };
+    fn parse_core_module(&mut self, module: &mut Module, parser: Parser, data: &[u8]) -> ReencodeResult {
+        *self = Instrumenter { core: ModuleInfo::read(data)?, ..Instrumenter::default() };
         utils::parse_core_module(self, module, parser, data)
     }
 
-    fn parse_type_section(&mut self, types: &mut TypeSection, section: TypeSectionReader<'_>) -> Written {
+    fn parse_type_section(&mut self, types: &mut TypeSection, section: TypeSectionReader<'_>) -> ReencodeResult {
         utils::parse_type_section(self, types, section)?;
-        if !self.core.is_deep() {
+        if !self.core.needs_instrumentation() {
             return Ok(());
         }
-        self.nothing = self.core.results.len() as u32;
+        self.void_type = self.core.results.len() as u32;
         types.ty().function([], []);
         for (ty, results) in (0..).zip(std::mem::take(&mut self.core.results)) {
             if results.len() > 1 {
                 let of_block = results.iter().map(|result| self.val_type(*result)).collect::<Result<Vec<_>, _>>()?;
-                self.blocks.insert(ty, self.nothing + 1 + self.blocks.len() as u32);
+                self.blocks.insert(ty, self.void_type + 1 + self.blocks.len() as u32);
                 types.ty().function([], of_block);
             }
             self.core.results.push(results);
@@ -195,18 +195,22 @@ impl Reencode for Counting {
         &mut self,
         functions: &mut FunctionSection,
         section: wasmparser::FunctionSectionReader<'_>,
-    ) -> Written {
+    ) -> ReencodeResult {
         utils::parse_function_section(self, functions, section)?;
-        if self.core.is_deep() {
-            functions.function(self.nothing);
+        if self.core.needs_instrumentation() {
+            functions.function(self.void_type);
         }
         Ok(())
     }
 
-    fn parse_global_section(&mut self, globals: &mut GlobalSection, section: GlobalSectionReader<'_>) -> Written {
+    fn parse_global_section(
+        &mut self,
+        globals: &mut GlobalSection,
+        section: GlobalSectionReader<'_>,
+    ) -> ReencodeResult {
         utils::parse_global_section(self, globals, section)?;
-        if self.core.is_deep() {
-            let (ty, all) = left();
+        if self.core.needs_instrumentation() {
+            let (ty, all) = budget_global();
             globals.global(ty, &all);
         }
         Ok(())
@@ -218,48 +222,57 @@ impl Reencode for Counting {
         module: &mut Module,
         _: Option<SectionId>,
         before: Option<SectionId>,
-    ) -> Written {
+    ) -> ReencodeResult {
         use SectionId::{Code, DataCount, Element, Export, Start};
-        let is_place = matches!(before, Some(Export | Start | Element | DataCount | Code));
-        if is_place && !self.core.has_globals && self.core.is_deep() {
+        let is_insertion_point = matches!(before, Some(Export | Start | Element | DataCount | Code));
+        if is_insertion_point && !self.core.has_globals && self.core.needs_instrumentation() {
             self.core.has_globals = true;
-            let (mut globals, (ty, all)) = (GlobalSection::new(), left());
+            let (mut globals, (ty, all)) = (GlobalSection::new(), budget_global());
             globals.global(ty, &all);
             module.section(&globals);
         }
         Ok(())
     }
 
-    fn parse_code_section(&mut self, code: &mut CodeSection, section: wasmparser::CodeSectionReader<'_>) -> Written {
+    fn parse_code_section(
+        &mut self,
+        code: &mut CodeSection,
+        section: wasmparser::CodeSectionReader<'_>,
+    ) -> ReencodeResult {
         utils::parse_code_section(self, code, section)?;
-        if self.core.is_deep() {
-            let mut end = Function::new([]);
-            end.instruction(&Instruction::Unreachable).instruction(&Instruction::End);
-            code.function(&end);
+        if self.core.needs_instrumentation() {
+            let mut overflow_function = Function::new([]);
+            overflow_function.instruction(&Instruction::Unreachable).instruction(&Instruction::End);
+            code.function(&overflow_function);
         }
         Ok(())
     }
 
-    fn parse_function_body(&mut self, code: &mut CodeSection, body: FunctionBody<'_>) -> Written {
+    fn parse_function_body(&mut self, code: &mut CodeSection, body: FunctionBody<'_>) -> ReencodeResult {
         let at = self.at;
         self.at += 1;
         let Some(cost) = self.core.costs[at] else { return utils::parse_function_body(self, code, body) };
-        let (left, cost) = (self.core.left(), Instruction::I32Const(cost));
-        let give_back = [Instruction::GlobalGet(left), cost.clone(), Instruction::I32Add, Instruction::GlobalSet(left)];
+        let (budget_global, cost) = (self.core.budget_global(), Instruction::I32Const(cost));
+        let epilogue = [
+            Instruction::GlobalGet(budget_global),
+            cost.clone(),
+            Instruction::I32Add,
+            Instruction::GlobalSet(budget_global),
+        ];
         let mut function = self.new_function_with_parsed_locals(&body)?;
-        let begin = [
-            Instruction::GlobalGet(left),
+        let prologue = [
+            Instruction::GlobalGet(budget_global),
             cost,
             Instruction::I32Sub,
-            Instruction::GlobalSet(left),
-            Instruction::GlobalGet(left),
+            Instruction::GlobalSet(budget_global),
+            Instruction::GlobalGet(budget_global),
             Instruction::I32Const(0),
             Instruction::I32LtS,
             Instruction::If(BlockType::Empty),
-            Instruction::Call(self.core.end()),
+            Instruction::Call(self.core.overflow_function()),
             Instruction::End,
         ];
-        write(&mut function, &begin);
+        write(&mut function, &prologue);
         let ty = self.core.types[at];
         let results = match self.core.results[ty as usize][..] {
             [] => BlockType::Empty,
@@ -282,22 +295,22 @@ impl Reencode for Counting {
                     continue;
                 }
                 Operator::ReturnCall { .. } | Operator::ReturnCallIndirect { .. } | Operator::ReturnCallRef { .. } => {
-                    write(&mut function, &give_back);
+                    write(&mut function, &epilogue);
                 }
                 _ => {}
             }
             function.instruction(&self.instruction(operator)?);
         }
-        write(&mut function, &give_back);
+        write(&mut function, &epilogue);
         function.instruction(&Instruction::End);
         code.function(&function);
         Ok(())
     }
 }
 
-impl ReencodeComponent for Counting {
+impl ReencodeComponent for Instrumenter {
     /// The default implementation doesn't call [`Reencode::parse_core_module`].
-    fn parse_component_submodule(&mut self, component: &mut Component, parser: Parser, data: &[u8]) -> Written {
+    fn parse_component_submodule(&mut self, component: &mut Component, parser: Parser, data: &[u8]) -> ReencodeResult {
         let mut module = Module::new();
         self.parse_core_module(&mut module, parser, data)?;
         component.section(&ModuleSection(&module));

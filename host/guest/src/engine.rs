@@ -12,10 +12,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use wasmtime::{Config, InstanceAllocationStrategy, ModuleVersionStrategy, OperatorCost, OptLevel};
 
-use raftlet_program::{COUNTED, Compiler, Feature, Limits, LocalFault, MEMORY_BYTES_CAP, Program, STACK_BYTES};
+use raftlet_program::{
+    COUNTED_ENGINE_SUFFIX, CompiledModule, Compiler, Feature, Limits, LocalFault, MEMORY_BYTES_CAP, STACK_BYTES,
+};
 
 use super::code::LiveCode;
-use super::functions::Functions;
+use super::functions::FunctionCache;
 use super::module::{Module, ModuleError};
 use super::pool::{self, Pools};
 use super::sql::Sqlite;
@@ -26,7 +28,7 @@ pub(super) const TICK: Duration = Duration::from_millis(5);
 
 /// How long a precompiled module is kept. It is generous because an upgrade precompiles all modules, one after the
 /// other.
-const PREPARED_FOR: Duration = Duration::from_secs(1800);
+const PREPARED_TTL: Duration = Duration::from_secs(1800);
 
 /// Maximum number of frames in a logged backtrace.
 const FRAMES_MAX: usize = 12;
@@ -72,8 +74,8 @@ struct Engines {
 /// Configures compilation in a child process.
 #[derive(Debug, Clone)]
 pub struct Worker {
-    /// A binary that calls [`super::native::work`] when it is started with the subcommand [`super::native::WORKER`].
-    pub program: PathBuf,
+    /// A binary that calls [`super::native::run_worker`] when it is started with the subcommand [`super::native::WORKER`].
+    pub executable: PathBuf,
     /// The directory of the code cache. Its files are executed, so no other user may be able to write there.
     pub cache: Option<PathBuf>,
 }
@@ -109,7 +111,8 @@ impl Engine {
         let code = |counts_depth| identity(pools, counts_depth).map_err(|error| EngineError(format!("{error:#}")));
         let code = [code(true)?, code(false)?];
         let version = ModuleVersionStrategy::WasmtimeVersion.as_str();
-        let counted_identity = format!("wasmtime-{version} settings-{SETTINGS_VERSION}.{}{COUNTED}", depth::VERSION);
+        let counted_identity =
+            format!("wasmtime-{version} settings-{SETTINGS_VERSION}.{}{COUNTED_ENGINE_SUFFIX}", depth::VERSION);
         let engines = Engines { counted: wasmtime, uncounted: OnceLock::new() };
         let (prepared, live_code, sqlite) = Default::default();
         let shared = Shared { engines, pools, worker, code, counted_identity, queries, prepared, live_code, sqlite };
@@ -129,8 +132,9 @@ impl Engine {
             tick(queries, &started).map(|()| started)
         };
         let started = engines.uncounted.get_or_init(begin).as_ref();
-        started
-            .map_err(|why| LocalFault(format!("can't start the WebAssembly engine for feature levels 1 and 2: {why}")))
+        started.map_err(|reason| {
+            LocalFault(format!("can't start the WebAssembly engine for feature levels 1 and 2: {reason}"))
+        })
     }
 
     fn prepared(&self) -> MutexGuard<'_, Vec<Arc<Prepared>>> {
@@ -205,7 +209,7 @@ impl Compiler for Engine {
         self.shared.pools.applies as usize
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
         let digest = *blake3::hash(module).as_bytes();
         let prepared = {
             let mut all = self.prepared();
@@ -227,7 +231,7 @@ impl Compiler for Engine {
         let Some(module) = module() else { return false };
         let (since, result) = (Instant::now(), OnceLock::new());
         let prepared = Arc::new(Prepared { digest: *digest, limits, since, result });
-        all.retain(|prepared| prepared.since.elapsed() < PREPARED_FOR);
+        all.retain(|prepared| prepared.since.elapsed() < PREPARED_TTL);
         all.push(prepared.clone());
         drop(all);
         let engine = self.clone();
@@ -244,7 +248,7 @@ impl Compiler for Engine {
         false
     }
 
-    fn declared(&self, module: &[u8]) -> raftlet_program::Declared {
+    fn declared(&self, module: &[u8]) -> raftlet_program::DeclaredMetadata {
         super::inspect::declared(module)
     }
 
@@ -317,7 +321,7 @@ impl Queries {
 pub(super) fn compiler(
     small: bool,
     counts_depth: bool,
-    functions: Option<Arc<Functions>>,
+    functions: Option<Arc<FunctionCache>>,
 ) -> Result<wasmtime::Engine, EngineError> {
     let start = || {
         let mut config = config(1, small, counts_depth, false)?;

@@ -12,7 +12,7 @@ use raftlet_program::{Failure, LocalFault};
 
 /// An error that our imports and limits raise, and that wasmtime passes back to the caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Stop {
+pub(super) enum HostError {
     #[error("the module's memory limit was reached")]
     Memory,
     #[error("{0}")]
@@ -26,12 +26,12 @@ pub(super) enum Stop {
     #[error("call stack exhausted: the functions that have begun may take 2 MiB, as the module counts it")]
     Depth,
     #[error("the operating system refused memory that is within the limit: {0}")]
-    Refused(String),
+    AllocationFailed(String),
 }
 
 /// Why a run ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum Termination {
     Failure(Failure),
     /// A failure that can't be attributed to one command.
     Unattributed(Failure),
@@ -62,25 +62,27 @@ const ABI_ERRORS: [&str; 15] = [
 /// Normalizes the error of a call into a module. Local faults are I/O and allocation errors, so any other unknown error
 /// is attributed to the module. It gets a fixed text, because responses are replicated and wasmtime's wording may
 /// change.
-pub(super) fn of_call(error: wasmtime::Error) -> wasmtime::Error {
-    let is_machines = error.chain().any(|cause| cause.is::<io::Error>()) || error.is::<OutOfMemory>();
-    if is_machines || error.is::<Stop>() || classify(&error).is_ok() {
+pub(super) fn normalize_call_error(error: wasmtime::Error) -> wasmtime::Error {
+    let is_local_fault = error.chain().any(|cause| cause.is::<io::Error>()) || error.is::<OutOfMemory>();
+    if is_local_fault || error.is::<HostError>() || classify(&error).is_ok() {
         return error;
     }
-    error.context(Stop::Contract("the module has broken a rule of components".into()))
+    error.context(HostError::Contract("the module has broken a rule of components".into()))
 }
 
 /// Translates the error of a module that counts its call depth (`depth.rs`). Such a module signals an overflow by
 /// trapping in its last function. A native stack overflow is a local fault, because other nodes may not have it.
-pub(super) fn of_counted(error: wasmtime::Error) -> wasmtime::Error {
+pub(super) fn translate_depth_error(error: wasmtime::Error) -> wasmtime::Error {
     match error.downcast_ref::<Trap>() {
-        Some(Trap::StackOverflow) => error.context(Stop::Refused("stack for calls that aren't too deep".into())),
-        Some(Trap::UnreachableCodeReached) if is_at_end(&error) => error.context(Stop::Depth),
+        Some(Trap::StackOverflow) => {
+            error.context(HostError::AllocationFailed("stack for calls that aren't too deep".into()))
+        }
+        Some(Trap::UnreachableCodeReached) if is_in_overflow_function(&error) => error.context(HostError::Depth),
         _ => error,
     }
 }
 
-fn is_at_end(error: &wasmtime::Error) -> bool {
+fn is_in_overflow_function(error: &wasmtime::Error) -> bool {
     let frame = error.downcast_ref::<WasmBacktrace>().and_then(|trace| trace.frames().first());
     frame.is_some_and(|frame| {
         frame.module().functions().last().is_some_and(|last| last.index.as_u32() == frame.func_index())
@@ -88,16 +90,16 @@ fn is_at_end(error: &wasmtime::Error) -> bool {
 }
 
 /// Classifies an error. The result depends only on the error, so it is the same on every replica.
-pub(super) fn classify(error: &wasmtime::Error) -> Result<End, LocalFault> {
-    if let Some(stop) = error.downcast_ref::<Stop>() {
+pub(super) fn classify(error: &wasmtime::Error) -> Result<Termination, LocalFault> {
+    if let Some(stop) = error.downcast_ref::<HostError>() {
         return match stop {
-            Stop::Memory => Ok(End::Failure(Failure::OutOfMemory)),
-            Stop::Full => Ok(End::Failure(Failure::StoreFull)),
-            Stop::NotReady(why) => Ok(End::Failure(Failure::IndexNotReady(why.clone()))),
-            Stop::Depth => Ok(trapped(&stop.to_string())),
-            Stop::Begin => Ok(End::Unattributed(Failure::Trap(stop.to_string()))),
-            Stop::Contract(what) => Ok(trapped(what)),
-            Stop::Refused(_) => Err(LocalFault(stop.to_string())),
+            HostError::Memory => Ok(Termination::Failure(Failure::OutOfMemory)),
+            HostError::Full => Ok(Termination::Failure(Failure::StoreFull)),
+            HostError::NotReady(reason) => Ok(Termination::Failure(Failure::IndexNotReady(reason.clone()))),
+            HostError::Depth => Ok(trapped(&stop.to_string())),
+            HostError::Begin => Ok(Termination::Unattributed(Failure::Trap(stop.to_string()))),
+            HostError::Contract(what) => Ok(trapped(what)),
+            HostError::AllocationFailed(_) => Err(LocalFault(stop.to_string())),
         };
     }
     if let Some(trap) = error.downcast_ref::<Trap>() {
@@ -113,15 +115,15 @@ pub(super) fn classify(error: &wasmtime::Error) -> Result<End, LocalFault> {
     Err(LocalFault(format!("{error:#}")))
 }
 
-fn trapped(what: &str) -> End {
-    End::Failure(Failure::Trap(what.to_owned()))
+fn trapped(what: &str) -> Termination {
+    Termination::Failure(Failure::Trap(what.to_owned()))
 }
 
 /// Maps the traps that depend only on the module to our own texts, which are replicated.
-fn classify_trap(trap: Trap) -> Result<End, LocalFault> {
+fn classify_trap(trap: Trap) -> Result<Termination, LocalFault> {
     Ok(trapped(match trap {
-        Trap::OutOfFuel => return Ok(End::Failure(Failure::OutOfFuel)),
-        Trap::Interrupt => return Ok(End::Deadline),
+        Trap::OutOfFuel => return Ok(Termination::Failure(Failure::OutOfFuel)),
+        Trap::Interrupt => return Ok(Termination::Deadline),
         Trap::StackOverflow => "call stack exhausted",
         Trap::MemoryOutOfBounds => "out of bounds memory access",
         Trap::TableOutOfBounds => "out of bounds table access",
@@ -153,26 +155,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_listed_is_local() {
+    fn unlisted_errors_are_local_faults() {
         assert!(classify(&wasmtime::Error::msg("mmap failed")).is_err());
         assert!(classify(&wasmtime::Error::from(Trap::AllocationTooLarge)).is_err());
-        assert!(classify(&wasmtime::Error::from(Stop::Refused("ENOMEM".into()))).is_err());
-        assert_eq!(classify(&wasmtime::Error::from(Trap::OutOfFuel)), Ok(End::Failure(Failure::OutOfFuel)));
-        assert_eq!(classify(&wasmtime::Error::from(Stop::Memory)), Ok(End::Failure(Failure::OutOfMemory)));
+        assert!(classify(&wasmtime::Error::from(HostError::AllocationFailed("ENOMEM".into()))).is_err());
+        assert_eq!(classify(&wasmtime::Error::from(Trap::OutOfFuel)), Ok(Termination::Failure(Failure::OutOfFuel)));
+        assert_eq!(classify(&wasmtime::Error::from(HostError::Memory)), Ok(Termination::Failure(Failure::OutOfMemory)));
     }
 
     #[test]
-    fn what_a_call_ends_with_is_the_modules_doing_unless_the_machine_failed() {
-        let of_call = |error| classify(&of_call(error));
-        assert!(of_call(wasmtime::Error::msg("unpaired surrogate")).is_ok());
-        assert_eq!(of_call(wasmtime::Error::from(Trap::OutOfFuel)), Ok(End::Failure(Failure::OutOfFuel)));
-        assert!(of_call(wasmtime::Error::from(Stop::Refused("ENOMEM".into()))).is_err());
-        assert!(of_call(wasmtime::Error::from(io::Error::other("mmap")).context("growing")).is_err());
+    fn call_errors_are_module_failures_unless_local() {
+        let normalize_call_error = |error| classify(&normalize_call_error(error));
+        assert!(normalize_call_error(wasmtime::Error::msg("unpaired surrogate")).is_ok());
+        assert_eq!(
+            normalize_call_error(wasmtime::Error::from(Trap::OutOfFuel)),
+            Ok(Termination::Failure(Failure::OutOfFuel))
+        );
+        assert!(normalize_call_error(wasmtime::Error::from(HostError::AllocationFailed("ENOMEM".into()))).is_err());
+        assert!(normalize_call_error(wasmtime::Error::from(io::Error::other("mmap")).context("growing")).is_err());
     }
 
     /// If wasmtime rewords one of these errors, a module fault would count as a local one, which stops every node.
     #[test]
-    fn wasmtime_still_says_it_in_these_words() {
+    fn abi_error_messages_match_wasmtime_sources() {
         // Of this platform alone: the packages of others may never have been fetched.
         let version = Command::new("rustc").arg("-vV").output().unwrap();
         let version = String::from_utf8(version.stdout).unwrap();

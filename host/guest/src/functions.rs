@@ -16,21 +16,21 @@ const FILE: &str = "functions";
 
 /// wasmtime's incremental compilation cache. A key is a hash of the function, the compiler's settings and its version.
 #[derive(Debug)]
-pub(super) struct Functions {
+pub(super) struct FunctionCache {
     dir: PathBuf,
     /// Functions of the previous module. They are read on first use.
-    before: OnceLock<HashMap<Vec<u8>, Vec<u8>>>,
+    previous: OnceLock<HashMap<Vec<u8>, Vec<u8>>>,
     /// Functions of the module that is being compiled.
-    now: Mutex<HashMap<Vec<u8>, Vec<u8>>>,
+    current: Mutex<HashMap<Vec<u8>, Vec<u8>>>,
 }
 
-impl Functions {
-    pub(super) fn new(dir: PathBuf) -> Functions {
-        Functions { dir, before: OnceLock::new(), now: Mutex::default() }
+impl FunctionCache {
+    pub(super) fn new(dir: PathBuf) -> FunctionCache {
+        FunctionCache { dir, previous: OnceLock::new(), current: Mutex::default() }
     }
 
-    fn before(&self) -> &HashMap<Vec<u8>, Vec<u8>> {
-        self.before.get_or_init(|| {
+    fn previous(&self) -> &HashMap<Vec<u8>, Vec<u8>> {
+        self.previous.get_or_init(|| {
             let bytes = cache::find(&self.dir, FILE).unwrap_or_default();
             let mut rest = bytes.as_slice();
             std::iter::from_fn(|| take(&mut rest).zip(take(&mut rest))).collect()
@@ -40,16 +40,16 @@ impl Functions {
     /// Saves the functions of the module that was just compiled, and drops all others.
     pub(super) fn write(&self) -> io::Result<()> {
         let mut bytes = Vec::new();
-        for part in self.now().iter().flat_map(|(key, value)| [key, value]) {
+        for part in self.current().iter().flat_map(|(key, value)| [key, value]) {
             bytes.extend((part.len() as u64).to_le_bytes());
             bytes.extend(part);
         }
         fs::create_dir_all(&self.dir)?;
-        cache::keep(&self.dir, FILE, &bytes)
+        cache::save(&self.dir, FILE, &bytes)
     }
 
-    fn now(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Vec<u8>>> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+    fn current(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Vec<u8>>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -59,15 +59,15 @@ fn take(bytes: &mut &[u8]) -> Option<Vec<u8>> {
     bytes.split_off(..length as usize).map(<[u8]>::to_vec)
 }
 
-impl CacheStore for Functions {
+impl CacheStore for FunctionCache {
     fn get(&self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
-        let value = self.before().get(key)?;
-        self.now().insert(key.to_vec(), value.clone());
+        let value = self.previous().get(key)?;
+        self.current().insert(key.to_vec(), value.clone());
         Some(Cow::Borrowed(value))
     }
 
     fn insert(&self, key: &[u8], value: Vec<u8>) -> bool {
-        self.now().insert(key.to_vec(), value);
+        self.current().insert(key.to_vec(), value);
         true
     }
 }
@@ -80,9 +80,9 @@ mod tests {
     use crate::engine::compiler;
 
     #[test]
-    fn only_what_the_last_module_had_is_kept() {
+    fn only_functions_of_last_module_are_cached() {
         let dir = tempfile::tempdir().unwrap();
-        let read = || Functions::new(dir.path().join("functions"));
+        let read = || FunctionCache::new(dir.path().join("functions"));
         let first = read();
         assert!(first.insert(b"one", b"code of one".to_vec()) && first.insert(b"two", Vec::new()));
         assert_eq!(first.get(b"one"), None, "it was not there before");
@@ -97,15 +97,15 @@ mod tests {
     }
 
     #[test]
-    fn the_code_is_the_same() {
+    fn cached_functions_produce_identical_code() {
         let dir = tempfile::tempdir().unwrap();
         let module =
             wat::parse_str(r#"(component (core module (func (export "f") (result i32) i32.const 7)))"#).unwrap();
         let compile = |functions| compiler(false, true, functions).unwrap().precompile_component(&module).unwrap();
         let new = compile(None);
         for is_known in [false, true] {
-            let functions = Arc::new(Functions::new(dir.path().into()));
-            assert_eq!(functions.before().is_empty(), !is_known);
+            let functions = Arc::new(FunctionCache::new(dir.path().into()));
+            assert_eq!(functions.previous().is_empty(), !is_known);
             assert_eq!(compile(Some(functions.clone())), new);
             functions.write().unwrap();
         }

@@ -10,7 +10,7 @@ use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
 use raftlet_program::schedule::RESERVED;
 use raftlet_program::{CommandStore, KeyRange, Limits, ReadStore, Settings};
 
-use super::fault::Stop;
+use super::fault::HostError;
 use super::secrets::SecretSource;
 use super::sql;
 
@@ -59,9 +59,9 @@ pub(super) struct HostState {
     pub quota: Quota,
     pub sql: sql::Session,
     /// Whether the module can read `raftlet:sizes`.
-    pub tells_sizes: bool,
+    pub exposes_sizes: bool,
     /// Whether the module may end a request with `raftlet:not-ready`.
-    pub may_be_unready: bool,
+    pub allows_not_ready: bool,
     /// Total size of the instance's memories.
     pub memory_bytes: u64,
     /// The last error that the module logged, which is usually a panic message.
@@ -96,7 +96,7 @@ pub(super) struct Meter {
     /// The batch's remaining fuel. A command that begins gets its full `fuel_per_command`, even if less is left.
     pub budget: u64,
     /// Whether `begin` has told the module that the batch is out of fuel.
-    pub is_over: bool,
+    pub is_exhausted: bool,
     /// Fuel of the current command.
     allotted: u64,
     /// The wasmtime store's fuel when it was last set.
@@ -125,8 +125,16 @@ pub(super) enum Level {
 impl HostState {
     pub(super) fn new(backing: Backing, limits: Limits, settings: Arc<Settings>, run: Vec<u32>, budget: u64) -> Self {
         let secrets = SecretSource::new(None, None);
-        let meter =
-            Meter { run, begun: 0, budget, is_over: false, allotted: 0, given: limits.fuel_frame, used: 0, keys: 0 };
+        let meter = Meter {
+            run,
+            begun: 0,
+            budget,
+            is_exhausted: false,
+            allotted: 0,
+            given: limits.fuel_frame,
+            used: 0,
+            keys: 0,
+        };
         HostState {
             backing,
             limits,
@@ -135,15 +143,15 @@ impl HostState {
             secrets,
             quota: Quota::default(),
             sql: sql::Session::default(),
-            tells_sizes: false,
-            may_be_unready: false,
+            exposes_sizes: false,
+            allows_not_ready: false,
             memory_bytes: 0,
             last_error: None,
         }
     }
 
     /// Checks the quota after a command. A store that is already over its quota may still shrink.
-    pub(super) fn check_quota(&self) -> Result<(), Stop> {
+    pub(super) fn check_quota(&self) -> Result<(), HostError> {
         let Quota { bytes_max, bytes_before, only_deletes } = self.quota;
         let Backing::Command(store) = &self.backing else { return Ok(()) };
         if bytes_max == 0 || self.meter.begun == 0 {
@@ -151,40 +159,40 @@ impl HostState {
         }
         let bytes = store.bytes();
         let reserve = if only_deletes { sql::deletion_reserve(bytes_max) } else { 0 };
-        if bytes > bytes_max.saturating_add(reserve) && bytes > bytes_before { Err(Stop::Full) } else { Ok(()) }
+        if bytes > bytes_max.saturating_add(reserve) && bytes > bytes_before { Err(HostError::Full) } else { Ok(()) }
     }
 
-    pub(super) fn check_write(&self) -> Result<(), Stop> {
-        let why = match &self.backing {
+    pub(super) fn check_write(&self) -> Result<(), HostError> {
+        let reason = match &self.backing {
             // The write would belong to no command, so no failure would roll it back.
             Backing::Command(_) if self.meter.begun == 0 => "the store was written before begin was called",
             Backing::Command(_) => return Ok(()),
             Backing::Query(_) => "a query tried to write to the store",
             Backing::Closed => CLOSED,
         };
-        Err(Stop::Contract(why.into()))
+        Err(HostError::Contract(reason.into()))
     }
 
-    pub(super) fn writer(&mut self) -> Result<&mut dyn CommandStore, Stop> {
+    pub(super) fn writer(&mut self) -> Result<&mut dyn CommandStore, HostError> {
         self.check_write()?;
         self.backing.writer()
     }
 }
 
 impl Backing {
-    pub(super) fn reader(&self) -> Result<&dyn ReadStore, Stop> {
+    pub(super) fn reader(&self) -> Result<&dyn ReadStore, HostError> {
         match self {
             Backing::Command(store) => Ok(&**store),
             Backing::Query(store) => Ok(&**store),
-            Backing::Closed => Err(Stop::Contract(CLOSED.into())),
+            Backing::Closed => Err(HostError::Contract(CLOSED.into())),
         }
     }
 
     /// Doesn't check that `begin` was called: [`HostState::check_write`] does.
-    pub(super) fn writer(&mut self) -> Result<&mut dyn CommandStore, Stop> {
+    pub(super) fn writer(&mut self) -> Result<&mut dyn CommandStore, HostError> {
         match self {
             Backing::Command(store) => Ok(&mut **store),
-            Backing::Query(_) | Backing::Closed => Err(Stop::Contract(CLOSED.into())),
+            Backing::Query(_) | Backing::Closed => Err(HostError::Contract(CLOSED.into())),
         }
     }
 }
@@ -195,7 +203,7 @@ impl ResourceLimiter for HostState {
     fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
         let memory_bytes = self.memory_bytes + (desired - current) as u64;
         if memory_bytes > self.limits.memory_bytes_max {
-            return Err(Stop::Memory.into());
+            return Err(HostError::Memory.into());
         }
         let may_grow = maximum.is_none_or(|maximum| desired <= maximum);
         if may_grow {
@@ -210,7 +218,7 @@ impl ResourceLimiter for HostState {
         if error.to_string().contains("exceeds memory type's limits") {
             return Ok(());
         }
-        Err(Stop::Refused(format!("{error:#}")).into())
+        Err(HostError::AllocationFailed(format!("{error:#}")).into())
     }
 
     fn table_growing(&mut self, _current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
@@ -218,14 +226,23 @@ impl ResourceLimiter for HostState {
     }
 
     fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
-        Err(Stop::Refused(format!("{error:#}")).into())
+        Err(HostError::AllocationFailed(format!("{error:#}")).into())
     }
 }
 
 impl Meter {
     /// The meter for a migration step, which counts as one command that has already begun.
     pub(super) fn begun(fuel: u64) -> Self {
-        Meter { run: vec![0], begun: 1, budget: fuel, is_over: false, allotted: fuel, given: fuel, used: 0, keys: 0 }
+        Meter {
+            run: vec![0],
+            begun: 1,
+            budget: fuel,
+            is_exhausted: false,
+            allotted: fuel,
+            given: fuel,
+            used: 0,
+            keys: 0,
+        }
     }
 
     /// The position of the current command, or 0 before the first one.
@@ -235,7 +252,7 @@ impl Meter {
 
     /// Whether the last command has needed the fuel for serializing the responses, which only the last one gets.
     pub(super) fn has_overdrawn(&self, left: u64) -> bool {
-        !self.is_over && self.given.saturating_sub(left) > self.allotted
+        !self.is_exhausted && self.given.saturating_sub(left) > self.allotted
     }
 
     /// Takes what the current command used off the budget. `left` is the fuel that remains.
@@ -247,18 +264,18 @@ impl Meter {
     }
 
     /// Starts the next command and returns its fuel. `left` is the fuel that the previous one didn't use.
-    fn begin(&mut self, position: u32, left: u64, limits: &Limits) -> Result<u64, Stop> {
-        if self.is_over || self.run.get(self.begun) != Some(&position) {
-            return Err(Stop::Begin);
+    fn begin(&mut self, position: u32, left: u64, limits: &Limits) -> Result<u64, HostError> {
+        if self.is_exhausted || self.run.get(self.begun) != Some(&position) {
+            return Err(HostError::Begin);
         }
         self.settle(left);
-        self.is_over = self.budget == 0;
-        if !self.is_over {
+        self.is_exhausted = self.budget == 0;
+        if !self.is_exhausted {
             (self.begun, self.keys) = (self.begun + 1, 0);
             self.allotted = limits.fuel_per_command;
         }
         // The last command also gets the fuel for serializing all responses.
-        let is_last = self.is_over || self.begun == self.run.len();
+        let is_last = self.is_exhausted || self.begun == self.run.len();
         self.given = self.allotted + if is_last { limits.fuel_frame } else { 0 };
         Ok(self.given)
     }
@@ -274,7 +291,7 @@ pub(super) fn call_bytes(limits: &Limits) -> usize {
 const NEVER: u64 = u64::MAX / 2;
 
 /// Installs the limiter, the deadline and the initial fuel. Call it before anything runs in the store.
-pub(super) fn bound(store: &mut wasmtime::Store<HostState>) -> wasmtime::Result<()> {
+pub(super) fn configure_store(store: &mut wasmtime::Store<HostState>) -> wasmtime::Result<()> {
     store.limiter(|state| state);
     store.set_epoch_deadline(NEVER);
     let limits = store.data().limits;
@@ -287,7 +304,7 @@ pub(super) type Caller<'a> = StoreContextMut<'a, HostState>;
 /// Charges fuel, and traps if there isn't enough.
 pub(super) fn charge(caller: &mut Caller<'_>, fuel: u64) -> wasmtime::Result<()> {
     let left = caller.get_fuel()?.checked_sub(fuel);
-    spend(caller, left.unwrap_or(0), left.is_none())
+    set_remaining_fuel(caller, left.unwrap_or(0), left.is_none())
 }
 
 pub(super) fn charge_bytes(caller: &mut Caller<'_>, base: u64, bytes: usize) -> wasmtime::Result<()> {
@@ -298,35 +315,39 @@ fn price_of_bytes(base: u64, bytes: usize) -> u64 {
     base.saturating_add(FUEL_BYTE.saturating_mul(bytes as u64))
 }
 
-/// Sets the fuel that remains after host work, or traps if `starved`.
-pub(super) fn spend(caller: &mut Caller<'_>, left: u64, starved: bool) -> wasmtime::Result<()> {
-    caller.set_fuel(if starved { 0 } else { left })?;
-    if starved { Err(Trap::OutOfFuel.into()) } else { Ok(()) }
+/// Sets the fuel that remains after host work, or traps if `out_of_fuel`.
+pub(super) fn set_remaining_fuel(caller: &mut Caller<'_>, left: u64, out_of_fuel: bool) -> wasmtime::Result<()> {
+    caller.set_fuel(if out_of_fuel { 0 } else { left })?;
+    if out_of_fuel { Err(Trap::OutOfFuel.into()) } else { Ok(()) }
 }
 
-pub(super) fn check(what: &str, len: usize, max: u32) -> Result<(), Stop> {
+pub(super) fn check(what: &str, len: usize, max: u32) -> Result<(), HostError> {
     if len > max as usize {
-        return Err(Stop::Contract(format!("a {what} has {len} bytes, {max} are allowed")));
+        return Err(HostError::Contract(format!("a {what} has {len} bytes, {max} are allowed")));
     }
     Ok(())
 }
 
 /// The error for a contract violation. The text is replicated.
-pub(super) fn breach(why: &str) -> Stop {
-    Stop::Contract(why.into())
+pub(super) fn contract_violation(reason: &str) -> HostError {
+    HostError::Contract(reason.into())
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), Stop> {
-    if *key < RESERVED[..] { Ok(()) } else { Err(breach("keys that begin with eight bytes 0xff are the host's")) }
+pub(super) fn check_key(key: &[u8]) -> Result<(), HostError> {
+    if *key < RESERVED[..] {
+        Ok(())
+    } else {
+        Err(contract_violation("keys that begin with eight bytes 0xff are the host's"))
+    }
 }
 
 /// Counts key accesses against `keys_per_command_max`.
-pub(super) fn touch(caller: &mut Caller<'_>, keys: u64) -> Result<(), Stop> {
+pub(super) fn count_keys(caller: &mut Caller<'_>, keys: u64) -> Result<(), HostError> {
     let HostState { meter, limits, .. } = caller.data_mut();
     meter.keys += keys;
     if meter.keys > limits.keys_per_command_max {
         let max = limits.keys_per_command_max;
-        return Err(Stop::Contract(format!("the command has used more than {max} keys (keys_per_command_max)")));
+        return Err(HostError::Contract(format!("the command has used more than {max} keys (keys_per_command_max)")));
     }
     Ok(())
 }
@@ -344,7 +365,7 @@ pub(super) struct Bounds {
 }
 
 /// Collects the entries of a scan, and charges for each as it is visited. Also returns whether the fuel ran out.
-pub(super) fn visit<'a>(
+pub(super) fn collect_scan<'a>(
     store: &'a dyn ReadStore,
     range: KeyRange<'a>,
     bounds: &Bounds,
@@ -370,7 +391,7 @@ pub(super) fn visit<'a>(
 
 /// Prices a range deletion. Returns the number of keys, the remaining fuel, and whether the fuel ran out. It visits at
 /// most one key more than the fuel pays for.
-pub(super) fn price_of_deleting(store: &dyn ReadStore, range: KeyRange<'_>, fuel: u64) -> (u64, u64, bool) {
+pub(super) fn delete_range_cost(store: &dyn ReadStore, range: KeyRange<'_>, fuel: u64) -> (u64, u64, bool) {
     let price = FUEL_KEY + FUEL_WRITE;
     let affordable = fuel / price;
     let wanted = store.scan(range).take(affordable as usize + 1).count() as u64;
@@ -384,21 +405,21 @@ pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Re
     state.check_quota()?;
     state.last_error = None;
     let fuel = state.meter.begin(position, left, &state.limits)?;
-    let is_over = state.meter.is_over;
+    let is_exhausted = state.meter.is_exhausted;
     match &mut state.backing {
-        Backing::Command(store) if !is_over => {
+        Backing::Command(store) if !is_exhausted => {
             store.begin();
             if state.quota.bytes_max > 0 {
                 (state.quota.bytes_before, state.quota.only_deletes) = (store.bytes(), false);
             }
         }
-        Backing::Query(store) if !is_over => store.begin_query(position),
+        Backing::Query(store) if !is_exhausted => store.begin_query(position),
         _ => {}
     }
     // The new command pays for this call.
     let left = fuel.checked_sub(FUEL_CALL);
-    spend(&mut caller, left.unwrap_or(0), left.is_none())?;
-    Ok((!is_over,))
+    set_remaining_fuel(&mut caller, left.unwrap_or(0), left.is_none())?;
+    Ok((!is_exhausted,))
 }
 
 pub(super) fn rollback(mut caller: Caller<'_>, (): ()) -> wasmtime::Result<()> {
@@ -428,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memories_of_a_module_count_together() {
+    fn memory_limit_covers_all_memories_of_module() {
         let limits = Limits { memory_bytes_max: 8 << 20, ..Limits::default() };
         let mut state = HostState::new(Backing::Closed, limits, Arc::default(), Vec::new(), 0);
         assert!(state.memory_growing(0, 4 << 20, None).unwrap());

@@ -12,13 +12,13 @@ use wit_parser::Resolve;
 
 use super::host::{CRYPTO, LOG, SCHEDULE, SETTINGS, SQL, STORE, TABLE_ELEMENTS_MAX, TEXT, TYPES};
 use super::module::ModuleError;
-use raftlet_program::{Declared, Feature, Limits};
+use raftlet_program::{DeclaredMetadata, Feature, Limits};
 
 const ALLOWED_IMPORTS: [&str; 8] = [STORE, LOG, SETTINGS, SCHEDULE, TEXT, CRYPTO, SQL, TYPES];
 /// Interfaces that came later, with the feature that each requires.
 const LATER_INTERFACES: [(&str, Feature); 2] = [(CRYPTO, Feature::HostCryptography), (SQL, Feature::Sql)];
 /// Store functions that were added after feature level 1, with the level that each requires.
-const LATER: [(&str, u32); 2] = [("count", 2), ("scan-heads", 2)];
+const LATER_STORE_FUNCTIONS: [(&str, u32); 2] = [("count", 2), ("scan-heads", 2)];
 /// The functions that every module must export.
 pub const REQUIRED_EXPORTS: [&str; 4] = ["describe", "apply", "query", "migrate"];
 
@@ -104,8 +104,8 @@ impl Inspection {
         if let Some(name) = self.imports.iter().find(|name| !ALLOWED_IMPORTS.contains(&name.as_str())) {
             return Err(ModuleError::ForbiddenImport { name: name.clone(), advice: advice(name) });
         }
-        let lacks = |name: &&str| !self.exports.iter().any(|export| export == name);
-        let missing: Vec<&str> = REQUIRED_EXPORTS.into_iter().filter(lacks).collect();
+        let is_missing = |name: &&str| !self.exports.iter().any(|export| export == name);
+        let missing: Vec<&str> = REQUIRED_EXPORTS.into_iter().filter(is_missing).collect();
         if missing.is_empty() { Ok(()) } else { Err(ModuleError::MissingExports { names: missing.join(", ") }) }
     }
 }
@@ -138,7 +138,10 @@ pub(super) fn level_min(component: &Component) -> u32 {
     }
     let Some(store) = all.get_import(engine, STORE) else { return 1 };
     let ComponentItem::ComponentInstance(store) = store.ty else { return 1 };
-    let levels = LATER.iter().filter(|(name, _)| store.get_export(engine, name).is_some()).map(|(_, level)| *level);
+    let levels = LATER_STORE_FUNCTIONS
+        .iter()
+        .filter(|(name, _)| store.get_export(engine, name).is_some())
+        .map(|(_, level)| *level);
     levels.max().unwrap_or(1)
 }
 
@@ -189,7 +192,7 @@ pub fn encode(core: &[u8]) -> Result<Vec<u8>, ModuleError> {
 }
 
 /// See [`raftlet_program::Compiler::declared`].
-pub(super) fn declared(module: &[u8]) -> Declared {
+pub(super) fn declared(module: &[u8]) -> DeclaredMetadata {
     let identity = Parser::new(0).parse_all(module).map_while(Result::ok).find_map(|payload| {
         let Payload::CustomSection(section) = payload else { return None };
         let (schema, name) = section.data().split_first_chunk().filter(|_| section.name() == "raftlet:module")?;
@@ -199,7 +202,7 @@ pub(super) fn declared(module: &[u8]) -> Declared {
     let level_min = level_of_interfaces(|name| found.iter().flat_map(|found| &found.imports).any(|own| own == name));
     let has_restore =
         found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(super::optional::RESTORE));
-    Declared { identity, level_min: level_min.unwrap_or(1), has_restore }
+    DeclaredMetadata { identity, level_min: level_min.unwrap_or(1), has_restore }
 }
 
 /// The interfaces from which a core module imports functions that were added after feature level 1.
@@ -210,7 +213,7 @@ fn later_interfaces(core: &[u8]) -> Result<BTreeSet<&'static str>, ModuleError> 
         for import in section.into_imports() {
             let import = import.map_err(not_wasm)?;
             interfaces.extend(match import.module {
-                STORE if LATER.iter().any(|(name, _)| *name == import.name) => Some(STORE),
+                STORE if LATER_STORE_FUNCTIONS.iter().any(|(name, _)| *name == import.name) => Some(STORE),
                 other => LATER_INTERFACES.iter().map(|(name, _)| *name).find(|name| *name == other),
             });
         }
@@ -224,9 +227,9 @@ fn describe_later(core: &mut Vec<u8>, interfaces: &BTreeSet<&str>) {
     let mut resolve = Resolve { all_features: true, ..Resolve::default() };
     let contract = include_str!("../machine.wit");
     let imports: String = interfaces.iter().map(|interface| format!("import {interface}; ")).collect();
-    let ours = format!("package raftlet:host; world later {{ {imports}}}");
+    let world_text = format!("package raftlet:host; world later {{ {imports}}}");
     resolve.push_str("machine.wit", contract).expect("the contract is valid");
-    let package = resolve.push_str("later.wit", &ours).expect("the contract has these interfaces");
+    let package = resolve.push_str("later.wit", &world_text).expect("the contract has these interfaces");
     let world = resolve.select_world(&[package], None).expect("it has one");
     embed_component_metadata(core, &resolve, world, StringEncoding::UTF8).expect("a world can be encoded");
 }

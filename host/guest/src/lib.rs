@@ -25,7 +25,7 @@ mod reply;
 mod secrets;
 mod sql;
 
-pub use apply::CULPRITS_MAX;
+pub use apply::RERUNS_MAX;
 pub use code::descriptors;
 pub use engine::{Engine, EngineError, Worker};
 #[doc(hidden)]

@@ -11,7 +11,7 @@ use super::code::{Code, Descriptors};
 use super::component::EntryPoint;
 use super::contract;
 use super::engine::Engine;
-use super::fault::{End, classify};
+use super::fault::{Termination, classify};
 use super::host::{self, Backing, HostState, TABLE_ELEMENTS_MAX};
 use super::inspect::{self, Inspection, inspect};
 use super::native::{self, MODULE_BYTES_MAX};
@@ -262,11 +262,11 @@ fn check_size(description: &Description) -> Result<(), ModuleError> {
 
 fn describe(apply: &EntryPoint, limits: Limits) -> Result<Description, ModuleError> {
     let mut store = Store::new(apply.engine(), HostState::new(Backing::Closed, limits, Arc::default(), Vec::new(), 0));
-    let described = host::bound(&mut store).and_then(|()| apply.describe(&mut store));
+    let described = host::configure_store(&mut store).and_then(|()| apply.describe(&mut store));
     described.unwrap_or_else(|error| {
-        let failure = match classify(&apply.ended(error))? {
-            End::Failure(failure) | End::Unattributed(failure) => failure,
-            End::Deadline => Failure::OutOfFuel,
+        let failure = match classify(&apply.translate_error(error))? {
+            Termination::Failure(failure) | Termination::Unattributed(failure) => failure,
+            Termination::Deadline => Failure::OutOfFuel,
         };
         let raise = |name: &str, value: u64| format!("; {name} is {value}, so raise it with --limit");
         let detail = match failure {

@@ -25,7 +25,7 @@ use self::template::Template;
 use super::cache;
 use super::depth;
 use super::engine::{self, Engine, compiler};
-use super::functions::Functions;
+use super::functions::FunctionCache;
 use super::module::ModuleError;
 use raftlet_program::{Limits, LocalFault};
 
@@ -55,7 +55,7 @@ static CANCELED: AtomicBool = AtomicBool::new(false);
 
 /// Cancels all compilation because the process is about to exit. Threads that wait for the compiler get an error at
 /// once.
-pub fn give_up() {
+pub fn cancel_all() {
     CANCELED.store(true, Relaxed);
 }
 
@@ -67,7 +67,7 @@ pub(super) fn compile(
     is_new: bool,
 ) -> Result<Component, ModuleError> {
     let (wasmtime, counts_depth) = (engine.wasmtime(limits)?, limits.counts_depth);
-    let Some(code) = by_worker(engine, (component, cache_name), counts_depth, is_new)? else {
+    let Some(code) = compile_in_worker(engine, (component, cache_name), counts_depth, is_new)? else {
         let counted = counted(component.into(), counts_depth).map_err(ModuleError::Invalid)?;
         return Component::from_binary(wasmtime, &counted).map_err(|error| ModuleError::Invalid(format!("{error:#}")));
     };
@@ -76,15 +76,15 @@ pub(super) fn compile(
     let loaded = unsafe { Component::deserialize(wasmtime, code) };
     loaded.map_err(|error| match format!("{error:#}") {
         // The module needs more memories, tables or instances than the pool allows, which is the same on every node.
-        why if is_new && why.contains("exceeds the") => ModuleError::Invalid(why),
-        why => ModuleError::Local(LocalFault(why)),
+        reason if is_new && reason.contains("exceeds the") => ModuleError::Invalid(reason),
+        reason => ModuleError::Local(LocalFault(reason)),
     })
 }
 
 /// Like [`compile`], for a core module that belongs to the host.
 pub(super) fn compile_core(engine: &Engine, source: (&[u8], &str), limits: &Limits) -> Result<Module, ModuleError> {
     let (wasmtime, counts_depth) = (engine.wasmtime(limits)?, limits.counts_depth);
-    let module = match by_worker(engine, source, counts_depth, false)? {
+    let module = match compile_in_worker(engine, source, counts_depth, false)? {
         // SAFETY: as in `compile`.
         Some(code) => unsafe { Module::deserialize(wasmtime, code) },
         None => Module::from_binary(wasmtime, &counted(source.0.into(), counts_depth).map_err(ModuleError::Invalid)?),
@@ -93,20 +93,20 @@ pub(super) fn compile_core(engine: &Engine, source: (&[u8], &str), limits: &Limi
 }
 
 /// Returns native code from the cache or from the worker, or None if the engine has no worker.
-fn by_worker(
+fn compile_in_worker(
     engine: &Engine,
     (wasm, cache_name): (&[u8], &str),
     counts_depth: bool,
     is_new: bool,
 ) -> Result<Option<Vec<u8>>, ModuleError> {
-    let Some(engine::Worker { program, cache }) = engine.worker() else { return Ok(None) };
-    let compile = || Worker { program, small: engine.is_small(), counts_depth, is_new }.run(wasm);
+    let Some(engine::Worker { executable, cache }) = engine.worker() else { return Ok(None) };
+    let compile = || Worker { executable, small: engine.is_small(), counts_depth, is_new }.run(wasm);
     cache.as_ref().map_or_else(compile, |dir| cached(dir, cache_name, compile)).map(Some)
 }
 
 /// Instruments the component if it has to count its call depth: see `depth.rs`.
 fn counted(component: Cow<'_, [u8]>, counts_depth: bool) -> Result<Cow<'_, [u8]>, String> {
-    if counts_depth { depth::count(&component).map(Into::into) } else { Ok(component) }
+    if counts_depth { depth::instrument(&component).map(Into::into) } else { Ok(component) }
 }
 
 /// Returns the cached code, or compiles and caches it while holding the lock.
@@ -130,7 +130,7 @@ fn cached(dir: &Path, name: &str, compile: impl Fn() -> Result<Vec<u8>, ModuleEr
         return Ok(code);
     }
     let code = compile()?;
-    cache::keep(dir, name, &code).unwrap_or_else(|e| warn(&e));
+    cache::save(dir, name, &code).unwrap_or_else(|e| warn(&e));
     Ok(code)
 }
 
@@ -143,7 +143,7 @@ fn wait() -> Result<(), ModuleError> {
 }
 
 struct Worker<'a> {
-    program: &'a Path,
+    executable: &'a Path,
     /// See `Pools::small` in `pool.rs`.
     small: bool,
     counts_depth: bool,
@@ -154,9 +154,9 @@ impl Worker<'_> {
     fn run(&self, component: &[u8]) -> Result<Vec<u8>, ModuleError> {
         let local = |e: io::Error| ModuleError::Local(LocalFault(format!("can't run the compiler process: {e}")));
         let (mut input, mut output, mut stderr) =
-            (memory().map_err(local)?, memory().map_err(local)?, memory().map_err(local)?);
+            (anonymous_file().map_err(local)?, anonymous_file().map_err(local)?, anonymous_file().map_err(local)?);
         input.write_all(component).and_then(|()| input.rewind()).map_err(local)?;
-        let mut command = Command::new(self.program);
+        let mut command = Command::new(self.executable);
         command.arg(WORKER).args(self.is_new.then_some(BOUNDED)).args(self.small.then_some(SMALL));
         command.args(self.counts_depth.then_some(COUNTING));
         command.stdin(input).stdout(output.try_clone().map_err(local)?).stderr(stderr.try_clone().map_err(local)?);
@@ -178,7 +178,7 @@ impl Worker<'_> {
     }
 
     fn failed(&self, component: &[u8], status: ExitStatus, stderr: &[u8]) -> ModuleError {
-        if status.code() == Some(REFUSED.into()) {
+        if status.code() == Some(EXIT_INVALID_MODULE.into()) {
             return ModuleError::Invalid(String::from_utf8_lossy(stderr).trim().to_owned());
         }
         let signal = status.signal();
@@ -189,13 +189,13 @@ impl Worker<'_> {
         if self.is_new && signal == Some(Signal::ABORT.as_raw()) {
             return ModuleError::TooMuchMemory { mebibytes: DATA_BYTES_MAX >> 20 };
         }
-        let said = String::from_utf8_lossy(stderr);
-        ModuleError::Local(LocalFault(format!("the compiler process failed ({status}) {}", said.trim())))
+        let output = String::from_utf8_lossy(stderr);
+        ModuleError::Local(LocalFault(format!("the compiler process failed ({status}) {}", output.trim())))
     }
 }
 
 /// Creates an anonymous file, in memory on Linux.
-fn memory() -> io::Result<File> {
+fn anonymous_file() -> io::Result<File> {
     #[cfg(target_os = "linux")]
     return Ok(rustix::fs::memfd_create("module", rustix::fs::MemfdFlags::CLOEXEC)?.into());
     #[cfg(not(target_os = "linux"))]
@@ -204,7 +204,7 @@ fn memory() -> io::Result<File> {
 
 /// Has the kernel send `signal` to this process when its parent exits. Does nothing except on Linux. It makes one
 /// system call and doesn't allocate.
-pub fn end_with_parent(signal: Signal) -> io::Result<()> {
+pub fn exit_with_parent(signal: Signal) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(signal))?;
     let _ = signal;
@@ -212,20 +212,20 @@ pub fn end_with_parent(signal: Signal) -> io::Result<()> {
 }
 
 /// The worker's exit status for an invalid module.
-const REFUSED: u8 = 3;
+const EXIT_INVALID_MODULE: u8 = 3;
 
 /// The worker's entry point: reads a component from standard input, and writes native code to standard output. Returns
 /// the exit status.
-pub fn work(arguments: &[String]) -> u8 {
+pub fn run_worker(arguments: &[String]) -> u8 {
     let has = |flag| arguments.iter().any(|argument| argument == flag);
-    match work_within(has(BOUNDED), has(SMALL), has(COUNTING)) {
+    match compile_stdin(has(BOUNDED), has(SMALL), has(COUNTING)) {
         Ok(()) => 0,
-        Err(WorkerError::Module(why)) => {
-            eprintln!("{why}");
-            REFUSED
+        Err(WorkerError::Module(reason)) => {
+            eprintln!("{reason}");
+            EXIT_INVALID_MODULE
         }
-        Err(WorkerError::Machine(why)) => {
-            eprintln!("{why}");
+        Err(WorkerError::Machine(reason)) => {
+            eprintln!("{reason}");
             1
         }
     }
@@ -236,21 +236,21 @@ enum WorkerError {
     Machine(String),
 }
 
-fn work_within(is_bounded: bool, small: bool, counts_depth: bool) -> Result<(), WorkerError> {
+fn compile_stdin(is_bounded: bool, small: bool, counts_depth: bool) -> Result<(), WorkerError> {
     let machine = |e: &dyn std::fmt::Display| WorkerError::Machine(e.to_string());
     // Don't keep compiling for a node that was killed.
-    end_with_parent(Signal::KILL).map_err(|e| machine(&e))?;
+    exit_with_parent(Signal::KILL).map_err(|e| machine(&e))?;
     let mut component = Vec::new();
     io::stdin().lock().read_to_end(&mut component).map_err(|e| machine(&e))?;
     // That is SQLite, which never changes, and would displace the module from the caches for `raftlet dev`.
     let is_core = Parser::is_core_wasm(&component);
     let dir = env::var_os(FUNCTIONS).map(PathBuf::from).filter(|_| !is_core);
-    let functions = dir.clone().map(|dir| Arc::new(Functions::new(dir)));
+    let functions = dir.clone().map(|dir| Arc::new(FunctionCache::new(dir)));
     let engine = compiler(small, counts_depth, functions.clone()).map_err(|e| machine(&e))?;
     if is_bounded {
-        for (resource, most) in [(Resource::Cpu, seconds_max(&component)), (Resource::Data, DATA_BYTES_MAX)] {
+        for (resource, limit) in [(Resource::Cpu, seconds_max(&component)), (Resource::Data, DATA_BYTES_MAX)] {
             let hard = getrlimit(resource).maximum;
-            let current = Some(hard.map_or(most, |hard| hard.min(most)));
+            let current = Some(hard.map_or(limit, |hard| hard.min(limit)));
             setrlimit(resource, Rlimit { current, maximum: hard }).map_err(|e| machine(&e))?;
         }
     }

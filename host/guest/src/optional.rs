@@ -9,9 +9,11 @@ use wit_component::{StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
 use super::component::WasmContext;
-use super::fault::of_call;
-use super::host::{HostState, breach};
-use raftlet_program::{Cause, Context, Description, Finding, MaintenanceCall, Notice, Progress, RecordChange, Table};
+use super::fault::normalize_call_error;
+use super::host::{HostState, contract_violation};
+use raftlet_program::{
+    Cause, Context, Description, Finding, LifecycleEvent, MaintenanceCall, Progress, RecordChange, Table,
+};
 
 const ROUTING: &str = "raftlet:machine/routing@0.1.0";
 const CLOCK: &str = "raftlet:machine/clock@0.1.0";
@@ -96,8 +98,8 @@ pub(super) fn with_types(core: &[u8], exports: &[String]) -> Option<Vec<u8>> {
     }
     let mut resolve = Resolve { all_features: true, ..Resolve::default() };
     resolve.push_str("machine.wit", include_str!("../machine.wit")).expect("the contract is valid");
-    let ours = format!("package raftlet:optional; world optional {{ {items}}}");
-    let package = resolve.push_str("optional.wit", &ours).expect("the contract has the interfaces");
+    let world_text = format!("package raftlet:optional; world optional {{ {items}}}");
+    let package = resolve.push_str("optional.wit", &world_text).expect("the contract has the interfaces");
     let world = resolve.select_world(&[package], None).expect("it has one");
     let mut core = core.to_vec();
     embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("a world can be encoded");
@@ -151,11 +153,12 @@ impl Exports<'_> {
 
     pub fn set_time(&mut self, time_ms: u64) -> wasmtime::Result<()> {
         let export = self.function::<(u64,), ()>(CLOCK, "set-time");
-        export.map_or(Ok(()), |export| export.call(&mut *self.1, (time_ms,)).map_err(of_call))
+        export.map_or(Ok(()), |export| export.call(&mut *self.1, (time_ms,)).map_err(normalize_call_error))
     }
 
     pub fn maintain(mut self, call: MaintenanceCall<'_>) -> wasmtime::Result<Progress> {
-        let (start, step) = self.maintenance().ok_or_else(|| breach("the module has no export `maintenance`"))?;
+        let (start, step) =
+            self.maintenance().ok_or_else(|| contract_violation("the module has no export `maintenance`"))?;
         let called = match call {
             MaintenanceCall::Start { cause, is_migrating, rehearsal, is_incomplete } => {
                 let cause = match cause {
@@ -167,45 +170,47 @@ impl Exports<'_> {
             }
             MaintenanceCall::Step { cursor } => step.call(self.1, (cursor,)),
         };
-        let WasmProgress { cursor, is_done, changes, warnings } = called.map_err(of_call)?.0;
+        let WasmProgress { cursor, is_done, changes, warnings } = called.map_err(normalize_call_error)?.0;
         Ok(Progress { cursor, is_done, changes, warnings })
     }
 
     pub fn before_restore(mut self) -> wasmtime::Result<Vec<u8>> {
-        let (before, _) = self.restore().ok_or_else(|| breach("the module has no export `restore`"))?;
-        Ok(before.call(self.1, ()).map_err(of_call)?.0)
+        let (before, _) = self.restore().ok_or_else(|| contract_violation("the module has no export `restore`"))?;
+        Ok(before.call(self.1, ()).map_err(normalize_call_error)?.0)
     }
 
-    pub fn notify(mut self, notice: Notice<'_>, context: &Context) -> wasmtime::Result<()> {
+    pub fn notify(mut self, notice: LifecycleEvent<'_>, context: &Context) -> wasmtime::Result<()> {
         match notice {
-            Notice::Created => {
-                let (_, create) = self.setup().ok_or_else(|| breach("the module has no export `setup`"))?;
-                create.call(self.1, (context.into(),)).map_err(of_call)
+            LifecycleEvent::Created => {
+                let (_, create) = self.setup().ok_or_else(|| contract_violation("the module has no export `setup`"))?;
+                create.call(self.1, (context.into(),)).map_err(normalize_call_error)
             }
-            Notice::Restored { live } => {
-                let (_, after) = self.restore().ok_or_else(|| breach("the module has no export `restore`"))?;
-                after.call(self.1, (context.into(), live)).map_err(of_call)
+            LifecycleEvent::Restored { live } => {
+                let (_, after) =
+                    self.restore().ok_or_else(|| contract_violation("the module has no export `restore`"))?;
+                after.call(self.1, (context.into(), live)).map_err(normalize_call_error)
             }
         }
     }
 
     pub fn check_settings(mut self, names: &[&str], context: &Context) -> wasmtime::Result<Vec<Finding>> {
-        let (check, _) = self.setup().ok_or_else(|| breach("the module has no export `setup`"))?;
-        let (findings,) = check.call(self.1, (context.into(), names)).map_err(of_call)?;
+        let (check, _) = self.setup().ok_or_else(|| contract_violation("the module has no export `setup`"))?;
+        let (findings,) = check.call(self.1, (context.into(), names)).map_err(normalize_call_error)?;
         Ok(findings.into_iter().map(|WasmFinding { message, is_error }| Finding { message, is_error }).collect())
     }
 
     pub fn check_written(mut self, keys: &[&[u8]]) -> wasmtime::Result<u32> {
         let export = self.function::<(&[&[u8]],), (u32,)>(MAINTENANCE, "check-written");
-        let export = export.ok_or_else(|| breach("the module has no export `check-written`"))?;
-        Ok(export.call(self.1, (keys,)).map_err(of_call)?.0)
+        let export = export.ok_or_else(|| contract_violation("the module has no export `check-written`"))?;
+        Ok(export.call(self.1, (keys,)).map_err(normalize_call_error)?.0)
     }
 
     pub fn change_records(mut self, changes: &[&RecordChange], force: bool) -> wasmtime::Result<Vec<(u32, String)>> {
         let changes = changes.iter().map(|RecordChange { table, key, json }| WasmChange { table, key, json });
         let changes: Vec<_> = changes.collect();
-        let export = self.change_records_function().ok_or_else(|| breach("the module has no export `tables`"))?;
-        let (rejections,) = export.call(self.1, (&changes, force)).map_err(of_call)?;
+        let export =
+            self.change_records_function().ok_or_else(|| contract_violation("the module has no export `tables`"))?;
+        let (rejections,) = export.call(self.1, (&changes, force)).map_err(normalize_call_error)?;
         Ok(rejections.into_iter().map(|WasmRejection { position, reason }| (position, reason)).collect())
     }
 }

@@ -54,14 +54,14 @@ impl Pools {
 pub fn largest<T>(start: impl Fn(Pools) -> wasmtime::Result<T>) -> wasmtime::Result<T> {
     let limit = getrlimit(Resource::As).current.unwrap_or(u64::MAX);
     for [pools, Pools { queries, has_sql, .. }] in POOLS.array_windows() {
-        let why = match (pools.address_space_bytes() + REST_BYTES <= limit).then(|| start(*pools)) {
+        let reason = match (pools.address_space_bytes() + REST_BYTES <= limit).then(|| start(*pools)) {
             Some(Ok(started)) => return Ok(started),
             Some(Err(error)) => format!("{error:#}"),
             None => format!("the address space is limited to {} GiB", limit >> 30),
         };
         let sql = if *has_sql { "" } else { " and can't run modules with SQL" };
         tracing::warn!(
-            "{why}; retrying with less address space, which limits concurrent queries to {queries}{sql}; raise `ulimit -v` to \
+            "{reason}; retrying with less address space, which limits concurrent queries to {queries}{sql}; raise `ulimit -v` to \
              avoid this"
         );
     }

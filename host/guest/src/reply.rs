@@ -26,7 +26,7 @@ pub(super) fn check(archive: Vec<u8>, expected: usize, limits: &Limits) -> Resul
 /// Returns the offset of the first response that is not valid in HTTP, and the reason.
 pub(super) fn first_invalid(replies: &ModuleReplies) -> Option<(usize, Failure)> {
     let mut replies = replies.get().iter().enumerate();
-    replies.find_map(|(at, reply)| invalid(reply).map(|why| (at, Failure::InvalidReply(why))))
+    replies.find_map(|(at, reply)| invalid(reply).map(|reason| (at, Failure::InvalidReply(reason))))
 }
 
 fn invalid(reply: &ArchivedReply) -> Option<String> {
@@ -112,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    fn judged(reply: Reply) -> Option<Failure> {
+    fn validate(reply: Reply) -> Option<Failure> {
         let archive = Replies { replies: vec![reply] }.to_bytes();
         first_invalid(&check(archive, 1, &Limits::default()).unwrap()).map(|(_, failure)| failure)
     }
@@ -123,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn http_must_be_able_to_carry_it() {
-        assert_eq!(judged(reply(200, "etag", b"\"1\"")), None);
-        assert_eq!(judged(reply(599, "x", b"")), None);
+    fn invalid_http_status_or_headers_are_rejected() {
+        assert_eq!(validate(reply(200, "etag", b"\"1\"")), None);
+        assert_eq!(validate(reply(599, "x", b"")), None);
         for bad in [
             reply(199, "etag", b""),
             reply(600, "etag", b""),
@@ -135,13 +135,13 @@ mod tests {
             reply(200, "Content-Length", b"0"),
             Reply { content_type: "a\nb".into(), ..reply(200, "etag", b"") },
         ] {
-            assert!(matches!(judged(bad.clone()), Some(Failure::InvalidReply(_))), "{bad:?}");
+            assert!(matches!(validate(bad.clone()), Some(Failure::InvalidReply(_))), "{bad:?}");
         }
     }
 
     /// A reply that passes here is later given to the HTTP library.
     #[test]
-    fn the_http_library_takes_what_is_valid() {
+    fn validation_matches_http_library() {
         for byte in 0..=255 {
             for bytes in [vec![byte], vec![b'a', byte], vec![byte, b'a']] {
                 assert_eq!(is_name(&bytes), HeaderName::from_bytes(&bytes).is_ok(), "{bytes:?}");
@@ -154,13 +154,13 @@ mod tests {
             assert_eq!(is_name(&name), HeaderName::from_bytes(&name).is_ok(), "{len}");
         }
         for text in ["", "text/plain", "a\tb", "é", "a\u{7f}"] {
-            let judged = judged(Reply { content_type: text.into(), ..reply(200, "x", b"") });
-            assert_eq!(judged.is_none(), HeaderValue::from_str(text).is_ok(), "{text:?}");
+            let validate = validate(Reply { content_type: text.into(), ..reply(200, "x", b"") });
+            assert_eq!(validate.is_none(), HeaderValue::from_str(text).is_ok(), "{text:?}");
         }
     }
 
     #[test]
-    fn the_archive_is_checked_as_a_whole() {
+    fn archive_format_count_and_size_are_checked() {
         let limits = Limits::default();
         let archive = Replies { replies: vec![reply(200, "etag", b"")] }.to_bytes();
         assert_eq!(check(archive.clone(), 1, &limits).unwrap().get().len(), 1);

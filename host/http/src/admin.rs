@@ -39,7 +39,7 @@ pub use api::{
     ScheduleRequest, TokenRequest,
 };
 #[cfg(test)]
-pub(crate) use operation::{is_open_to_tenants, pages};
+pub(crate) use operation::{endpoints, is_open_to_tenants};
 
 const CERTIFICATE_BYTES_MAX: usize = 64 << 10;
 /// A module is replicated through the Raft log, and held in every node's memory meanwhile.
@@ -73,10 +73,10 @@ impl Server {
             ..HttpLimits::default()
         };
         let (shared, precedence) = (authenticator.clone(), Precedence::default());
-        let answer = move |request, peer| {
-            let answer =
-                answer(admin.clone(), shared.clone(), precedence.clone(), allowed_hosts.clone(), request, peer);
-            async { answer.await.into_response() }
+        let handler = move |request, peer| {
+            let handler =
+                handler(admin.clone(), shared.clone(), precedence.clone(), allowed_hosts.clone(), request, peer);
+            async { handler.await.into_response() }
         };
         Listener {
             authenticator,
@@ -84,7 +84,7 @@ impl Server {
             limits,
             metrics: HttpMetrics::default(),
             connections_max: Box::new(|| usize::MAX),
-            answer,
+            handler,
         }
         .serve(listener, watch::Sender::default())
     }
@@ -140,7 +140,7 @@ impl Operator {
                 self.wait_for_turn(at).await?;
                 match node.change(at, change.clone(), self.scope.as_ref(), &mut revoked).await {
                     Err(ChangeError::Outdated) => {}
-                    done => return done.map_err(|error| Problem::of_change(error, Problem::not_deployed)),
+                    result => return result.map_err(|error| Problem::from_change_error(error, Problem::not_deployed)),
                 }
             }
             Err(Problem::not_deployed(format!("the module at {at} is being changed concurrently; retry")))
@@ -148,14 +148,14 @@ impl Operator {
         attempts.await.map_err(|problem| match &revoked[..] {
             [] => problem,
             names => {
-                let done = format!("the tokens {} were revoked", names.join(", "));
-                Problem::of_change(ChangeError::from(problem.detail).after(&done), Problem::not_deployed)
+                let result = format!("the tokens {} were revoked", names.join(", "));
+                Problem::from_change_error(ChangeError::from(problem.detail).after(&result), Problem::not_deployed)
             }
         })
     }
 }
 
-async fn answer(
+async fn handler(
     node: Node,
     authenticator: Arc<Authenticator>,
     precedence: Precedence,
@@ -169,7 +169,7 @@ async fn answer(
     browser::check_site(&parts, parts.uri.path() == PAGE)?;
     let identity = authenticator.authenticate_operator(&parts.headers, &peer).await?;
     let operation = Operation::parse(&parts)?;
-    let tenant = identity.caller().filter(|caller| caller.path.is_part() && node.limits_operators());
+    let tenant = identity.caller().filter(|caller| caller.path.is_restricted() && node.enforces_tenant_scopes());
     tenant.map_or(Ok(()), |tenant| operation.authorize(tenant))?;
     let scope = tenant.map(|tenant| tenant.path.clone());
     execute(node, Operator { authenticator, identity, scope, precedence }, operation, body).await
@@ -179,7 +179,7 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
     let scope = operator.scope.as_ref();
     match operation {
         Operation::Page => Ok(page::page(HeaderMap::new(), false).map(Body::from)),
-        Operation::Document => Ok(json(openapi::document(env!("CARGO_PKG_VERSION"), &[], &operation::pages()))),
+        Operation::Document => Ok(json(openapi::document(env!("CARGO_PKG_VERSION"), &[], &operation::endpoints()))),
         Operation::Metrics => Ok(([(CONTENT_TYPE, OPENMETRICS)], node.metrics()).into_response()),
         Operation::Overview { as_events: false } => Ok(json(node.overview().await)),
         Operation::Overview { as_events: true } => Ok(streams::overview(node, operator)),
@@ -202,19 +202,19 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
             // While the read has waited, the path may have gone to another tenant.
             if is_read && let Err(revoked) = operator.check() {
                 if may_write && matches!(response, Ok(_) | Err(DataError::Change(ChangeError::Unknown(_)))) {
-                    let why = "the token was revoked while the statements ran, so their result is withheld; they may have been applied";
-                    return Err(Problem::new(ProblemType::ChangeUnconfirmed, why));
+                    let reason = "the token was revoked while the statements ran, so their result is withheld; they may have been applied";
+                    return Err(Problem::new(ProblemType::ChangeUnconfirmed, reason));
                 }
                 return Err(revoked);
             }
             match response {
                 Ok(DataResponse::Json(done)) => Ok(json(done)),
-                Ok(DataResponse::Lines(pieces)) => Ok(streams::export(node, operator, streams::NDJSON, pieces)),
-                Ok(DataResponse::Database(pieces)) => Ok(streams::export(node, operator, streams::SQLITE, pieces)),
+                Ok(DataResponse::Lines(chunks)) => Ok(streams::export(node, operator, streams::NDJSON, chunks)),
+                Ok(DataResponse::Database(chunks)) => Ok(streams::export(node, operator, streams::SQLITE, chunks)),
                 Err(DataError::NoModule) => Err(Problem::no_module(&at)),
-                Err(DataError::NotFound(why)) => Err(Problem::new(ProblemType::NoData, why)),
+                Err(DataError::NotFound(reason)) => Err(Problem::new(ProblemType::NoData, reason)),
                 Err(DataError::Change(error)) => changed(Err(error)),
-                Err(DataError::Unavailable(why)) => Err(Problem::not_ready(why)),
+                Err(DataError::Unavailable(reason)) => Err(Problem::not_ready(reason)),
             }
         }
         Operation::DownloadCluster => streams::snapshot(node, operator, None).await,
@@ -223,30 +223,30 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
         Operation::Upgrade => changed(node.upgrade().await),
         Operation::ListModules => Ok(json(node.modules(scope))),
         Operation::ModuleLogs { follow } => Ok(streams::module_lines(&node, operator, follow)),
-        Operation::Deploy { at, order, is_dry_run } => {
+        Operation::Deploy { at, spec, is_dry_run } => {
             let module = operator.receive(body, MODULE_BYTES_MAX, Problem::not_deployed).await?;
             let change = if is_dry_run { ModuleChange::DryRun } else { ModuleChange::Deploy };
-            operator.change(&node, &at, change(ModuleSpec { module, ..order })).await.map(json)
+            operator.change(&node, &at, change(ModuleSpec { module, ..spec })).await.map(json)
         }
         Operation::Remove { at, revoke_tokens } => {
             operator.change(&node, &at, ModuleChange::Remove { revoke_tokens }).await.map(json)
         }
         Operation::Rollback { at } => operator.change(&node, &at, ModuleChange::Rollback).await.map(json),
-        Operation::Restore { at, revoke_tokens, shows_progress } => {
+        Operation::Restore { at, revoke_tokens, reports_progress } => {
             let change =
                 move |backup, replaces, progress| ModuleChange::Restore { backup, replaces, revoke_tokens, progress };
-            restore::answer(node, operator, (at, shows_progress), body, change).await
+            restore::response(node, operator, (at, reports_progress), body, change).await
         }
-        Operation::ImportDatabase { at, baseline, shows_progress } => {
+        Operation::ImportDatabase { at, baseline, reports_progress } => {
             let change =
                 move |file, replaces, progress| ModuleChange::ImportDatabase { file, replaces, baseline, progress };
-            restore::answer(node, operator, (at, shows_progress), body, change).await
+            restore::response(node, operator, (at, reports_progress), body, change).await
         }
-        Operation::Ask { at, to } => {
-            let body = operator.receive(body, MODULE_BYTES_MAX, |why| Problem::body_broken(&why)).await?;
-            let answer = node.ask_module(&at, &to, body, scope).await;
-            let answer = answer.map_err(|refusal| Problem::command_refused(&refusal))?;
-            Ok(reply::from_answer(answer, HeaderMap::new(), Version::HTTP_11, false).map(Body::from))
+        Operation::CallModule { at, to } => {
+            let body = operator.receive(body, MODULE_BYTES_MAX, |reason| Problem::body_broken(&reason)).await?;
+            let response = node.call_module(&at, &to, body, scope).await;
+            let response = response.map_err(|error| Problem::from_command_error(&error))?;
+            Ok(reply::from_response(response, HeaderMap::new(), Version::HTTP_11, false).map(Body::from))
         }
         Operation::ListNodes => Ok(json(node.nodes().await)),
         Operation::ChangeNodes(change) => changed(node.change_nodes(change).await),
@@ -259,13 +259,13 @@ async fn execute(node: Node, operator: Operator, operation: Operation, body: Inc
         }
         Operation::RevokeToken(name) => changed(node.change_tokens(TokenRequest::Revoke(name)).await),
         Operation::ListSchedule => Ok(json(node.schedule())),
-        Operation::ChangeSchedule(order) => changed(node.change_schedule(order).await),
+        Operation::ChangeSchedule(spec) => changed(node.change_schedule(spec).await),
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        reply::of_problem(self).map(Body::from)
+        reply::from_problem(self).map(Body::from)
     }
 }
 
@@ -273,6 +273,6 @@ fn json(bytes: Vec<u8>) -> Response {
     ([(CONTENT_TYPE, "application/json")], bytes).into_response()
 }
 
-fn changed(done: Result<Vec<u8>, ChangeError>) -> Result<Response, Problem> {
-    done.map(json).map_err(|error| Problem::of_change(error, Problem::not_changed))
+fn changed(result: Result<Vec<u8>, ChangeError>) -> Result<Response, Problem> {
+    result.map(json).map_err(|error| Problem::from_change_error(error, Problem::not_changed))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use raftlet_machine::Request;
-use raftlet_program::{Answer, BatchAnswer, Followed, Refusal, Scope};
+use raftlet_program::{BatchResponse, ModuleResponse, RequestError, Scope, SubscriptionResponse};
 
 use super::status::Status;
 
@@ -62,9 +62,9 @@ pub enum Signer {
 #[async_trait]
 pub trait Api: Send + Sync + 'static {
     /// Executes a write. `basis` is what [`Api::basis`] returned before the command was authorized. If its module has
-    /// changed since then, the result is [`Refusal::Outdated`], and the caller can authorize and send the command
+    /// changed since then, the result is [`RequestError::Outdated`], and the caller can authorize and send the command
     /// again.
-    async fn command(&self, client: &Client, request: Request, basis: u64) -> Result<Answer, Refusal>;
+    async fn command(&self, client: &Client, request: Request, basis: u64) -> Result<ModuleResponse, RequestError>;
     /// Identifies the current state against which a command for this path is authorized.
     fn basis(&self, _path: &str) -> u64 {
         0
@@ -73,7 +73,12 @@ pub trait Api: Send + Sync + 'static {
     fn basis_of_batch(&self, _archive: &[u8]) -> u64 {
         0
     }
-    async fn query(&self, client: &Client, request: Request, consistency: Consistency) -> Result<Answer, Refusal>;
+    async fn query(
+        &self,
+        client: &Client,
+        request: Request,
+        consistency: Consistency,
+    ) -> Result<ModuleResponse, RequestError>;
     /// Executes a query for a subscriber, and also returns futures that resolve when the result may have changed.
     /// `is_repeat` says that it has had a response before, so that it may share this one with others.
     async fn follow(
@@ -82,35 +87,35 @@ pub trait Api: Send + Sync + 'static {
         request: Request,
         consistency: Consistency,
         is_repeat: bool,
-    ) -> Result<Followed, Refusal>;
+    ) -> Result<SubscriptionResponse, RequestError>;
     /// Resolves, with the reason, when this node can't keep subscriptions up to date.
-    async fn lost(&self) -> String;
+    async fn subscription_error(&self) -> String;
 
     /// How many client connections the limit on open files leaves room for.
     fn connections_max(&self) -> usize {
         usize::MAX
     }
     /// Waits until the module that serves this path is compiled.
-    async fn compiled(&self, _path: &str) -> Result<(), Refusal> {
+    async fn compiled(&self, _path: &str) -> Result<(), RequestError> {
         Ok(())
     }
     /// Executes a batch of writes. `archive` must be a valid archive of `commands` requests that have passed the same
-    /// checks as single ones. A [`Refusal`] applies to all of them.
+    /// checks as single ones. A [`RequestError`] applies to all of them.
     async fn command_batch(
         &self,
         client: &Client,
         archive: Bytes,
         commands: usize,
         basis: u64,
-    ) -> Result<BatchAnswer, Refusal>;
-    /// Executes a batch of reads. `archive` must be a valid archive of `queries` requests. A [`Refusal`] applies to all
+    ) -> Result<BatchResponse, RequestError>;
+    /// Executes a batch of reads. `archive` must be a valid archive of `queries` requests. A [`RequestError`] applies to all
     /// of them.
     async fn query_batch(
         &self,
         archive: Bytes,
         queries: usize,
         consistency: Consistency,
-    ) -> Result<BatchAnswer, Refusal>;
+    ) -> Result<BatchResponse, RequestError>;
     /// The additional request headers, in lower case, that the module serving `path` has requested, or `None` if there
     /// is no such module. Without a path, returns those of all modules.
     fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>>;
@@ -119,11 +124,11 @@ pub trait Api: Send + Sync + 'static {
         None
     }
     /// Whether a single module serves all paths, so that requests need no prefix header.
-    fn is_alone(&self) -> bool {
+    fn is_single_module(&self) -> bool {
         true
     }
     /// Whether the module declares a POST to `path` read-only.
-    fn post_reads(&self, path: &str) -> bool;
+    fn is_read_only_post(&self, path: &str) -> bool;
     /// The methods that the module lists for `path`. Empty if it lists none.
     fn methods(&self, path: &str) -> BTreeSet<String>;
     /// The module's own names for the host's errors and metrics, as pairs of the host's name and the module's.
@@ -144,7 +149,7 @@ pub trait Api: Send + Sync + 'static {
         false
     }
     /// Waits until this node knows of all deployments that were acknowledged before the call.
-    async fn catch_up(&self) -> Result<(), Refusal> {
+    async fn catch_up(&self) -> Result<(), RequestError> {
         Ok(())
     }
     /// Returns `None` if no module serves `path`.

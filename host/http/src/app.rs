@@ -14,7 +14,7 @@ use super::body::BodyBudget;
 use super::feed_parts::FeedParts;
 use super::problem::Problem;
 use super::shared_subscription::WaitingSubscriptions;
-use super::unread::Unread;
+use super::unread::UnreadResponses;
 
 pub(super) struct App {
     pub(super) api: Arc<dyn Api>,
@@ -22,12 +22,12 @@ pub(super) struct App {
     pub(super) limits: HttpLimits,
     pub(super) metrics: HttpMetrics,
     pub(super) bodies: Arc<BodyBudget>,
-    pub(super) unread: Arc<Unread>,
+    pub(super) unread: Arc<UnreadResponses>,
     pub(super) waiting: WaitingSubscriptions,
     /// Permits for long-lived HTTP/2 streams: `connections_max` in total, across all connections.
     open: Arc<Semaphore>,
     /// Changes when the server shuts down.
-    pub(super) ending: watch::Receiver<()>,
+    pub(super) shutdown: watch::Receiver<()>,
 }
 
 impl App {
@@ -36,12 +36,12 @@ impl App {
         authenticator: Arc<Authenticator>,
         limits: HttpLimits,
         metrics: HttpMetrics,
-        ending: watch::Receiver<()>,
+        shutdown: watch::Receiver<()>,
     ) -> Self {
-        let unread = Unread::new(limits.replies_bytes_max, metrics.clone());
+        let unread = UnreadResponses::new(limits.replies_bytes_max, metrics.clone());
         let open = Arc::new(Semaphore::new(limits.connections_max.min(Semaphore::MAX_PERMITS)));
         let (bodies, waiting) = Default::default();
-        App { api, authenticator, limits, metrics, bodies, unread, waiting, open, ending }
+        App { api, authenticator, limits, metrics, bodies, unread, waiting, open, shutdown }
     }
 
     /// Whether the module at this path splits subscriptions into parts.
@@ -69,6 +69,6 @@ impl App {
             .clone()
             .try_acquire_owned()
             .map(Some)
-            .map_err(|_| Problem::streams_too_many(self.limits.connections_max))
+            .map_err(|_| Problem::too_many_streams(self.limits.connections_max))
     }
 }

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use raftlet_program::{Access, Caller, Credential, Scope};
 
-use super::client_certificate::Presented;
+use super::client_certificate::CertificateCredentials;
 use super::host_name::ConfirmedName;
 use super::problem::Problem;
 use super::tls::Certificates;
@@ -52,27 +52,27 @@ struct Failures {
 #[derive(Debug, Clone)]
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
-    pub(super) certificate: Option<Arc<Presented>>,
+    pub(super) certificate: Option<Arc<CertificateCredentials>>,
     pub(super) confirmed: ConfirmedName,
 }
 
 impl Peer {
-    pub(super) fn new(address: SocketAddr, certificate: Option<Arc<Presented>>) -> Peer {
+    pub(super) fn new(address: SocketAddr, certificate: Option<Arc<CertificateCredentials>>) -> Peer {
         Peer { address, certificate, confirmed: ConfirmedName::default() }
     }
 }
 
 /// The result of authentication: a caller with its credential, or an anonymous client.
 #[derive(Debug, Clone)]
-pub(super) struct Identity(Option<Arc<Known>>);
+pub(super) struct Identity(Option<Arc<KnownCaller>>);
 
 #[derive(Debug)]
-struct Known {
+struct KnownCaller {
     credential: Credential,
     /// As its token describes it.
     caller: Caller,
     /// If the token is for any name: the same with the name in its certificate, and that certificate.
-    renamed: Option<(Caller, Arc<Presented>)>,
+    renamed: Option<(Caller, Arc<CertificateCredentials>)>,
 }
 
 impl Identity {
@@ -128,9 +128,9 @@ impl Authenticator {
             if let known @ Some(_) = identify() {
                 return Ok(Identity(known));
             }
-            let is_barred = token.is_none()
-                && peer.certificate.as_deref().is_some_and(|presented| self.closest(presented).is_some());
-            return Err(Problem::unauthorized(if is_barred {
+            let is_blocked = token.is_none()
+                && peer.certificate.as_deref().is_some_and(|presented| self.most_specific_token(presented).is_some());
+            return Err(Problem::unauthorized(if is_blocked {
                 "a token for this client certificate, its name or its nearest CA was revoked, so a token for all names (`*`) \
                  doesn't apply to it; an operator can create such a token again with `raftlet token create`"
             } else {
@@ -156,39 +156,39 @@ impl Authenticator {
         }
     }
 
-    fn is_valid(&self, known: &Known) -> bool {
-        let present = match &known.renamed {
+    fn is_valid(&self, known: &KnownCaller) -> bool {
+        let current = match &known.renamed {
             // The certificate may have got a token of its own, or may be barred.
             Some((_, presented)) => self.token_of(presented),
             None => self.identify(known.credential),
         };
         // Compares the caller too, because the same certificate may have been registered again with other permissions.
-        present.is_some_and(|present| (present.credential, &present.caller) == (known.credential, &known.caller))
+        current.is_some_and(|current| (current.credential, &current.caller) == (known.credential, &known.caller))
     }
 
-    fn identify(&self, credential: Credential) -> Option<Known> {
-        Some(Known { credential, caller: self.caller(&credential)?, renamed: None })
+    fn identify(&self, credential: Credential) -> Option<KnownCaller> {
+        Some(KnownCaller { credential, caller: self.caller(&credential)?, renamed: None })
     }
 
     /// The most specific token that matches the certificate.
-    fn closest(&self, presented: &Presented) -> Option<Known> {
+    fn most_specific_token(&self, presented: &CertificateCredentials) -> Option<KnownCaller> {
         presented.credentials.iter().find_map(|credential| self.identify(*credential))
     }
 
     /// The same, unless it is for any name and a more specific one was revoked.
-    fn token_of(&self, presented: &Presented) -> Option<Known> {
-        let known = self.closest(presented)?;
-        let mut closer = presented.credentials.iter().take_while(|credential| **credential != known.credential);
-        let is_barred = presented.own_name(&known.credential).is_some()
-            && self.was_revoked.as_ref().is_some_and(|was_revoked| closer.any(was_revoked));
-        (!is_barred).then_some(known)
+    fn token_of(&self, presented: &CertificateCredentials) -> Option<KnownCaller> {
+        let known = self.most_specific_token(presented)?;
+        let mut more_specific = presented.credentials.iter().take_while(|credential| **credential != known.credential);
+        let is_blocked = presented.caller_name(&known.credential).is_some()
+            && self.was_revoked.as_ref().is_some_and(|was_revoked| more_specific.any(was_revoked));
+        (!is_blocked).then_some(known)
     }
 
-    fn identify_certificate(&self, presented: &Arc<Presented>) -> Option<Arc<Known>> {
+    fn identify_certificate(&self, presented: &Arc<CertificateCredentials>) -> Option<Arc<KnownCaller>> {
         let known = self.token_of(presented)?;
-        self.certificates.as_ref()?.clients.note_use(presented, known.credential, &known.caller);
+        self.certificates.as_ref()?.clients.record_use(presented, known.credential, &known.caller);
         let rename = |name: &str| (Caller { name: name.into(), ..known.caller.clone() }, presented.clone());
-        Some(Arc::new(Known { renamed: presented.own_name(&known.credential).map(rename), ..known }))
+        Some(Arc::new(KnownCaller { renamed: presented.caller_name(&known.credential).map(rename), ..known }))
     }
 
     /// The scope of a caller that its client certificate identifies.
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_that_the_node_learns_of_a_moment_later_is_accepted() {
+    async fn token_applied_during_failure_delay_is_accepted() {
         let applied_at = tokio::time::Instant::now() + FAILURE_DELAY / 2;
         let caller = Caller::new("new", Access::Read, "/").ok();
         let known = move |_: &Credential| caller.clone().filter(|_| tokio::time::Instant::now() >= applied_at);

@@ -30,18 +30,18 @@ pub(super) struct AuthorityRewriter<S> {
     stream: S,
     /// The bytes until the next frame header, or `None` once there is nothing left to rewrite.
     until_frame: Option<usize>,
-    is_begun: bool,
+    has_begun: bool,
 }
 
 impl<S> AuthorityRewriter<S> {
     pub(super) fn new(stream: S) -> AuthorityRewriter<S> {
-        AuthorityRewriter { stream, until_frame: Some(PREFACE.len()), is_begun: false }
+        AuthorityRewriter { stream, until_frame: Some(PREFACE.len()), has_begun: false }
     }
 
     /// Scans newly read bytes, up to the first HEADERS frame. Only the part of that frame in this read is rewritten.
-    fn correct(&mut self, mut bytes: &mut [u8]) {
-        if !self.is_begun && !bytes.is_empty() {
-            self.is_begun = true;
+    fn rewrite(&mut self, mut bytes: &mut [u8]) {
+        if !self.has_begun && !bytes.is_empty() {
+            self.has_begun = true;
             if !bytes.starts_with(PREFACE) {
                 self.until_frame = None;
             }
@@ -59,7 +59,7 @@ impl<S> AuthorityRewriter<S> {
             let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
             if head[3] == HEADERS {
                 let length = length.min(rest.len());
-                rename(&mut rest[..length]);
+                rewrite_authority(&mut rest[..length]);
                 self.until_frame = None;
                 return;
             }
@@ -69,7 +69,7 @@ impl<S> AuthorityRewriter<S> {
     }
 }
 
-fn rename(fields: &mut [u8]) {
+fn rewrite_authority(fields: &mut [u8]) {
     for at in 0..fields.len().saturating_sub(8) {
         let [AUTHORITY, _, value @ ..] = &mut fields[at..] else { continue };
         for (old, new, bits) in [HTTP, HTTPS] {
@@ -86,10 +86,12 @@ fn rename(fields: &mut [u8]) {
 /// Removes the rewritten scheme from a request's authority.
 pub(super) fn restore(uri: &mut Uri) {
     let Some(authority) = uri.authority().map(Authority::as_str) else { return };
-    let Some(meant) = authority.strip_prefix("httpx--").or_else(|| authority.strip_prefix("httpsx--")) else { return };
-    let Ok(meant) = meant.parse() else { return };
+    let Some(original) = authority.strip_prefix("httpx--").or_else(|| authority.strip_prefix("httpsx--")) else {
+        return;
+    };
+    let Ok(original) = original.parse() else { return };
     let mut parts = std::mem::take(uri).into_parts();
-    parts.authority = Some(meant);
+    parts.authority = Some(original);
     *uri = Uri::from_parts(parts).expect("it only has another authority");
 }
 
@@ -98,7 +100,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         if self.until_frame.is_some() {
-            self.correct(&mut buf.filled_mut()[before..]);
+            self.rewrite(&mut buf.filled_mut()[before..]);
         }
         Poll::Ready(Ok(()))
     }
@@ -135,40 +137,43 @@ mod tests {
     use super::*;
 
     /// What grpc-go sends: settings, and a call whose `:authority` is this.
-    fn opened(authority: &[u8]) -> Vec<u8> {
+    fn opening_bytes(authority: &[u8]) -> Vec<u8> {
         let fields = [&[0x83, 0x86, AUTHORITY, 0x80 | authority.len() as u8][..], authority, &[0x5f]].concat();
         let head = [0, 0, fields.len() as u8, HEADERS, 4, 0, 0, 0, 1];
         [PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0], &head, &fields].concat()
     }
 
-    fn corrected(bytes: &[u8], pieces: usize) -> Vec<u8> {
+    fn rewritten(bytes: &[u8], chunks: usize) -> Vec<u8> {
         let (mut bytes, mut rewriter) = (bytes.to_vec(), AuthorityRewriter::new(()));
-        bytes.chunks_mut(pieces).for_each(|piece| rewriter.correct(piece));
+        bytes.chunks_mut(chunks).for_each(|chunk| rewriter.rewrite(chunk));
         bytes
     }
 
     #[test]
-    fn a_name_with_a_scheme_becomes_a_valid_one() {
+    fn authority_with_scheme_is_rewritten() {
         // "http://a" and "https://a", each with the bits that fill its last byte.
         let http = [0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x0f];
         let https = [0x9d, 0x29, 0xad, 0x17, 0x18, 0x60, 0xff];
         let marked = [0x9d, 0x29, 0xaf, 0xca, 0xcb, 0x0f];
-        assert_eq!(corrected(&opened(&http), usize::MAX), opened(&marked));
-        assert_eq!(corrected(&opened(&http), PREFACE.len() + 9), opened(&marked), "settings first");
-        assert_eq!(corrected(&opened(&https), usize::MAX), opened(&[0x9d, 0x29, 0xad, 0x1e, 0x56, 0x58, 0xff]));
-        for other in [&opened(&[0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x8f])[..], b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"] {
-            assert_eq!(corrected(other, usize::MAX), other);
+        assert_eq!(rewritten(&opening_bytes(&http), usize::MAX), opening_bytes(&marked));
+        assert_eq!(rewritten(&opening_bytes(&http), PREFACE.len() + 9), opening_bytes(&marked), "settings first");
+        assert_eq!(
+            rewritten(&opening_bytes(&https), usize::MAX),
+            opening_bytes(&[0x9d, 0x29, 0xad, 0x1e, 0x56, 0x58, 0xff])
+        );
+        for other in [&opening_bytes(&[0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x8f])[..], b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"] {
+            assert_eq!(rewritten(other, usize::MAX), other);
         }
     }
 
     #[test]
     fn the_original_authority_is_restored() {
-        for (name, meant) in
+        for (name, original) in
             [("httpx--a:1", "a:1"), ("httpsx--b.example", "b.example"), ("a:1", "a:1"), ("httpx--", "httpx--")]
         {
             let mut uri = format!("http://{name}/x?y").parse().unwrap();
             restore(&mut uri);
-            assert_eq!(uri.to_string(), format!("http://{meant}/x?y"));
+            assert_eq!(uri.to_string(), format!("http://{original}/x?y"));
         }
     }
 }

@@ -7,12 +7,12 @@
 use hyper::http::request::Parts;
 use raftlet_machine::Request;
 use raftlet_machine::problems::ProblemType;
-use raftlet_program::{Answer, Caller, Refusal};
+use raftlet_program::{Caller, ModuleResponse, RequestError};
 
 use super::api::{Admission, Client, Consistency};
 use super::app::App;
 use super::authentication::{Identity, Peer};
-use super::host_name::{ByName, Route};
+use super::host_name::{ModuleHost, Route};
 use super::problem::Problem;
 
 /// Maximum number of times that a write is authorized and prepared while its module keeps changing.
@@ -47,7 +47,7 @@ impl App {
         peer: &Peer,
         admission: Option<Admission>,
     ) -> Result<Grant, Problem> {
-        let host = parts.extensions.get().map(|by_name: &ByName| by_name.host.clone());
+        let host = parts.extensions.get().map(|by_name: &ModuleHost| by_name.host.clone());
         check_host_only(admission, host.is_some(), parts.uri.path())?;
         let is_public = admission.is_some_and(|admission| admission.is_public);
         let identity = self.authenticator.authenticate(&parts.headers, peer, is_public).await?;
@@ -63,10 +63,10 @@ impl App {
     pub(super) fn check(&self, grant: &Grant, path: Option<&str>) -> Result<(), Problem> {
         let admission = path.and_then(|path| self.api.admission(path));
         if admission.map(|admission| admission.since) != grant.since {
-            let why = "the module that served this path is gone, or its state or its key was replaced; send the request again";
-            return Err(Problem::stream_ended(why));
+            let reason = "the module that served this path is gone, or its state or its key was replaced; send the request again";
+            return Err(Problem::stream_ended(reason));
         }
-        self.check_route(grant).map_err(|why| Problem::stream_ended(&why))?;
+        self.check_route(grant).map_err(|reason| Problem::stream_ended(&reason))?;
         self.check_request(grant, path.unwrap_or_default(), admission)
     }
 
@@ -77,7 +77,7 @@ impl App {
 
     /// Authorizes a single request again once it has fully arrived, against the module that serves the path now.
     pub(super) fn reauthorize(&self, grant: &Grant, path: &str) -> Result<(), Problem> {
-        self.check_route(grant).map_err(|why| Problem::new(ProblemType::ModuleChanged, why))?;
+        self.check_route(grant).map_err(|reason| Problem::new(ProblemType::ModuleChanged, reason))?;
         self.check_request(grant, path, self.api.admission(path))
     }
 
@@ -104,19 +104,19 @@ impl App {
         grant: &Grant,
         path: &str,
         prepare: impl Fn() -> Result<Request, Problem>,
-    ) -> Result<Result<Answer, Problem>, Problem> {
+    ) -> Result<Result<ModuleResponse, Problem>, Problem> {
         if let Err(problem) = self.confirm_route(grant).await {
             return Ok(Err(problem));
         }
-        let mut answer = Err(Refusal::Outdated);
+        let mut response = Err(RequestError::Outdated);
         for _ in 0..ATTEMPTS_MAX {
             let basis = self.api.basis(path);
-            answer = self.api.command(&grant.client, prepare()?, basis).await;
-            if !matches!(answer, Err(Refusal::Outdated)) {
+            response = self.api.command(&grant.client, prepare()?, basis).await;
+            if !matches!(response, Err(RequestError::Outdated)) {
                 break;
             }
         }
-        Ok(answer.map_err(|refusal| Problem::command_refused(&refusal)))
+        Ok(response.map_err(|error| Problem::from_command_error(&error)))
     }
 
     /// Sends a query to the node. While it waits, another module may get the path, so the client is checked again afterwards.
@@ -126,10 +126,10 @@ impl App {
         path: &str,
         request: Request,
         consistency: Consistency,
-    ) -> Result<Answer, Problem> {
-        let answer = self.api.query(&grant.client, request, consistency).await;
-        let answer = answer.map_err(|refusal| Problem::query_refused(&refusal))?;
-        self.reauthorize(grant, path).map(|()| answer)
+    ) -> Result<ModuleResponse, Problem> {
+        let response = self.api.query(&grant.client, request, consistency).await;
+        let response = response.map_err(|error| Problem::from_query_error(&error))?;
+        self.reauthorize(grant, path).map(|()| response)
     }
 
     fn check_request(&self, grant: &Grant, path: &str, admission: Option<Admission>) -> Result<(), Problem> {
@@ -139,9 +139,9 @@ impl App {
 }
 
 /// Enforces `--host-only`, which keeps a module's pages from sharing an origin with those of other modules.
-pub(super) fn check_host_only(admission: Option<Admission>, is_by_name: bool, path: &str) -> Result<(), Problem> {
+pub(super) fn check_host_only(admission: Option<Admission>, uses_module_host: bool, path: &str) -> Result<(), Problem> {
     match admission {
-        Some(admission) if admission.is_by_host_only && !is_by_name => Err(Problem::by_host_only(path)),
+        Some(admission) if admission.is_by_host_only && !uses_module_host => Err(Problem::by_host_only(path)),
         _ => Ok(()),
     }
 }

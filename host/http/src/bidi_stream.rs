@@ -12,7 +12,7 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use hyper::{StatusCode, Version};
 use raftlet_machine::{FOLLOW, Header, Method, Request};
-use raftlet_program::Answer;
+use raftlet_program::ModuleResponse;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -53,10 +53,10 @@ pub(super) struct BidiStream {
     /// When the subscription's query last ended.
     updated: Option<Instant>,
     /// The subscription has had its turn, so a message that has arrived is next.
-    is_clients_turn: bool,
+    is_client_turn: bool,
     /// The feed has ended.
-    is_over: bool,
-    ending: watch::Receiver<()>,
+    has_ended: bool,
+    shutdown: watch::Receiver<()>,
 }
 
 struct ActiveSubscription {
@@ -67,7 +67,7 @@ struct ActiveSubscription {
 /// Where the feed stands, after everything that the client has been sent.
 enum Progress {
     /// The subscription advances the stream's own parts, so no message may run while it queries.
-    Alone {
+    Unshared {
         cursor: String,
         is_querying: Arc<AtomicBool>,
     },
@@ -77,7 +77,7 @@ enum Progress {
 
 impl BidiStream {
     pub(super) fn new(app: &Arc<App>, (template, reads): (Request, bool), grant: Grant) -> Self {
-        let (app, ending) = (app.clone(), app.ending.clone());
+        let (app, shutdown) = (app.clone(), app.shutdown.clone());
         BidiStream {
             app,
             template,
@@ -90,9 +90,9 @@ impl BidiStream {
             subscription: None,
             parts: None,
             updated: None,
-            is_clients_turn: false,
-            is_over: false,
-            ending,
+            is_client_turn: false,
+            has_ended: false,
+            shutdown,
         }
     }
 
@@ -121,10 +121,13 @@ impl BidiStream {
 
     fn continue_with(&mut self, subscriber: Subscriber) {
         let progress = match &subscriber {
-            Subscriber::Alone(own) => {
+            Subscriber::Unshared(subscription) => {
                 // A client that has fallen behind a shared subscription gets new parts.
-                self.parts = own.parts().or(self.parts.take());
-                Progress::Alone { cursor: own.cursor().to_owned(), is_querying: own.is_querying.clone() }
+                self.parts = subscription.parts().or(self.parts.take());
+                Progress::Unshared {
+                    cursor: subscription.cursor().to_owned(),
+                    is_querying: subscription.is_querying.clone(),
+                }
             }
             Subscriber::Sharing { position, .. } => Progress::Sharing(position.clone()),
             Subscriber::Ended => Progress::Ended,
@@ -135,30 +138,30 @@ impl BidiStream {
     /// The next response or update, or `None` at the end. The caller must stop after an error. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Result<Reply, Problem>> {
         loop {
-            let BidiStream { messages, running, subscription, ending, .. } = self;
-            if self.is_over || messages.is_none() && running.is_none() && subscription.is_none() {
+            let BidiStream { messages, running, subscription, shutdown, .. } = self;
+            if self.has_ended || messages.is_none() && running.is_none() && subscription.is_none() {
                 return None;
             }
             let is_querying = match subscription {
-                Some(ActiveSubscription { progress: Progress::Alone { is_querying, .. }, .. }) => {
+                Some(ActiveSubscription { progress: Progress::Unshared { is_querying, .. }, .. }) => {
                     Some(is_querying.clone())
                 }
                 Some(ActiveSubscription { progress: Progress::Ended, .. }) => return None,
                 _ => None,
             };
-            let is_clients_turn = std::mem::take(&mut self.is_clients_turn);
-            if is_clients_turn
+            let is_client_turn = std::mem::take(&mut self.is_client_turn);
+            if is_client_turn
                 && let Some(message) = messages.as_mut().and_then(|messages| messages.next().now_or_never())
             {
-                if let Err(why) = self.receive(message) {
-                    return Some(Err(why));
+                if let Err(problem) = self.receive(message) {
+                    return Some(Err(problem));
                 }
                 continue;
             }
             tokio::select! {
                 biased;
                 // On shutdown, a request in flight still gets its response.
-                _ = ending.changed(), if running.is_none() => {
+                _ = shutdown.changed(), if running.is_none() => {
                     let more = OptionFuture::from(messages.as_mut().map(|messages| messages.next())).now_or_never();
                     // A stream that is complete anyway ends without an error.
                     if subscription.is_none() && matches!(more.map(Option::flatten), Some(None)) {
@@ -179,11 +182,11 @@ impl BidiStream {
                     if running.is_none() =>
                 {
                     match next {
-                        None => self.is_over = true,
-                        Some((Err(why), _)) => return Some(Err(why)),
+                        None => self.has_ended = true,
+                        Some((Err(problem), _)) => return Some(Err(problem)),
                         Some((Ok(step), subscriber)) => {
                             self.continue_with(subscriber);
-                            (self.updated, self.is_clients_turn) = (Some(Instant::now()), true);
+                            (self.updated, self.is_client_turn) = (Some(Instant::now()), true);
                             if let Step::Update(update) = step {
                                 return Some(Ok(update.reply));
                             }
@@ -194,8 +197,8 @@ impl BidiStream {
                     Some(messages) if !is_querying.as_ref().is_some_and(|is| is.load(Relaxed)) => messages.poll_next_unpin(cx),
                     _ => Poll::Pending,
                 }), if running.is_none() => {
-                    if let Err(why) = self.receive(message) {
-                        return Some(Err(why));
+                    if let Err(problem) = self.receive(message) {
+                        return Some(Err(problem));
                     }
                 }
             }
@@ -231,28 +234,28 @@ impl BidiStream {
             parts.restore(cursors);
         }
         let (app, grant, parts) = (self.app.clone(), self.grant.clone(), self.parts.clone());
-        let answer = async move {
+        let response = async move {
             let path = request.path.clone();
             let check = || app.check(&grant, Some(&path));
-            let answered = match grant.allows(reads, &path) {
-                Err(why) => check().map(|()| Err(why))?,
+            let result = match grant.allows(reads, &path) {
+                Err(problem) => check().map(|()| Err(problem))?,
                 Ok(()) if reads => {
                     check()?;
                     query(&app, &grant, request, parts.as_deref()).await?
                 }
                 Ok(()) => app.command(&grant, &path, || check().map(|()| request.clone())).await?,
             };
-            Ok(answered.map_or_else(reply::of_problem, |answer| {
-                reply::from_answer(answer, HeaderMap::new(), Version::HTTP_11, false)
+            Ok(result.map_or_else(reply::from_problem, |response| {
+                reply::from_response(response, HeaderMap::new(), Version::HTTP_11, false)
             }))
         };
-        answer.boxed()
+        response.boxed()
     }
 
     /// The header with the subscription's cursor, if the module has requested it.
     fn cursor(&self) -> Option<Header> {
         let cursor = match &self.subscription.as_ref()?.progress {
-            Progress::Alone { cursor, .. } => cursor,
+            Progress::Unshared { cursor, .. } => cursor,
             Progress::Sharing(position) => &position.request.query,
             Progress::Ended => return None,
         };
@@ -267,8 +270,8 @@ impl BidiStream {
         if let Some(ActiveSubscription { progress: Progress::Sharing(position), .. }) = &self.subscription
             && !self.app.waiting.has(position)
         {
-            let alone = Subscription::at(&self.app, position, self.grant.clone());
-            self.continue_with(Subscriber::Alone(Box::new(alone)));
+            let unshared = Subscription::at(&self.app, position, self.grant.clone());
+            self.continue_with(Subscriber::Unshared(Box::new(unshared)));
         }
     }
 
@@ -295,7 +298,7 @@ async fn query(
     grant: &Grant,
     request: Request,
     parts: Option<&FeedParts>,
-) -> Result<Result<Answer, Problem>, Problem> {
+) -> Result<Result<ModuleResponse, Problem>, Problem> {
     let (path, mut consistency) = (request.path.clone(), Consistency::Linearizable);
     app.check_parts(parts, &path)?;
     let Some(parts) = parts.filter(|_| app.requests_parts(&path)) else {
@@ -305,14 +308,14 @@ async fn query(
     loop {
         let mut request = request.clone();
         request.headers.insert(0, parts.header(&selection));
-        let answered = app.query(grant, &path, request, consistency).await;
+        let result = app.query(grant, &path, request, consistency).await;
         app.check_parts(Some(parts), &path)?;
-        let Ok(Answer { reply, .. }) = &answered else { return Ok(answered) };
+        let Ok(ModuleResponse { reply, .. }) = &result else { return Ok(result) };
         if !selection.extend(reply)? {
             if reply.header(FOLLOW).is_some() {
                 parts.set(reply)?;
             }
-            return Ok(answered);
+            return Ok(result);
         }
         // This node's state is at least as new as that of the last attempt.
         consistency = Consistency::Stale;

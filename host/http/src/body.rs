@@ -25,8 +25,8 @@ const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const REQUEST_BYTES: usize = 8 << 10;
 
 /// Limits on draining the body of a rejected request.
-const READ_OVER_BYTES: usize = 64 << 10;
-const READ_OVER_WITHIN: Duration = Duration::from_millis(500);
+const DRAIN_BYTES_MAX: usize = 64 << 10;
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Why a body wasn't received.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) enum BodyError {
     TooLarge,
     TooSlow,
     /// The shared budget is exhausted.
-    NoRoom,
+    BudgetExhausted,
     /// The client went away, or its framing is broken.
     Broken(hyper::Error),
 }
@@ -67,7 +67,7 @@ impl<B: Deref<Target = BodyBudget>> Charge<B> {
         }
         let before = self.budget.used_bytes.fetch_add(more, Relaxed);
         self.bytes += more;
-        if before + more > limit_bytes { Err(BodyError::NoRoom) } else { Ok(()) }
+        if before + more > limit_bytes { Err(BodyError::BudgetExhausted) } else { Ok(()) }
     }
 }
 
@@ -87,24 +87,24 @@ pub(super) async fn collect<'a>(
     budget: &'a BodyBudget,
     version: Version,
 ) -> Result<(Vec<u8>, Charge<&'a BodyBudget>), BodyError> {
-    let (uncounted, own) = if version == Version::HTTP_2 { (0, REQUEST_BYTES) } else { (UNCOUNTED_BYTES_MAX, 0) };
+    let (uncounted, overhead) = if version == Version::HTTP_2 { (0, REQUEST_BYTES) } else { (UNCOUNTED_BYTES_MAX, 0) };
     let mut charge = Charge::new(budget, uncounted);
     if body.is_end_stream() {
         return Ok((Vec::new(), charge));
     }
-    charge.grow(own, limits.bodies_bytes_max)?;
+    charge.grow(overhead, limits.bodies_bytes_max)?;
     // Exact if there is a Content-Length, else 0.
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if announced > bytes_max {
         return Err(BodyError::TooLarge);
     }
     let mut bytes = Vec::with_capacity(announced);
-    let mut pace = Pace::new(limits.body_read_timeout);
-    while let Some(chunk) = pace.next(body).await? {
+    let mut rate = MinimumRate::new(limits.body_read_timeout);
+    while let Some(chunk) = rate.next(body).await? {
         if chunk.len() > bytes_max - bytes.len() {
             return Err(BodyError::TooLarge);
         }
-        charge.grow(own + bytes.len() + chunk.len(), limits.bodies_bytes_max)?;
+        charge.grow(overhead + bytes.len() + chunk.len(), limits.bodies_bytes_max)?;
         bytes.extend_from_slice(&chunk);
     }
     Ok((bytes, charge))
@@ -112,9 +112,9 @@ pub(super) async fn collect<'a>(
 
 /// Drains the body of a rejected request, if it is small and arrives soon. Over HTTP/2, some clients (curl 7.88) report
 /// an error and discard the response if it arrives before they have finished sending.
-pub(super) async fn read_over(body: &mut Incoming) {
+pub(super) async fn drain(body: &mut Incoming) {
     let read = async {
-        let mut left = READ_OVER_BYTES;
+        let mut left = DRAIN_BYTES_MAX;
         while let Some(Ok(frame)) = body.frame().await {
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             if bytes > left {
@@ -123,19 +123,19 @@ pub(super) async fn read_over(body: &mut Incoming) {
             left -= bytes;
         }
     };
-    let _ = timeout(READ_OVER_WITHIN, read).await;
+    let _ = timeout(DRAIN_TIMEOUT, read).await;
 }
 
 /// Enforces the minimum transfer rate. No timer is created for a body that has already arrived.
-pub(super) struct Pace {
+pub(super) struct MinimumRate {
     timeout: Duration,
     period_bytes: u64,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Pace {
-    pub(super) fn new(timeout: Duration) -> Pace {
-        Pace { timeout, period_bytes: 0, timer: None }
+impl MinimumRate {
+    pub(super) fn new(timeout: Duration) -> MinimumRate {
+        MinimumRate { timeout, period_bytes: 0, timer: None }
     }
 
     pub(super) async fn next(&mut self, body: &mut Incoming) -> Result<Option<Bytes>, BodyError> {

@@ -18,7 +18,7 @@ use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 use hyper::{StatusCode, Version};
 
-use super::host_name::{ByName, bare};
+use super::host_name::{ModuleHost, strip_trailing_dot};
 use super::problem::Problem;
 use super::reply::{self, Reply};
 use raftlet_config::{HostNames, Origins};
@@ -30,13 +30,13 @@ const MAX_AGE: &str = "600";
 /// Requires exactly one valid `Host` (RFC 9112 §3.2), with an allowed name.
 pub(super) fn check_host(parts: &Parts, allowed: &HostNames) -> Result<(), Problem> {
     let Some(host) = host(parts)? else { return Ok(()) };
-    let name = bare(host.host());
+    let name = strip_trailing_dot(host.host());
     let address = name.trim_start_matches('[').trim_end_matches(']');
     let is_local = name.eq_ignore_ascii_case("localhost") || name.to_ascii_lowercase().ends_with(".localhost");
-    let is_modules = parts.extensions.get::<ByName>().is_some();
+    let is_module_host = parts.extensions.get::<ModuleHost>().is_some();
     // Browsers use HTTP/2 only over TLS, where the certificate check already prevents DNS rebinding.
     let is_http2 = parts.version == Version::HTTP_2;
-    if is_http2 || is_local || is_modules || address.parse::<IpAddr>().is_ok() || allowed.allow(name) {
+    if is_http2 || is_local || is_module_host || address.parse::<IpAddr>().is_ok() || allowed.allow(name) {
         return Ok(());
     }
     let detail =
@@ -45,33 +45,38 @@ pub(super) fn check_host(parts: &Parts, allowed: &HostNames) -> Result<(), Probl
 }
 
 /// The request's `Origin`, if it is in `--allowed-origins`.
-pub(super) fn trusted(parts: &Parts, allowed: &Origins) -> Option<HeaderValue> {
+pub(super) fn trusted_origin(parts: &Parts, allowed: &Origins) -> Option<HeaderValue> {
     let mut origins = parts.headers.get_all(ORIGIN).iter();
     let origin = origins.next().filter(|origin| origin.to_str().is_ok_and(|origin| allowed.allow(origin)))?;
     origins.next().is_none().then(|| origin.clone())
 }
 
 /// Adds the CORS headers that let pages of `origin` read a response.
-pub(super) fn share(headers: &mut HeaderMap, origin: HeaderValue) {
+pub(super) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
 }
 
-/// The response to `OPTIONS`. `Allow` has the methods that the module lists for the path (`own`). A preflight from an
+/// The response to `OPTIONS`. `Allow` has the methods that the module lists for the path (`module_methods`). A preflight from an
 /// allowed origin permits all `methods`, because a module's list can be incomplete.
-pub(super) fn options(parts: &Parts, is_trusted: bool, methods: &'static str, mut own: BTreeSet<String>) -> Reply {
+pub(super) fn options(
+    parts: &Parts,
+    is_trusted: bool,
+    methods: &'static str,
+    mut module_methods: BTreeSet<String>,
+) -> Reply {
     let mut headers = HeaderMap::new();
-    if own.contains("GET") {
-        own.insert("HEAD".into());
+    if module_methods.contains("GET") {
+        module_methods.insert("HEAD".into());
     }
-    let own = own.into_iter().collect::<Vec<_>>().join(", ");
-    let allow = HeaderValue::try_from(own).ok().filter(|own| !own.is_empty());
+    let module_methods = module_methods.into_iter().collect::<Vec<_>>().join(", ");
+    let allow = HeaderValue::try_from(module_methods).ok().filter(|module_methods| !module_methods.is_empty());
     headers.insert(ALLOW, allow.unwrap_or(HeaderValue::from_static(methods)));
     if is_trusted {
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static(methods));
         headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static(MAX_AGE));
-        let asked = parts.headers.get(ACCESS_CONTROL_REQUEST_HEADERS);
-        headers.extend(asked.map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names.clone())));
+        let requested = parts.headers.get(ACCESS_CONTROL_REQUEST_HEADERS);
+        headers.extend(requested.map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names.clone())));
     }
     reply::build(StatusCode::NO_CONTENT, headers, Bytes::new(), false)
 }
@@ -81,8 +86,9 @@ pub(super) fn check_origin(parts: &Parts, allowed: &Origins) -> Result<(), Probl
     let Some(origin) = parts.headers.get(ORIGIN) else { return Ok(()) };
     let origin = String::from_utf8_lossy(origin.as_bytes());
     let site = origin.split_once("://").map(|(_, site)| site);
-    let is_own = host(parts)?.is_some_and(|host| site.is_some_and(|site| site.eq_ignore_ascii_case(host.as_str())));
-    if trusted(parts, allowed).is_some() || is_own && parts.headers.get_all(ORIGIN).iter().count() == 1 {
+    let is_same_origin =
+        host(parts)?.is_some_and(|host| site.is_some_and(|site| site.eq_ignore_ascii_case(host.as_str())));
+    if trusted_origin(parts, allowed).is_some() || is_same_origin && parts.headers.get_all(ORIGIN).iter().count() == 1 {
         return Ok(());
     }
     let detail = format!(
@@ -94,10 +100,10 @@ pub(super) fn check_origin(parts: &Parts, allowed: &Origins) -> Result<(), Probl
 /// Rejects every cross-site request, for the admin port. It uses `Sec-Fetch-Site` (W3C, "Fetch Metadata"), which
 /// browsers send even when they omit `Origin`. If `is_page`, following a link is allowed.
 pub(super) fn check_site(parts: &Parts, is_page: bool) -> Result<(), Problem> {
-    let said = |name| parts.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    match said("sec-fetch-site") {
+    let header = |name| parts.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    match header("sec-fetch-site") {
         None | Some("same-origin" | "none") => Ok(()),
-        Some(_) if is_page && said("sec-fetch-mode") == Some("navigate") => Ok(()),
+        Some(_) if is_page && header("sec-fetch-mode") == Some("navigate") => Ok(()),
         Some(site) => {
             let detail = format!("the admin port rejects requests from other sites (Sec-Fetch-Site: {site})");
             Err(Problem::new(ProblemType::ForeignOrigin, detail))
@@ -107,14 +113,14 @@ pub(super) fn check_site(parts: &Parts, is_page: bool) -> Result<(), Problem> {
 
 /// The host that the request is for. Returns `None` for an HTTP/1.0 request without one.
 fn host(parts: &Parts) -> Result<Option<Authority>, Problem> {
-    let wrong = |detail| Problem::new(ProblemType::NoHost, detail);
+    let invalid = |detail| Problem::new(ProblemType::NoHost, detail);
     let mut hosts = parts.headers.get_all(HOST).iter();
     let (first, more) = (hosts.next(), hosts.next());
     if more.is_some() {
-        return Err(wrong("the request has more than one Host header"));
+        return Err(invalid("the request has more than one Host header"));
     }
     if first.is_none() && parts.version == Version::HTTP_11 {
-        return Err(wrong("HTTP/1.1 requires a Host header"));
+        return Err(invalid("HTTP/1.1 requires a Host header"));
     }
     // An absolute request target takes precedence over the header (RFC 9112 §3.2.2). HTTP/2 always has one.
     if let Some(authority) = parts.uri.authority() {
@@ -123,7 +129,7 @@ fn host(parts: &Parts) -> Result<Option<Authority>, Problem> {
     match first {
         Some(host) => match Authority::try_from(host.as_bytes()) {
             Ok(host) if !host.as_str().contains('@') => Ok(Some(host)),
-            _ => Err(wrong("the Host header must be a host name or IP address, with an optional port")),
+            _ => Err(invalid("the Host header must be a host name or IP address, with an optional port")),
         },
         None => Ok(None),
     }

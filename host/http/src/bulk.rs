@@ -17,7 +17,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use raftlet_machine::{ArchivedBatch, ArchivedRequest, Batch, IDEMPOTENCY_KEY};
 
-use self::check::{Bounds, Checked, Fault};
+use self::check::{BatchError, BatchInfo, RequestLimits};
 use super::api::{Api, Consistency};
 use super::app::App;
 use super::authorization::{self, Grant};
@@ -26,7 +26,7 @@ use super::head;
 use super::problem::Problem;
 use super::reply::{self, RAFTLET_INDEX, RAFTLET_TERM, Reply};
 use raftlet_config::HttpLimits;
-use raftlet_program::{BatchAnswer, BatchReplies, Refusal, RequestId};
+use raftlet_program::{BatchReplies, BatchResponse, RequestError, RequestId};
 
 pub(super) const PATH: &str = "/_/batch";
 /// As an `Allow` header.
@@ -49,28 +49,33 @@ enum Format {
 struct Accepted {
     archive: Bytes,
     count: usize,
-    checked: Checked,
+    info: BatchInfo,
     /// See [`Api::basis`].
     basis: u64,
 }
 
 /// Serves a batch request. An error applies to the whole batch.
-pub(super) async fn answer(app: &App, parts: &mut Parts, body: &mut Incoming, grant: &Grant) -> Result<Reply, Problem> {
+pub(super) async fn response(
+    app: &App,
+    parts: &mut Parts,
+    body: &mut Incoming,
+    grant: &Grant,
+) -> Result<Reply, Problem> {
     let format = Format::of(&parts.headers)?;
     if parts.headers.contains_key(IDEMPOTENCY_KEY) {
-        let why = "a batch can't have an Idempotency-Key; give each write in it its own key";
-        return Err(Problem::bad_key(why));
+        let reason = "a batch can't have an Idempotency-Key; give each write in it its own key";
+        return Err(Problem::bad_key(reason));
     }
     super::request::check_body(&parts.headers, &[])?;
     let (consistency, _) = head::consistency(parts)?;
     // Hold the charge until the end, because no other budget covers the body while it is parsed and checked.
     let (body, _charge) = head::collect(app, body, app.limits.bulk_bytes_max, parts.version).await?;
-    let (answer, checked) = submit(app, grant, format, body.into(), consistency).await?;
-    let mut headers = head::emptied(parts);
-    headers.insert(RAFTLET_INDEX, HeaderValue::from(answer.index));
-    headers.insert(RAFTLET_TERM, HeaderValue::from(answer.term));
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.of_replies()));
-    let body = offload(is_heavy(&answer.replies), move || format.write(answer.replies, answer.id, &checked)).await;
+    let (response, info) = submit(app, grant, format, body.into(), consistency).await?;
+    let mut headers = head::take_header_map(parts);
+    headers.insert(RAFTLET_INDEX, HeaderValue::from(response.index));
+    headers.insert(RAFTLET_TERM, HeaderValue::from(response.term));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.response_content_type()));
+    let body = offload(is_heavy(&response.replies), move || format.write(response.replies, response.id, &info)).await;
     Ok(reply::build(StatusCode::OK, headers, body, false))
 }
 
@@ -81,26 +86,27 @@ async fn submit(
     format: Format,
     body: Bytes,
     consistency: Consistency,
-) -> Result<(BatchAnswer, Checked), Problem> {
+) -> Result<(BatchResponse, BatchInfo), Problem> {
     for _ in 0..authorization::ATTEMPTS_MAX {
-        let (api, limits, own, body) = (app.api.clone(), app.limits.clone(), grant.clone(), body.clone());
-        let accepted = offload(body.len() > INLINE_BYTES_MAX, move || format.accept(body, &limits, &own, &*api)).await;
+        let (api, limits, owned_grant, body) = (app.api.clone(), app.limits.clone(), grant.clone(), body.clone());
+        let accepted =
+            offload(body.len() > INLINE_BYTES_MAX, move || format.accept(body, &limits, &owned_grant, &*api)).await;
         // The body may have arrived slowly, and the token may have been revoked meanwhile.
         app.check(grant, None)?;
-        let Accepted { archive, count, checked, basis } = accepted?;
-        if checked.queries {
-            let answer =
-                app.api.query_batch(archive, count, consistency).await.map_err(|r| Problem::query_refused(&r))?;
-            return app.check(grant, None).map(|()| (answer, checked));
+        let Accepted { archive, count, info, basis } = accepted?;
+        if info.queries {
+            let response =
+                app.api.query_batch(archive, count, consistency).await.map_err(|r| Problem::from_query_error(&r))?;
+            return app.check(grant, None).map(|()| (response, info));
         }
         app.confirm_route(grant).await?;
         app.check(grant, None)?;
         match app.api.command_batch(&grant.client, archive, count, basis).await {
-            Err(Refusal::Outdated) => {}
-            answer => return Ok((answer.map_err(|r| Problem::command_refused(&r))?, checked)),
+            Err(RequestError::Outdated) => {}
+            response => return Ok((response.map_err(|r| Problem::from_command_error(&r))?, info)),
         }
     }
-    Err(Problem::command_refused(&Refusal::Outdated))
+    Err(Problem::from_command_error(&RequestError::Outdated))
 }
 
 impl Format {
@@ -121,7 +127,7 @@ impl Format {
         }
     }
 
-    fn of_replies(self) -> &'static str {
+    fn response_content_type(self) -> &'static str {
         match self {
             Format::Archive => Format::REPLIES,
             Format::Lines => Format::LINES,
@@ -130,7 +136,7 @@ impl Format {
 
     /// Validates and authorizes all requests. One bad request fails the batch.
     fn accept(self, body: Bytes, limits: &HttpLimits, grant: &Grant, api: &dyn Api) -> Result<Accepted, Problem> {
-        let problem = |fault| self.problem(fault, &body);
+        let problem = |error| self.problem(error, &body);
         let archive = match self {
             Format::Archive => body.clone(),
             Format::Lines => lines::read(&body).map_err(problem)?.to_bytes().into(),
@@ -147,54 +153,53 @@ impl Format {
             Problem::bad_batch(format!("the body ({} bytes) is not a valid archive of a batch", archive.len()))
         })?;
         let basis = api.basis_of_batch(&archive);
-        let asked = api.request_headers(None).unwrap_or_default();
-        let checked = check::check(batch, &Bounds::of(limits, asked)).map_err(problem)?;
+        let requested = api.request_headers(None).unwrap_or_default();
+        let info = check::check(batch, &RequestLimits::of(limits, requested)).map_err(problem)?;
         let count = batch.commands.len();
         // Most batches need no rewriting.
         let has_credentials = || {
-            batch
-                .commands
-                .iter()
-                .any(|r| r.headers.iter().any(|header| credentials::may_be_in(&header.name, &header.value)))
+            batch.commands.iter().any(|r| {
+                r.headers.iter().any(|header| credentials::may_contain_credentials(&header.name, &header.value))
+            })
         };
-        let archive = if grant.caller().is_some() || !api.is_alone() || has_credentials() {
-            completed(batch, grant, api)?.into()
+        let archive = if grant.caller().is_some() || !api.is_single_module() || has_credentials() {
+            rewrite_requests(batch, grant, api)?.into()
         } else {
             archive
         };
-        Ok(Accepted { archive, count, checked, basis })
+        Ok(Accepted { archive, count, info, basis })
     }
 
-    fn problem(self, Fault { at, too_large, why }: Fault, body: &[u8]) -> Problem {
+    fn problem(self, BatchError { at, too_large, reason }: BatchError, body: &[u8]) -> Problem {
         let detail = match (at, self) {
-            (None, _) => why,
-            (Some(at), Format::Archive) => format!("request {at}: {why}"),
-            (Some(at), Format::Lines) => format!("request {at} (line {}): {why}", lines::line_of(body, at)),
+            (None, _) => reason,
+            (Some(at), Format::Archive) => format!("request {at}: {reason}"),
+            (Some(at), Format::Lines) => format!("request {at} (line {}): {reason}", lines::line_of(body, at)),
         };
         if too_large { Problem::batch_too_large(detail) } else { Problem::bad_batch(detail) }
     }
 
-    fn write(self, replies: BatchReplies, id: RequestId, checked: &Checked) -> Bytes {
+    fn write(self, replies: BatchReplies, id: RequestId, info: &BatchInfo) -> Bytes {
         match self {
-            Format::Archive => replies::archive(replies, id, checked),
-            Format::Lines => lines::write(&replies::each(replies, id, checked)).into(),
+            Format::Archive => replies::archive(replies, id, info),
+            Format::Lines => lines::write(&replies::build_each(replies, id, info)).into(),
         }
     }
 }
 
 /// Authorizes each request, removes its credentials, and adds the host's headers.
-fn completed(batch: &ArchivedBatch, grant: &Grant, api: &dyn Api) -> Result<Vec<u8>, Problem> {
-    let one = |(at, request): (usize, &ArchivedRequest)| {
+fn rewrite_requests(batch: &ArchivedBatch, grant: &Grant, api: &dyn Api) -> Result<Vec<u8>, Problem> {
+    let rewrite_request = |(at, request): (usize, &ArchivedRequest)| {
         let mut request = request.to_request();
         let allowed = authorization::check_host_only(api.admission(&request.path), false, &request.path)
             .and_then(|()| grant.allows(request.method.is_query(), &request.path));
-        allowed.map_err(|why| why.of_request(at))?;
-        credentials::protect(&mut request.headers, &request.path, api);
+        allowed.map_err(|problem| problem.with_batch_position(at))?;
+        credentials::strip(&mut request.headers, &request.path, api);
         request.headers.extend(grant.caller().into_iter().flat_map(head::caller_headers));
         head::add_prefix(&mut request.headers, api.prefix(&request.path));
         Ok(request)
     };
-    let commands = batch.commands.iter().enumerate().map(one).collect::<Result<_, _>>()?;
+    let commands = batch.commands.iter().enumerate().map(rewrite_request).collect::<Result<_, _>>()?;
     Ok(Batch { commands }.to_bytes())
 }
 

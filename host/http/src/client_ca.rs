@@ -32,7 +32,7 @@ impl IssuerKey {
     /// # Errors
     /// The text has no certificate, one that is not a CA's, or those of several CAs.
     pub(super) fn from_pem(pem: &[u8]) -> Result<IssuerKey, String> {
-        let invalid = |why: &dyn std::fmt::Display| format!("the issuer's certificate can't be read: {why}");
+        let invalid = |reason: &dyn std::fmt::Display| format!("the issuer's certificate can't be read: {reason}");
         let mut keys = BTreeSet::new();
         for der in CertificateDer::pem_slice_iter(pem) {
             let der = der.map_err(|e| invalid(&e))?;
@@ -103,8 +103,8 @@ impl ClientCa {
 
     /// Returns None if no CA of the file has issued the first certificate of the chain, if it isn't valid now, or if it has no name.
     pub(super) fn verify(&self, chain: &[CertificateDer<'_>]) -> Option<Verified> {
-        let (own, intermediates) = chain.split_first()?;
-        let end_entity = EndEntityCert::try_from(own).ok()?;
+        let (leaf, intermediates) = chain.split_first()?;
+        let end_entity = EndEntityCert::try_from(leaf).ok()?;
         let all = self.cas();
         // webpki gives up after 100 signatures, and tries each CA with a matching subject. So those that the chain names come first.
         let hints: Vec<&[u8]> = chain.iter().filter_map(authority_key_id).collect();
@@ -112,9 +112,9 @@ impl ClientCa {
         cas.sort_by_key(|ca| !ca.key_id.as_deref().is_some_and(|id| hints.contains(&id)));
         let (mut intermediates, mut issuers) = (intermediates.to_vec(), Vec::new());
         // A path ends at the first CA that is in the file. If that is an intermediate, its own issuer may be in the file too.
-        while let Some((at, between)) = self.path(&end_entity, &intermediates, &cas) {
+        while let Some((at, intermediate_keys)) = self.path(&end_entity, &intermediates, &cas) {
             let ca = cas.remove(at);
-            for key in between.into_iter().chain([ca.key]) {
+            for key in intermediate_keys.into_iter().chain([ca.key]) {
                 if !issuers.contains(&key) {
                     issuers.push(key);
                 }
@@ -124,7 +124,7 @@ impl ClientCa {
             }
             intermediates.push(ca.der.clone());
         }
-        Some(Verified { name: name(own)?, issuers }).filter(|verified| !verified.issuers.is_empty())
+        Some(Verified { name: name(leaf)?, issuers }).filter(|verified| !verified.issuers.is_empty())
     }
 
     /// A verified path: which of the CAs it ends at, and the keys of the intermediates on the way there.
@@ -139,8 +139,9 @@ impl ClientCa {
         let (now, usage) = (UnixTime::now(), KeyUsage::client_auth());
         let path =
             end_entity.verify_for_usage(self.algorithms, &anchors, intermediates, now, usage, None, None).ok()?;
-        let between = path.intermediate_certificates().map(|ca| IssuerKey::of(&ca.subject_public_key_info())).collect();
-        Some((anchors.iter().position(|anchor| anchor == path.anchor())?, between))
+        let intermediate_keys =
+            path.intermediate_certificates().map(|ca| IssuerKey::of(&ca.subject_public_key_info())).collect();
+        Some((anchors.iter().position(|anchor| anchor == path.anchor())?, intermediate_keys))
     }
 
     fn cas(&self) -> Arc<[Ca]> {
@@ -152,7 +153,9 @@ impl ClientCa {
                 match load(&self.file) {
                     Ok(cas) => (loaded.cas, loaded.modified) = (cas, modified),
                     // The file may be half written.
-                    Err(why) => tracing::error!("--client-ca can't be reloaded; the previous CAs stay in use: {why}"),
+                    Err(reason) => {
+                        tracing::error!("--client-ca can't be reloaded; the previous CAs stay in use: {reason}")
+                    }
                 }
             }
         }
@@ -161,7 +164,7 @@ impl ClientCa {
 }
 
 fn load(file: &Path) -> Result<Arc<[Ca]>, String> {
-    let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", file.display());
+    let invalid = |reason: &dyn std::fmt::Display| format!("{}: {reason}", file.display());
     let mut cas = Vec::new();
     for der in CertificateDer::pem_file_iter(file).map_err(|e| invalid(&e))? {
         let der = der.map_err(|e| invalid(&e))?;
@@ -178,7 +181,7 @@ fn load(file: &Path) -> Result<Arc<[Ca]>, String> {
 }
 
 fn modified(file: &Path) -> Option<SystemTime> {
-    fs::metadata(file).and_then(|about| about.modified()).ok()
+    fs::metadata(file).and_then(|metadata| metadata.modified()).ok()
 }
 
 fn is_root(certificate: &X509Certificate<'_>) -> bool {
@@ -251,35 +254,37 @@ mod tests {
 
     #[test]
     fn a_renewed_certificate_is_the_same_client() {
-        let (ours, theirs) = (TestCa::new("ca", None), TestCa::new("ca", None));
+        let (trusted_ca, other_ca) = (TestCa::new("ca", None), TestCa::new("ca", None));
         assert!(trusting([]).is_err());
-        let ca = trusting([&ours]).unwrap();
+        let ca = trusting([&trusted_ca]).unwrap();
         for params in [params("app", &["other.example"]), params("app", &[]), params("", &["app", "b"])] {
-            let app = Verified { name: "app".into(), issuers: vec![ours.key()] };
-            assert_eq!(ca.verify(&[ours.issue(&params)]), Some(app));
+            let app = Verified { name: "app".into(), issuers: vec![trusted_ca.key()] };
+            assert_eq!(ca.verify(&[trusted_ca.issue(&params)]), Some(app));
         }
         let mut expired = params("app", &[]);
         expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
-        for stranger in [theirs.issue(&params("app", &[])), ours.issue(&expired), ours.issue(&params("", &[]))] {
-            assert_eq!(ca.verify(&[stranger]), None);
+        for untrusted in
+            [other_ca.issue(&params("app", &[])), trusted_ca.issue(&expired), trusted_ca.issue(&params("", &[]))]
+        {
+            assert_eq!(ca.verify(&[untrusted]), None);
         }
         assert_eq!(ca.verify(&[]), None);
     }
 
     /// For each subset of three generations of CAs in the file, and each subset that the client sends.
     #[test]
-    fn the_issuers_are_those_up_to_the_highest_trusted_ca_that_can_be_reached() {
+    fn issuer_chain_ends_at_highest_reachable_trusted_ca() {
         let root = TestCa::new("root", None);
         let upper = TestCa::new("upper", Some(&root));
         let lower = TestCa::new("lower", Some(&upper));
         let line = [&lower, &upper, &root];
         let foreign = TestCa::new("root", None);
-        let own = lower.issue(&params("app", &[]));
+        let leaf = lower.issue(&params("app", &[]));
         let subset = |bits: usize| (0..3).filter(move |at| bits >> at & 1 == 1).map(|at| line[at]);
         for (trusted, sent) in (0..8).flat_map(|trusted| (0..8).map(move |sent| (trusted, sent))) {
             let ca = trusting([&foreign].into_iter().chain(subset(trusted))).unwrap();
             let others = subset(sent).chain([&foreign]).map(|ca| ca.1.der().clone());
-            let chain: Vec<_> = [own.clone()].into_iter().chain(others).collect();
+            let chain: Vec<_> = [leaf.clone()].into_iter().chain(others).collect();
             let reachable = (0..3).take_while(|at| (trusted | sent) >> at & 1 == 1);
             let highest = reachable.filter(|at| trusted >> at & 1 == 1).last();
             let expected = highest.map(|highest| line[..=highest].iter().map(|ca| ca.key()).collect::<Vec<_>>());

@@ -90,7 +90,7 @@ fn named(name: &str) -> Credential {
 
 /// The credentials that the certificate of a connection proves.
 #[derive(Debug)]
-pub(super) struct Presented {
+pub(super) struct CertificateCredentials {
     /// In order of precedence.
     pub(super) credentials: Vec<Credential>,
     /// The one that is a name without an issuer.
@@ -99,9 +99,9 @@ pub(super) struct Presented {
     any_name: Option<(String, Vec<Credential>)>,
 }
 
-impl Presented {
+impl CertificateCredentials {
     /// The name that replaces that of the token with this credential, if any.
-    pub(super) fn own_name(&self, credential: &Credential) -> Option<&str> {
+    pub(super) fn caller_name(&self, credential: &Credential) -> Option<&str> {
         self.any_name.as_ref().filter(|(_, credentials)| credentials.contains(credential)).map(|(name, _)| &**name)
     }
 }
@@ -121,9 +121,9 @@ impl ClientCertificates {
 
     /// The credentials of a certificate chain. The client must have proved that it holds the first certificate's
     /// private key.
-    pub(super) fn presented(&self, chain: &[CertificateDer<'_>]) -> Option<Presented> {
+    pub(super) fn presented(&self, chain: &[CertificateDer<'_>]) -> Option<CertificateCredentials> {
         let mut presented =
-            Presented { credentials: vec![pinned(chain.first()?)], without_issuer: None, any_name: None };
+            CertificateCredentials { credentials: vec![pinned(chain.first()?)], without_issuer: None, any_name: None };
         if let Some(Verified { name, issuers }) = self.ca.as_ref().and_then(|ca| ca.verify(chain)) {
             presented.without_issuer = Some(named(&name));
             let under_issuers = |name: &str| Vec::from_iter(issuers.iter().map(|issuer| issued(name, *issuer)));
@@ -143,7 +143,7 @@ impl ClientCertificates {
     }
 
     /// Notes that a client was authenticated with this credential.
-    pub(super) fn note_use(&self, presented: &Presented, credential: Credential, caller: &Caller) {
+    pub(super) fn record_use(&self, presented: &CertificateCredentials, credential: Credential, caller: &Caller) {
         if presented.without_issuer != Some(credential) {
             return;
         }
@@ -175,9 +175,9 @@ impl ClientCertificates {
     ///
     /// # Errors
     /// The token would trust several CAs, and the operator hasn't requested that.
-    pub fn check(&self, wanted: &CertificateMatch) -> Result<Option<&'static str>, String> {
+    pub fn check(&self, requested: &CertificateMatch) -> Result<Option<&'static str>, String> {
         let keys = self.ca.as_ref().map(ClientCa::keys).unwrap_or_default();
-        match wanted {
+        match requested {
             CertificateMatch::Name(name) if keys.len() > 1 => Err(format!(
                 "--client-ca has {} CAs, and each of them could issue a certificate for {name:?}; name the right one with \
                  --certificate-issuer FILE, or accept all of them with --any-issuer",
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn stored_credentials_keep_their_meaning() {
-        let hex = |wanted: CertificateMatch| blake3::Hash::from(wanted.credential()).to_hex().to_string();
+        let hex = |requested: CertificateMatch| blake3::Hash::from(requested.credential()).to_hex().to_string();
         assert_eq!(
             hex(CertificateMatch::Name("app".into())),
             "3d3648d3d71bde01c68ebed03ef426d43444beffa850b9f288890cd17c345ab0"

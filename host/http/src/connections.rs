@@ -41,7 +41,7 @@ impl UpgradeSession {
 /// One connection's entry in [`Connections`], removed on drop.
 pub(super) struct ConnectionGuard {
     pub(super) number: u64,
-    usage: Arc<ConnectionState>,
+    state: Arc<ConnectionState>,
     open: Arc<Connections>,
 }
 
@@ -52,9 +52,9 @@ pub(super) struct RequestGuard(Arc<ConnectionState>);
 pub(super) struct StreamGuard(Arc<ConnectionState>);
 
 impl StreamGuard {
-    fn new(usage: &Arc<ConnectionState>) -> StreamGuard {
-        usage.streams.fetch_add(1, Relaxed);
-        StreamGuard(usage.clone())
+    fn new(state: &Arc<ConnectionState>) -> StreamGuard {
+        state.streams.fetch_add(1, Relaxed);
+        StreamGuard(state.clone())
     }
 }
 
@@ -66,7 +66,7 @@ impl Drop for StreamGuard {
 
 impl Connections {
     pub(super) fn begin(self: &Arc<Self>, number: u64, stopped: &watch::Receiver<()>) -> ConnectionGuard {
-        let usage = Arc::new(ConnectionState {
+        let state = Arc::new(ConnectionState {
             requests: AtomicU64::new(0),
             streams: AtomicU64::new(0),
             idle_since: Mutex::new(Instant::now()),
@@ -74,24 +74,24 @@ impl Connections {
             stopped: stopped.clone(),
             upgrade: Mutex::default(),
         });
-        self.lock().insert(number, usage.clone());
-        ConnectionGuard { number, usage, open: self.clone() }
+        self.lock().insert(number, state.clone());
+        ConnectionGuard { number, state, open: self.clone() }
     }
 
     /// Closes the connection that has been idle the longest, other than `newest`. One with an open stream is the last
     /// choice, but it is one: otherwise subscribers could lock out all other clients. Returns whether it had a stream.
-    pub(super) fn end_idlest(&self, newest: u64) -> bool {
+    pub(super) fn evict_idlest(&self, newest: u64) -> bool {
         let mut open = self.lock();
-        let has_stream = |usage: &ConnectionState| usage.streams.load(Relaxed) > 0;
-        let idle = open.iter().filter(|(number, usage)| **number != newest && usage.requests.load(Relaxed) == 0);
-        let idlest = idle.min_by_key(|(_, usage)| {
-            (has_stream(usage), *usage.idle_since.lock().expect("no code panics under this lock"))
+        let has_stream = |state: &ConnectionState| state.streams.load(Relaxed) > 0;
+        let idle = open.iter().filter(|(number, state)| **number != newest && state.requests.load(Relaxed) == 0);
+        let idlest = idle.min_by_key(|(_, state)| {
+            (has_stream(state), *state.idle_since.lock().expect("no code panics under this lock"))
         });
-        let Some(usage) = idlest.map(|(number, _)| *number).and_then(|number| open.remove(&number)) else {
+        let Some(state) = idlest.map(|(number, _)| *number).and_then(|number| open.remove(&number)) else {
             return false;
         };
-        usage.end.notify_one();
-        has_stream(&usage)
+        state.end.notify_one();
+        has_stream(&state)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<ConnectionState>>> {
@@ -101,20 +101,20 @@ impl Connections {
 
 impl ConnectionGuard {
     pub(super) fn busy(&self) -> RequestGuard {
-        self.usage.requests.fetch_add(1, Relaxed);
-        RequestGuard(self.usage.clone())
+        self.state.requests.fetch_add(1, Relaxed);
+        RequestGuard(self.state.clone())
     }
 
     pub(super) async fn ended(&self) {
-        self.usage.end.notified().await;
+        self.state.end.notified().await;
     }
 
     pub(super) async fn run_upgrade(&self) {
-        let next = self.usage.upgrade.lock().expect("no code panics under this lock").take();
+        let next = self.state.upgrade.lock().expect("no code panics under this lock").take();
         let next =
             next.and_then(|UpgradeSession(session)| session.lock().expect("no code panics under this lock").take());
         if let Some(session) = next {
-            let _open = StreamGuard::new(&self.usage);
+            let _open = StreamGuard::new(&self.state);
             tokio::select! { () = session => {}, () = self.ended() => {} }
         }
     }

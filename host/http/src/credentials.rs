@@ -17,7 +17,7 @@ use super::api::{Api, Signer};
 use super::authentication::TOKEN_PREFIX;
 
 const REDACTED: &[u8] = b"\"redacted\"";
-const HALF: usize = 32;
+const SESSION_PART_DIGITS: usize = 32;
 /// The names under which the SDKs issue session cookies.
 const COOKIE_NAMES: [&str; 3] = ["__Host-session", "__Secure-session", "session"];
 /// The name under which a bearer session is signed.
@@ -27,18 +27,18 @@ const TOKEN_CHARS_MIN: usize = 43;
 /// Each check computes a few hashes per module. Further values that look like sessions are removed unchecked.
 const CHECKS_MAX: usize = 16;
 
-/// Whether [`protect`] may change this header.
-pub(super) fn may_be_in(name: &str, value: &[u8]) -> bool {
+/// Whether [`strip`] may change this header.
+pub(super) fn may_contain_credentials(name: &str, value: &[u8]) -> bool {
     !FORWARDED_HEADERS.contains(&name) || has_token(value)
 }
 
 /// Removes the credentials from a request for `path`, and adds the IDs of the sessions that its module has signed.
-pub(super) fn protect(headers: &mut Vec<Header>, path: &str, api: &dyn Api) {
+pub(super) fn strip(headers: &mut Vec<Header>, path: &str, api: &dyn Api) {
     let mut sessions = Sessions { path, api, ids: Vec::new(), checks: 0 };
     headers.retain_mut(|Header { name, value }| match name.as_str() {
         "cookie" => sessions.remove_from_cookies(value),
         "authorization" | "proxy-authorization" => {
-            sessions.note_bearer(value);
+            sessions.record_bearer(value);
             !has_token(value) && !is_cluster_authorization(value)
         }
         _ if !has_token(value) => true,
@@ -62,7 +62,7 @@ pub(super) fn has_token(value: &[u8]) -> bool {
         rests.any(|rest| rest.get(..count).is_some_and(|token| token.iter().all(is_part)))
     };
     is_followed_by(TOKEN_PREFIX, TOKEN_CHARS_MIN, |byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
-        || is_followed_by(SESSION_TOKEN_PREFIX, 2 * HALF, u8::is_ascii_hexdigit)
+        || is_followed_by(SESSION_TOKEN_PREFIX, 2 * SESSION_PART_DIGITS, u8::is_ascii_hexdigit)
 }
 
 /// Whether the value of `Authorization` is meant for the cluster, with any scheme, even if the token is truncated.
@@ -86,7 +86,7 @@ struct Sessions<'a> {
 }
 
 impl Sessions<'_> {
-    fn note_bearer(&mut self, value: &[u8]) {
+    fn record_bearer(&mut self, value: &[u8]) {
         let Some((scheme, token)) = value.split_at_checked(BEARER.len()) else { return };
         let token = token.trim_ascii().strip_prefix(SESSION_TOKEN_PREFIX.as_bytes());
         if let Some(session) = token.filter(|token| scheme.eq_ignore_ascii_case(BEARER.as_bytes()) && is_session(token))
@@ -94,7 +94,7 @@ impl Sessions<'_> {
         {
             self.checks += 1;
             if self.signer(BEARER, session) == Some(Signer::Own) {
-                self.ids.push(session[..HALF].to_vec());
+                self.ids.push(session[..SESSION_PART_DIGITS].to_vec());
             }
         }
     }
@@ -102,12 +102,12 @@ impl Sessions<'_> {
     /// Returns false if no cookie is left. Other cookies keep their bytes.
     fn remove_from_cookies(&mut self, value: &mut Vec<u8>) -> bool {
         let cookies = value.split_inclusive(|byte| *byte == b';');
-        let kept: Vec<u8> = cookies.filter(|cookie| !self.is_credential(cookie)).flatten().copied().collect();
-        if kept.len() == value.len() {
+        let remaining: Vec<u8> = cookies.filter(|cookie| !self.is_credential(cookie)).flatten().copied().collect();
+        if remaining.len() == value.len() {
             return true;
         }
-        let kept = kept.trim_ascii();
-        *value = kept.strip_suffix(b";").unwrap_or(kept).to_vec();
+        let remaining = remaining.trim_ascii();
+        *value = remaining.strip_suffix(b";").unwrap_or(remaining).to_vec();
         !value.is_empty()
     }
 
@@ -117,7 +117,7 @@ impl Sessions<'_> {
         let mut found = has_token(cookie);
         let mut at = 0;
         for digits in cookie.split(|byte| !byte.is_ascii_hexdigit()) {
-            if let Some(spare) = digits.len().checked_sub(2 * HALF) {
+            if let Some(spare) = digits.len().checked_sub(2 * SESSION_PART_DIGITS) {
                 let name = name_before(&cookie[..at]);
                 // A session inside another cookie's value authenticates nobody: a sibling host could have set that cookie.
                 let is_exact = is_session(digits) && cookie.len() == name.len() + 1 + digits.len();
@@ -125,7 +125,7 @@ impl Sessions<'_> {
                 // Other hexadecimal digits can be adjacent to the session, such as those of `%22`.
                 let mut starts = (0..=spare).filter(|start| [0, 2, spare].contains(start));
                 found |= self.checks > CHECKS_MAX
-                    || starts.any(|start| self.is_signed(name, &digits[start..][..2 * HALF], is_exact));
+                    || starts.any(|start| self.is_signed(name, &digits[start..][..2 * SESSION_PART_DIGITS], is_exact));
             }
             at += digits.len() + 1;
         }
@@ -137,20 +137,20 @@ impl Sessions<'_> {
         let digits = digits.to_ascii_lowercase();
         let signer = self.signer(name, &digits);
         if signer == Some(Signer::Own) && is_exact && name != BEARER {
-            self.ids.push(digits[..HALF].to_vec());
+            self.ids.push(digits[..SESSION_PART_DIGITS].to_vec());
         }
         signer.is_some() || COOKIE_NAMES.iter().any(|other| *other != name && self.signer(other, &digits).is_some())
     }
 
     /// `session`: 64 hexadecimal digits.
     fn signer(&self, name: &str, session: &[u8]) -> Option<Signer> {
-        let (id, signature) = str::from_utf8(session).ok()?.split_at(HALF);
+        let (id, signature) = str::from_utf8(session).ok()?.split_at(SESSION_PART_DIGITS);
         self.api.signer(self.path, &format!("{name}/{id}"), u128::from_str_radix(signature, 16).ok()?)
     }
 }
 
 fn is_session(text: &[u8]) -> bool {
-    text.len() == 2 * HALF && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    text.len() == 2 * SESSION_PART_DIGITS && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// The name of the cookie whose value follows this text.

@@ -137,9 +137,14 @@ impl FeedParts {
         parts.check_size()
     }
 
-    /// Applies the response to the host's query. `changes` are those of `Followed::parts`.
-    pub(super) fn advance(&self, given: Selection, reply: &CommandReply, changes: Vec<Changed>) -> Result<(), Problem> {
-        let (mut parts, mut unlisted, mut changes) = (self.lock(), given.names, changes.into_iter());
+    /// Applies the response to the host's query. `changes` are those of `SubscriptionResponse::parts`.
+    pub(super) fn advance(
+        &self,
+        selection: Selection,
+        reply: &CommandReply,
+        changes: Vec<Changed>,
+    ) -> Result<(), Problem> {
+        let (mut parts, mut unlisted, mut changes) = (self.lock(), selection.names, changes.into_iter());
         if unlisted.contains(FeedPart::ALL) {
             unlisted.extend(parts.all.keys().cloned());
         }

@@ -26,9 +26,9 @@ use tokio::time::{Instant, timeout_at};
 use super::app::App;
 use super::authorization::Grant;
 use super::bidi_stream::{BidiStream, Message};
-use super::body::{BodyBudget, BodyError, Charge, Pace};
+use super::body::{BodyBudget, BodyError, Charge, MinimumRate};
 use super::problem::{DEADLINE_EXCEEDED, Problem, UNIMPLEMENTED, code};
-use super::reply::{self, Answered, Reply};
+use super::reply::{self, HttpResponse, Reply};
 use super::unread::BodyStream;
 use super::{head, request};
 
@@ -39,9 +39,9 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 /// How long to wait for the first message before the response headers are sent without it.
-const FIRST_MESSAGE_WAIT: Duration = Duration::from_millis(5);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(5);
 /// The same, if all permits for streams are taken. A unary call needs none, so it is worth waiting for.
-const UNARY_WAIT: Duration = Duration::from_secs(1);
+const UNARY_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A message's prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 /// A larger message isn't copied to put its prefix in front of it.
@@ -66,19 +66,19 @@ struct Call {
     path: String,
     deadline: Option<Instant>,
     permit: Option<OwnedSemaphorePermit>,
-    counted: Counted,
+    call_metrics: CallMetrics,
     sent: Counter,
 }
 
 /// Records a call in the metrics: when it starts, and when it ends or the client disconnects.
-struct Counted {
+struct CallMetrics {
     method: Arc<MethodMetrics>,
-    began: std::time::Instant,
+    started: std::time::Instant,
     code: &'static str,
 }
 
-impl Counted {
-    fn begin(app: &App, path: &str, module: &str, is_unary: bool) -> Counted {
+impl CallMetrics {
+    fn begin(app: &App, path: &str, module: &str, is_unary: bool) -> CallMetrics {
         let name = path.strip_prefix(module.trim_end_matches('/')).unwrap_or(path);
         let grpc_type = grpc_type(name, is_unary);
         let labels = |name: &str| {
@@ -86,10 +86,10 @@ impl Counted {
             GrpcMethod { module: module.into(), grpc_service: service.into(), grpc_method: method.into(), grpc_type }
         };
         // Clients can send any method name, and labels are never freed, so only the module's own methods get one.
-        let own = || labels(if app.api.methods(path).contains("POST") { name } else { "/unknown/unknown" });
-        let method = app.metrics.grpc.known(&labels(name)).unwrap_or_else(|| app.metrics.grpc.method(own()));
+        let method_labels = || labels(if app.api.methods(path).contains("POST") { name } else { "/unknown/unknown" });
+        let method = app.metrics.grpc.known(&labels(name)).unwrap_or_else(|| app.metrics.grpc.method(method_labels()));
         method.start();
-        Counted { method, began: std::time::Instant::now(), code: "Canceled" }
+        CallMetrics { method, started: std::time::Instant::now(), code: "Canceled" }
     }
 
     fn end(&mut self, status: &HeaderMap) {
@@ -110,9 +110,9 @@ fn grpc_type(method: &str, is_unary: bool) -> &'static str {
     }
 }
 
-impl Drop for Counted {
+impl Drop for CallMetrics {
     fn drop(&mut self) {
-        self.method.end(self.code, self.began.elapsed());
+        self.method.end(self.code, self.started.elapsed());
     }
 }
 
@@ -150,14 +150,14 @@ enum Part {
 /// Serves a call. Most calls are unary, and their message arrives with the headers; they are executed before the
 /// response starts. For the others, the response headers are sent at once, because some clients wait for them before
 /// they send anything.
-pub(super) async fn answer(
+pub(super) async fn response(
     app: &Arc<App>,
     parts: &Parts,
     body: Incoming,
     (reads, grant): (bool, Grant),
-) -> Result<Answered, Problem> {
+) -> Result<HttpResponse, Problem> {
     let key = request::idempotency_key(&parts.headers).map_err(Problem::bad_key)?;
-    let mut template = head::to_head(app, parts, (Method::Post, &grant), String::new())?;
+    let mut template = head::build_request_head(app, parts, (Method::Post, &grant), String::new())?;
     template.headers.retain(|header| header.name != CONTENT_TYPE.as_str());
     let content_type = match format(parts) {
         Some("+json") => "application/json",
@@ -179,7 +179,7 @@ pub(super) async fn answer(
     let deadline = parts.headers.get(TIMEOUT).and_then(|value| timeout(value.to_str().ok()?));
     let deadline = deadline.and_then(|timeout| Instant::now().checked_add(timeout));
     let mut permit = app.stream_permit(parts.version);
-    let until = Instant::now() + if permit.is_ok() { FIRST_MESSAGE_WAIT } else { UNARY_WAIT };
+    let until = Instant::now() + if permit.is_ok() { FIRST_MESSAGE_TIMEOUT } else { UNARY_MESSAGE_TIMEOUT };
     let message = timeout_at(until, messages.next()).await.ok().transpose()?.flatten();
     let is_unary = message.is_some() && {
         let ended = messages.have_ended();
@@ -193,20 +193,20 @@ pub(super) async fn answer(
         permit = Ok(None);
     }
     let permit = permit?;
-    let counted = Counted::begin(app, parts.uri.path(), &module, is_unary);
-    let mut call = Call { app: app.clone(), path: parts.uri.path().into(), deadline, permit, counted, sent };
+    let call_metrics = CallMetrics::begin(app, parts.uri.path(), &module, is_unary);
+    let mut call = Call { app: app.clone(), path: parts.uri.path().into(), deadline, permit, call_metrics, sent };
     let first = if is_unary {
         match call.next(&mut bidi).await {
-            Part::End(status) => return Ok(Answered::Reply(without_messages(parts, status))),
+            Part::End(status) => return Ok(HttpResponse::Reply(trailers_only(parts, status))),
             // The response has started a feed.
             first if bidi.is_following() => {
                 let permit = app.stream_permit(parts.version);
-                call.permit = permit.map_err(|why| if reads { why } else { why.after_command() })?;
+                call.permit = permit.map_err(|problem| if reads { problem } else { problem.after_command() })?;
                 Some(first)
             }
             Part::Messages(message, rest) => {
                 let status = status(OK, "");
-                call.counted.end(&status);
+                call.call_metrics.end(&status);
                 let frames = [Some(Frame::data(message)), rest.map(Frame::data), Some(Frame::trailers(status))];
                 return Ok(with_frames(parts, stream::iter(frames.into_iter().flatten()).boxed()));
             }
@@ -237,27 +237,27 @@ pub(super) async fn answer(
     Ok(with_frames(parts, frames.boxed()))
 }
 
-fn with_frames(parts: &Parts, frames: BodyStream) -> Answered {
+fn with_frames(parts: &Parts, frames: BodyStream) -> HttpResponse {
     let mut reply = Response::new(frames);
-    reply.headers_mut().extend(own_headers(parts));
-    Answered::Stream(reply)
+    reply.headers_mut().extend(response_headers(parts));
+    HttpResponse::Stream(reply)
 }
 
 /// The response to a call that is rejected before it starts.
-pub(super) fn refused(app: &App, parts: &Parts, why: Problem) -> Reply {
-    without_messages(parts, failure(app, parts.uri.path(), &reply::of_problem(why)))
+pub(super) fn rejection(app: &App, parts: &Parts, problem: Problem) -> Reply {
+    trailers_only(parts, failure(app, parts.uri.path(), &reply::from_problem(problem)))
 }
 
 /// A "Trailers-Only" response, which has the status in its headers.
-fn without_messages(parts: &Parts, status: HeaderMap) -> Reply {
+fn trailers_only(parts: &Parts, status: HeaderMap) -> Reply {
     let mut reply = Response::new(Bytes::new());
     *reply.headers_mut() = status;
-    reply.headers_mut().extend(own_headers(parts));
+    reply.headers_mut().extend(response_headers(parts));
     reply
 }
 
 /// The headers of every gRPC response.
-fn own_headers(parts: &Parts) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+fn response_headers(parts: &Parts) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
     let content_type = parts.headers.get(CONTENT_TYPE).map(|name| (CONTENT_TYPE, name.clone()));
     content_type.into_iter().chain([(ACCEPT_ENCODING, HeaderValue::from_static("identity,gzip"))])
 }
@@ -270,7 +270,7 @@ impl Call {
                 self.sent.inc_by((first.len() + rest.as_ref().map_or(0, Bytes::len)) as u64);
             }
             Part::Nothing => {}
-            Part::End(status) => self.counted.end(status),
+            Part::End(status) => self.call_metrics.end(status),
         }
         part
     }
@@ -285,7 +285,7 @@ impl Call {
         };
         match next {
             None => Part::End(status(OK, "")),
-            Some(Err(why)) => Part::End(failure(&self.app, &self.path, &reply::of_problem(why))),
+            Some(Err(problem)) => Part::End(failure(&self.app, &self.path, &reply::from_problem(problem))),
             Some(Ok(reply)) if reply.status().as_u16() >= 400 => Part::End(failure(&self.app, &self.path, &reply)),
             Some(Ok(reply)) => framed(&reply),
         }
@@ -328,7 +328,7 @@ impl Messages {
             match messages.next().await {
                 Ok(None) => None,
                 Ok(Some(body)) => Some((Ok(Message { content_type, body }), Some(messages))),
-                Err(why) => Some((Err(why), None)),
+                Err(problem) => Some((Err(problem), None)),
             }
         });
         messages.boxed()
@@ -336,16 +336,16 @@ impl Messages {
 
     async fn next(&mut self) -> Result<Option<Vec<u8>>, Problem> {
         let bytes_max = self.limits.body_bytes_max;
-        let refused = |why| head::no_body(why, bytes_max);
+        let to_problem = |error| head::body_problem(error, bytes_max);
         let mut charge = Charge::new(self.budget.clone(), 0);
-        let mut pace = Pace::new(self.limits.body_read_timeout);
+        let mut rate = MinimumRate::new(self.limits.body_read_timeout);
         loop {
             if self.buffer.len() >= PREFIX_BYTES {
                 let mut prefix = &self.buffer[..PREFIX_BYTES];
                 let is_compressed = prefix.get_u8() != 0;
                 let length = prefix.get_u32() as usize;
                 if length > bytes_max {
-                    return Err(refused(BodyError::TooLarge));
+                    return Err(to_problem(BodyError::TooLarge));
                 }
                 if self.buffer.len() >= PREFIX_BYTES + length {
                     self.buffer.advance(PREFIX_BYTES);
@@ -359,14 +359,14 @@ impl Messages {
                 let frame = self.body.frame().await.transpose().map_err(BodyError::Broken);
                 frame.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default()))
             } else {
-                pace.next(&mut self.body).await
+                rate.next(&mut self.body).await
             };
-            match next.map_err(refused)? {
+            match next.map_err(to_problem)? {
                 Some(bytes) => self.take(&bytes),
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Problem::body_broken("the stream ended in the middle of a message")),
             }
-            charge.grow(self.buffer.len(), self.limits.bodies_bytes_max).map_err(refused)?;
+            charge.grow(self.buffer.len(), self.limits.bodies_bytes_max).map_err(to_problem)?;
         }
     }
 }
@@ -382,7 +382,7 @@ impl Messages {
         let bytes_max = self.limits.body_bytes_max;
         let mut decompressed = Vec::new();
         let read = MultiGzDecoder::new(message).take(bytes_max as u64 + 1).read_to_end(&mut decompressed);
-        read.map_err(|why| Problem::body_broken(&format!("a message is not valid gzip: {why}")))?;
+        read.map_err(|error| Problem::body_broken(&format!("a message is not valid gzip: {error}")))?;
         if decompressed.len() > bytes_max { Err(Problem::body_too_large(bytes_max)) } else { Ok(decompressed) }
     }
 }
@@ -406,9 +406,9 @@ fn framed(reply: &Reply) -> Part {
 }
 
 /// The module's own status for an error of the host, such as `14 request timed out`. Some clients compare the message.
-fn mapped_status(words: &[(String, String)], document: &Document) -> Option<HeaderMap> {
+fn mapped_status(aliases: &[(String, String)], document: &ProblemDocument) -> Option<HeaderMap> {
     let name = document.r#type.as_ref()?.strip_prefix(PROBLEMS)?;
-    let (code, text) = words.iter().find(|(problem, _)| problem == name)?.1.split_once(' ')?;
+    let (code, text) = aliases.iter().find(|(problem, _)| problem == name)?.1.split_once(' ')?;
     Some(status(code.parse().ok()?, text))
 }
 
@@ -421,7 +421,7 @@ fn status(code: u8, message: &str) -> HeaderMap {
 
 /// The fields of a problem document that determine the gRPC status.
 #[derive(Deserialize)]
-struct Document {
+struct ProblemDocument {
     r#type: Option<String>,
     detail: String,
     code: Option<serde_json::Value>,
@@ -430,30 +430,31 @@ struct Document {
 /// The gRPC status for an error response. A module can set the code itself, in the header `grpc-status`.
 fn failure(app: &App, path: &str, reply: &Reply) -> HeaderMap {
     let is_json = reply.headers().get(CONTENT_TYPE).is_some_and(|name| name.as_bytes().ends_with(b"json"));
-    let document: Option<Document> = serde_json::from_slice(reply.body()).ok().filter(|_| is_json);
+    let document: Option<ProblemDocument> = serde_json::from_slice(reply.body()).ok().filter(|_| is_json);
     // Only in the host's own documents is `code` known to be a gRPC code.
-    let hosts =
+    let host_error =
         document.as_ref().filter(|document| document.r#type.as_ref().is_some_and(|of| of.starts_with(PROBLEMS)));
-    let is_no_module =
-        |document: &Document| document.r#type.as_ref().is_some_and(|of| of.ends_with(ProblemType::NoModule.name()));
+    let is_no_module = |document: &ProblemDocument| {
+        document.r#type.as_ref().is_some_and(|of| of.ends_with(ProblemType::NoModule.name()))
+    };
     let is_unknown = match reply.status().as_u16() {
         404 if reply.body().is_empty() => !app.api.methods(path).contains("POST"),
-        404 => hosts.is_some_and(is_no_module),
+        404 => host_error.is_some_and(is_no_module),
         405 => reply.body().is_empty(),
         _ => false,
     };
-    let own = reply.headers().get(STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
-    if is_unknown && own.is_none() {
+    let module_code = reply.headers().get(STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
+    if is_unknown && module_code.is_none() {
         let path = path.trim_start_matches('/');
         let (service, method) = path.rsplit_once('/').unwrap_or(("", path));
         return status(UNIMPLEMENTED, &format!("unknown method {method} for service {service}"));
     }
-    if let Some(status) = hosts.and_then(|document| mapped_status(&app.api.words(path), document)) {
+    if let Some(status) = host_error.and_then(|document| mapped_status(&app.api.words(path), document)) {
         return status;
     }
-    let hosts = hosts.and_then(|document| u8::try_from(document.code.as_ref()?.as_u64()?).ok());
+    let host_error = host_error.and_then(|document| u8::try_from(document.code.as_ref()?.as_u64()?).ok());
     let text = document.map_or_else(|| String::from_utf8_lossy(reply.body()).into_owned(), |document| document.detail);
-    status(own.or(hosts).unwrap_or_else(|| code(reply.status().as_u16())), &text)
+    status(module_code.or(host_error).unwrap_or_else(|| code(reply.status().as_u16())), &text)
 }
 
 /// `grpc-timeout`: up to eight digits and a unit.
@@ -478,11 +479,11 @@ mod tests {
 
     #[test]
     fn a_module_can_map_host_errors_to_its_own_statuses() {
-        let words = [("timeout", "14 etcdserver: request timed out"), ("overloaded", "too many")];
-        let words = words.map(|(hosts, own)| (hosts.to_owned(), own.to_owned()));
+        let aliases = [("timeout", "14 etcdserver: request timed out"), ("overloaded", "too many")];
+        let aliases = aliases.map(|(host_error, alias)| (host_error.to_owned(), alias.to_owned()));
         let mapped = |problem: ProblemType| {
             let r#type = Some(format!("{PROBLEMS}{}", problem.name()));
-            let status = mapped_status(&words, &Document { r#type, detail: String::new(), code: None })?;
+            let status = mapped_status(&aliases, &ProblemDocument { r#type, detail: String::new(), code: None })?;
             Some([STATUS, MESSAGE].map(|name| status[name].to_str().unwrap().to_owned()))
         };
         assert_eq!(mapped(ProblemType::Timeout).unwrap(), ["14", "etcdserver: request timed out"]);

@@ -16,7 +16,7 @@ use super::app::App;
 use super::authorization::Grant;
 use super::body::{self, BodyBudget, BodyError, Charge};
 use super::credentials;
-use super::host_name::ByName;
+use super::host_name::ModuleHost;
 use super::problem::Problem;
 use super::request;
 
@@ -27,36 +27,41 @@ pub(super) fn consistency(parts: &Parts) -> Result<(Consistency, String), Proble
 }
 
 /// Reads the body, unless the headers already give a reason to reject the request.
-pub(super) async fn to_body(app: &App, parts: &Parts, body: &mut Incoming, method: Method) -> Result<Vec<u8>, Problem> {
-    asked_headers(app, parts, method)?;
+pub(super) async fn read_body(
+    app: &App,
+    parts: &Parts,
+    body: &mut Incoming,
+    method: Method,
+) -> Result<Vec<u8>, Problem> {
+    requested_headers(app, parts, method)?;
     // The charge can be released: the node's queue accounts for the body from here on.
     collect(app, body, app.limits.body_bytes_max, parts.version).await.map(|(body, _charge)| body)
 }
 
 /// The additional headers that the request's module has requested.
-fn asked_headers(app: &App, parts: &Parts, method: Method) -> Result<Arc<[String]>, Problem> {
+fn requested_headers(app: &App, parts: &Parts, method: Method) -> Result<Arc<[String]>, Problem> {
     let path = parts.uri.path();
-    let asked = app.api.request_headers(Some(path)).ok_or_else(|| Problem::no_module(path))?;
+    let requested = app.api.request_headers(Some(path)).ok_or_else(|| Problem::no_module(path))?;
     if !method.is_query() {
-        request::check_body(&parts.headers, &asked)?;
+        request::check_body(&parts.headers, &requested)?;
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 /// The module's request, with an empty body.
-pub(super) fn to_head(
+pub(super) fn build_request_head(
     app: &App,
     parts: &Parts,
     (method, grant): (Method, &Grant),
     query: String,
 ) -> Result<Request, Problem> {
     let path = parts.uri.path();
-    let mut headers = request::forwarded(&parts.headers, &asked_headers(app, parts, method)?);
-    credentials::protect(&mut headers, path, &*app.api);
+    let mut headers = request::forwarded(&parts.headers, &requested_headers(app, parts, method)?);
+    credentials::strip(&mut headers, path, &*app.api);
     headers.extend(grant.caller().into_iter().flat_map(caller_headers));
     // A client that used the module's host name doesn't see the path prefix, so the prefix is empty.
-    let by_name = parts.extensions.get().is_some_and(|by_name: &ByName| by_name.is_below);
-    add_prefix(&mut headers, if by_name { Some(String::new()) } else { app.api.prefix(path) });
+    let module_host = parts.extensions.get().is_some_and(|module_host: &ModuleHost| module_host.is_path_prepended);
+    add_prefix(&mut headers, if module_host { Some(String::new()) } else { app.api.prefix(path) });
     Ok(Request { method, path: path.to_owned(), query, headers, body: Vec::new() })
 }
 
@@ -71,8 +76,8 @@ pub(super) fn add_prefix(headers: &mut Vec<Header>, prefix: Option<String>) {
 /// The headers that identify the caller to a module.
 pub(super) fn caller_headers(caller: &Caller) -> impl Iterator<Item = Header> + use<> {
     let groups = caller.groups.iter().map(String::as_str).collect::<Vec<_>>().join(",");
-    let said = [(CALLER, caller.name.clone()), (GROUPS, groups)].into_iter().filter(|(_, value)| !value.is_empty());
-    said.map(|(name, value)| Header { name: name.into(), value: value.into_bytes() })
+    let values = [(CALLER, caller.name.clone()), (GROUPS, groups)].into_iter().filter(|(_, value)| !value.is_empty());
+    values.map(|(name, value)| Header { name: name.into(), value: value.into_bytes() })
 }
 
 /// Reads the whole body, within the limits.
@@ -83,20 +88,20 @@ pub(super) async fn collect<'a>(
     version: Version,
 ) -> Result<(Vec<u8>, Charge<&'a BodyBudget>), Problem> {
     let collected = body::collect(body, bytes_max, &app.limits, &app.bodies, version).await;
-    collected.map_err(|error| no_body(error, bytes_max))
+    collected.map_err(|error| body_problem(error, bytes_max))
 }
 
-pub(super) fn no_body(why: BodyError, bytes_max: usize) -> Problem {
-    match why {
+pub(super) fn body_problem(error: BodyError, bytes_max: usize) -> Problem {
+    match error {
         BodyError::TooLarge => Problem::body_too_large(bytes_max),
-        BodyError::NoRoom => Problem::bodies_too_many(),
+        BodyError::BudgetExhausted => Problem::too_many_bodies(),
         BodyError::Broken(error) => Problem::body_broken(&error.to_string()),
         BodyError::TooSlow => Problem::body_too_slow(),
     }
 }
 
 /// Takes the request's header map to reuse its allocation for the response. hyper passes it on to the next request.
-pub(super) fn emptied(parts: &mut Parts) -> HeaderMap {
+pub(super) fn take_header_map(parts: &mut Parts) -> HeaderMap {
     let mut headers = std::mem::take(&mut parts.headers);
     headers.clear();
     headers

@@ -18,9 +18,9 @@ use super::request::HOST_PREFIX;
 
 /// A request extension: the client used a module's own host name.
 #[derive(Clone)]
-pub(super) struct ByName {
+pub(super) struct ModuleHost {
     /// The module's path was prepended to the path that the client sent.
-    pub(super) is_below: bool,
+    pub(super) is_path_prepended: bool,
     /// The name, with its port.
     pub(super) host: Arc<str>,
 }
@@ -58,7 +58,7 @@ impl Route {
         let Resolved { name, module, confirmed } = &*self.0;
         let confirmed = || confirmed.0.lock().expect("no code panics under this lock");
         if module.is_none() && *confirmed() != *name {
-            api.catch_up().await.map_err(|refusal| Problem::query_refused(&refusal))?;
+            api.catch_up().await.map_err(|error| Problem::from_query_error(&error))?;
             confirmed().clone_from(name);
         }
         Ok(())
@@ -73,7 +73,7 @@ pub(super) fn to_path(parts: &mut Parts, api: &dyn Api, confirmed: &ConfirmedNam
     };
     let Some(host) = host else { return Ok(()) };
     let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
-    let name = bare(name);
+    let name = strip_trailing_dot(name);
     if name.starts_with('[') || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
@@ -81,16 +81,16 @@ pub(super) fn to_path(parts: &mut Parts, api: &dyn Api, confirmed: &ConfirmedNam
     let route = Route(Arc::new(Resolved { name: name.into(), module, confirmed: confirmed.clone() }));
     parts.extensions.insert(route.clone());
     let Some(module) = &route.0.module else { return Ok(()) };
-    let is_below = module != "/" && parts.uri.path().starts_with('/');
+    let is_path_prepended = module != "/" && parts.uri.path().starts_with('/');
     let port = Some(port).filter(|port| port.parse::<u16>().is_ok()).map(|port| format!(":{port}")).unwrap_or_default();
-    parts.extensions.insert(ByName { is_below, host: format!("{name}{port}").into() });
-    if is_below { prepend(parts, module) } else { Ok(()) }
+    parts.extensions.insert(ModuleHost { is_path_prepended, host: format!("{name}{port}").into() });
+    if is_path_prepended { prepend(parts, module) } else { Ok(()) }
 }
 
 /// Routes the request of an etcd client, which can't add a path prefix, if it has no host name for its module: if its certificate
 /// is valid for just that module, and the module lists the path. Without this, the request would be outside the caller's scope.
 pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Result<(), Problem> {
-    if peer.certificate.is_none() || parts.extensions.get::<ByName>().is_some() {
+    if peer.certificate.is_none() || parts.extensions.get::<ModuleHost>().is_some() {
         return Ok(());
     }
     let path = parts.uri.path();
@@ -100,9 +100,9 @@ pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Resul
     let Some(scope) = app.authenticator.scope_of_certificate(&parts.headers, peer) else { return Ok(()) };
     let (module, below) = (scope.module(), format!("{}{path}", scope.module()));
     let is_deployed = app.api.prefix(&below).is_some_and(|prefix| prefix == module);
-    let is_of_etcd = |path: &str| path.starts_with("/etcdserverpb.");
+    let is_etcd_path = |path: &str| path.starts_with("/etcdserverpb.");
     // A scope can also be a service or a method of the module at `/`.
-    if !is_deployed && !scope.is_prefix() && module != "/" && is_of_etcd(path) && !is_of_etcd(module) {
+    if !is_deployed && !scope.is_prefix() && module != "/" && is_etcd_path(path) && !is_etcd_path(module) {
         return Err(Problem::not_allowed(format!("this certificate is for {module}, where no module is deployed")));
     }
     let is_listed = is_deployed && !app.api.methods(&below).is_empty();
@@ -111,7 +111,7 @@ pub(super) fn by_certificate(parts: &mut Parts, app: &App, peer: &Peer) -> Resul
 }
 
 fn prepend(parts: &mut Parts, module: &str) -> Result<(), Problem> {
-    let path = format!("{module}{}", parts.uri.path_and_query().map_or("/", |asked| asked.as_str()));
+    let path = format!("{module}{}", parts.uri.path_and_query().map_or("/", |target| target.as_str()));
     let mut uri = parts.uri.clone().into_parts();
     let too_long = |_| Problem::new(ProblemType::BadPath, "the path is too long");
     uri.path_and_query = Some(path.try_into().map_err(too_long)?);
@@ -120,6 +120,6 @@ fn prepend(parts: &mut Parts, module: &str) -> Result<(), Problem> {
 }
 
 /// Strips the trailing dot of a fully qualified name (RFC 1034 §3.1).
-pub(super) fn bare(name: &str) -> &str {
+pub(super) fn strip_trailing_dot(name: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }

@@ -59,9 +59,9 @@ pub use authentication::{Authenticator, TOKEN_PREFIX};
 pub use client_ca::ClientCa;
 pub use client_certificate::{CertificateMatch, ClientCertificates};
 pub use probes::Probes;
-pub use server::{LAST_REQUEST, Server};
+pub use server::{LAST_REQUEST_TIMEOUT, Server};
 pub use status::{
     DiskStatus, HoldStatus, IdempotencyStatus, MaintenanceStatus, Member, MemberRole, MigrationStatus, ModuleStatus,
     QuarantineStatus, Status, UnreadyStatus,
 };
-pub use tls::{Authority, Certificates, RENEW_AFTER, certificate_expiry};
+pub use tls::{CertificateAuthority, Certificates, RENEW_AFTER, certificate_expiry};

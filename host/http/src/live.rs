@@ -30,7 +30,7 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const COMMENT: &[u8] = b":\n\n";
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long to keep retrying the first query, and the delay between attempts.
-const RETRY_FOR: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The kind of subscription that a request asks for.
@@ -68,10 +68,10 @@ pub(super) async fn events(
     let mut subscription = Subscription::new(app, (request, consistency), grant, id);
     match subscription.read().await {
         // After an error status, a browser never reconnects (HTML standard §9.2.3).
-        Err(why) if why.is_retryable() => Ok(to_reply(retry_first_query(app, subscription))),
+        Err(problem) if problem.is_retryable() => Ok(to_reply(retry_first_query(app, subscription))),
         first => {
             let first = first_event(first?);
-            Ok(to_reply(stream::once(async { first }).chain(later(subscription))))
+            Ok(to_reply(stream::once(async { first }).chain(later_events(subscription))))
         }
     }
 }
@@ -81,13 +81,13 @@ fn first_event(Current { reply, id }: Current) -> Bytes {
     id.map_or(Bytes::from_static(COMMENT), |id| event(&reply, &id))
 }
 
-fn later(subscription: Subscription) -> impl Stream<Item = Bytes> + Send {
+fn later_events(subscription: Subscription) -> impl Stream<Item = Bytes> + Send {
     stream::unfold(Subscriber::new(subscription), Subscriber::next).filter_map(|step| {
         std::future::ready(match step {
             Ok(Step::Update(update)) => Some(event(&update.reply, &update.id)),
             Ok(Step::Nothing) => None,
             Ok(Step::KeepAlive) => Some(Bytes::from_static(COMMENT)),
-            Err(why) => Some(last_event(why)),
+            Err(problem) => Some(last_event(problem)),
         })
     })
 }
@@ -95,23 +95,25 @@ fn later(subscription: Subscription) -> impl Stream<Item = Bytes> + Send {
 /// Retries the first query. If it keeps failing, the stream ends without an event, so that browsers reconnect and other
 /// clients try another node.
 fn retry_first_query(app: &App, mut subscription: Subscription) -> impl Stream<Item = Bytes> + Send + use<> {
-    let mut ending = app.ending.clone();
-    let asked = async move {
-        let until = Instant::now() + RETRY_FOR;
+    let mut shutdown = app.shutdown.clone();
+    let retried = async move {
+        let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             tokio::select! {
-                _ = ending.changed() => return stream::empty().boxed(),
+                _ = shutdown.changed() => return stream::empty().boxed(),
                 () = sleep(RETRY_DELAY) => {}
             }
             match subscription.read().await {
-                Err(why) if why.is_retryable() && Instant::now() < until => {}
-                Err(why) if why.is_retryable() => return stream::empty().boxed(),
-                Err(why) => return stream::once(async { last_event(why) }).boxed(),
-                Ok(first) => return stream::once(async { first_event(first) }).chain(later(subscription)).boxed(),
+                Err(problem) if problem.is_retryable() && Instant::now() < until => {}
+                Err(problem) if problem.is_retryable() => return stream::empty().boxed(),
+                Err(problem) => return stream::once(async { last_event(problem) }).boxed(),
+                Ok(first) => {
+                    return stream::once(async { first_event(first) }).chain(later_events(subscription)).boxed();
+                }
             }
         }
     };
-    stream::once(async { Bytes::from_static(COMMENT) }).chain(stream::once(asked).flatten())
+    stream::once(async { Bytes::from_static(COMMENT) }).chain(stream::once(retried).flatten())
 }
 
 pub(super) fn to_reply(events: impl Stream<Item = Bytes> + Send + 'static) -> Response<BodyStream> {
@@ -136,7 +138,7 @@ pub(super) async fn wait(
     headers: &HeaderMap,
 ) -> Result<Reply, Problem> {
     let known: Vec<&str> = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok()).collect();
-    let known: Vec<&str> = known.into_iter().flat_map(|tags| tags.split(',')).map(subscription::bare).collect();
+    let known: Vec<&str> = known.into_iter().flat_map(|tags| tags.split(',')).map(subscription::unquote_etag).collect();
     let until = Instant::now() + timeout;
     loop {
         let Current { mut reply, id } = subscription.read().await?;
@@ -178,8 +180,8 @@ fn event(reply: &Reply, id: &str) -> Bytes {
 }
 
 /// The `end` event, with the problem document that explains why the stream ends.
-pub(super) fn last_event(why: Problem) -> Bytes {
-    let reply = reply::of_problem(why);
+pub(super) fn last_event(problem: Problem) -> Bytes {
+    let reply = reply::from_problem(problem);
     format!("event: end\ndata: {}\n\n", String::from_utf8_lossy(reply.body()).trim()).into()
 }
 
@@ -201,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_all_lines_of_its_answer() {
-        let shown = |status: u16, body: &'static [u8]| {
+    fn event_contains_all_response_lines() {
+        let encoded = |status: u16, body: &'static [u8]| {
             let mut reply = Response::new(Bytes::from_static(body));
             *reply.status_mut() = StatusCode::from_u16(status).unwrap();
             String::from_utf8(event(&reply, "7").to_vec()).unwrap()
         };
-        assert_eq!(shown(200, b"a\r\n\nb\rc\n"), "data: a\ndata: \ndata: b\ndata: c\ndata: \nid: 7\n\n");
-        assert_eq!(shown(404, b""), "event: 404\ndata: \nid: 7\n\n");
-        assert_eq!(shown(200, &[255, 0]), "event: base64\ndata: /wA=\nid: 7\n\n");
+        assert_eq!(encoded(200, b"a\r\n\nb\rc\n"), "data: a\ndata: \ndata: b\ndata: c\ndata: \nid: 7\n\n");
+        assert_eq!(encoded(404, b""), "event: 404\ndata: \nid: 7\n\n");
+        assert_eq!(encoded(200, &[255, 0]), "event: base64\ndata: /wA=\nid: 7\n\n");
     }
 }

@@ -23,17 +23,17 @@ pub(super) fn are_requested(reply: &CommandReply) -> bool {
 }
 
 /// The host's metrics, to be appended to a module's response.
-pub(super) struct Added<'a> {
+pub(super) struct HostMetrics<'a> {
     /// The text of `/_/metrics`.
     pub all: &'a str,
     /// The module's path, and its aliases for the host's metrics.
     pub module: &'a str,
     pub words: &'a [(String, String)],
     /// If false, only the metrics about the module's calls are added.
-    pub shows_all: bool,
+    pub includes_all: bool,
 }
 
-impl Added<'_> {
+impl HostMetrics<'_> {
     pub(super) fn to(&self, reply: Reply) -> Reply {
         let (mut head, body) = reply.into_parts();
         if body.is_empty() {
@@ -44,25 +44,26 @@ impl Added<'_> {
         Reply::from_parts(head, Bytes::from(text))
     }
 
-    fn document(&self, own: &str) -> String {
-        let hosts: Vec<Line<'_>> = self.all.lines().filter_map(Line::parse).collect();
-        let mut taken: BTreeSet<&str> = hosts.iter().map(|line| family(line.name)).collect();
+    fn document(&self, module_lines: &str) -> String {
+        let host_lines: Vec<Line<'_>> = self.all.lines().filter_map(Line::parse).collect();
+        let mut taken: BTreeSet<&str> = host_lines.iter().map(|line| family(line.name)).collect();
         let mut described = BTreeSet::new();
         let is_allowed = |line: &Line<'_>| !taken.contains(family(line.name));
-        let own = own.lines().filter_map(Line::parse).filter(is_allowed).filter(|line| match line.content {
-            Content::Metadata { keyword, .. } => described.insert((keyword, line.name)),
-            Content::Sample { .. } => true,
-        });
-        let own: Vec<Line<'_>> = own.collect();
-        taken.extend(own.iter().map(|line| family(line.name)));
-        let hosts: Vec<Line<'_>> = hosts.into_iter().filter_map(|line| self.shown(line)).collect();
-        let mut text: String = own.iter().chain(&hosts).map(Line::to_string).collect();
+        let module_lines =
+            module_lines.lines().filter_map(Line::parse).filter(is_allowed).filter(|line| match line.content {
+                Content::Metadata { keyword, .. } => described.insert((keyword, line.name)),
+                Content::Sample { .. } => true,
+            });
+        let module_lines: Vec<Line<'_>> = module_lines.collect();
+        taken.extend(module_lines.iter().map(|line| family(line.name)));
+        let host_lines: Vec<Line<'_>> = host_lines.into_iter().filter_map(|line| self.filter_line(line)).collect();
+        let mut text: String = module_lines.iter().chain(&host_lines).map(Line::to_string).collect();
         for (from, to) in self.words {
             let (name, label) = from.split_once('{').unwrap_or((from, ""));
             let (new_name, new_label) = to.split_once('{').unwrap_or((to, label));
             let is_valid = is_metric_name(new_name) && (label.is_empty() || is_label_name(new_label));
             if is_valid && taken.insert(family(new_name)) {
-                text += &renamed(&hosts, [name, new_name], [label, new_label]).unwrap_or_default();
+                text += &renamed(&host_lines, [name, new_name], [label, new_label]).unwrap_or_default();
             }
         }
         text + "# EOF\n"
@@ -70,9 +71,9 @@ impl Added<'_> {
 
     /// Filters one of the host's lines for this module. Of the gRPC metrics only its own remain, without the label
     /// `module`.
-    fn shown<'l>(&self, mut line: Line<'l>) -> Option<Line<'l>> {
+    fn filter_line<'l>(&self, mut line: Line<'l>) -> Option<Line<'l>> {
         if !line.name.starts_with(CALLS) {
-            return self.shows_all.then_some(line);
+            return self.includes_all.then_some(line);
         }
         if let Content::Sample { labels, .. } = &mut line.content {
             let at = labels.iter().position(|label| *label == ("module", self.module))?;
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_module_gets_its_own_grpc_metrics_and_aliases_for_the_nodes() {
+    fn module_gets_own_grpc_metrics_and_node_metric_aliases() {
         let all = "# TYPE raftlet_fsync_seconds histogram\nraftlet_fsync_seconds_count 4\n\
             raftlet_peer_sent_bytes_total{node=\"2\"} 5\n# TYPE grpc_server_started counter\n\
             grpc_server_started_total{module=\"/a\",grpc_method=\"Put\"} 2\n\
@@ -122,10 +123,10 @@ mod tests {
             ("grpc_server_sent_bytes", "client_sent"),
             ("timeout", "14 timed out"),
         ];
-        let words = words.map(|(hosts, own)| (hosts.to_owned(), own.to_owned()));
-        let text = |shows_all| {
-            let added = Added { all, module: "/a", words: &words, shows_all };
-            String::from_utf8(added.to(Reply::new("own 1\n".into())).into_body().into()).unwrap()
+        let words = words.map(|(host_name, alias)| (host_name.to_owned(), alias.to_owned()));
+        let text = |includes_all| {
+            let host_metrics = HostMetrics { all, module: "/a", words: &words, includes_all };
+            String::from_utf8(host_metrics.to(Reply::new("own 1\n".into())).into_body().into()).unwrap()
         };
         let calls = "# TYPE grpc_server_started counter\ngrpc_server_started_total{grpc_method=\"Put\"} 2\n\
             grpc_server_handling_seconds_bucket{le=\"1\"} 2\n\

@@ -22,7 +22,7 @@ const ANY: [&str; 3] = [JSON, TEXT, BYTES];
 /// first sentence of the documentation is the summary.
 pub(super) type Page = (&'static str, &'static str, &'static str, &'static str);
 
-pub(super) const OF_CLIENTS: &[Page] = &[
+pub(super) const CLIENT_ENDPOINTS: &[Page] = &[
     ("GET", "/_/", "text/html", "Show the status page"),
     ("GET", DOCUMENT, JSON, "Get the OpenAPI document of this node and its modules"),
     ("GET", "/_/health", TEXT, "Check liveness. Returns 200 while the process is running."),
@@ -80,9 +80,9 @@ const PARAMETERS: &[(&str, &str, &str)] = &[
     ("/_/schedule", "id", "The `id` of the failed request, from `GET /_/schedule`."),
 ];
 
-pub(super) fn document(version: &str, modules: &[ModuleStatus], pages: &[Page]) -> Vec<u8> {
+pub(super) fn document(version: &str, modules: &[ModuleStatus], endpoints: &[Page]) -> Vec<u8> {
     let mut paths = Map::new();
-    let mut names = Names::default();
+    let mut names = UniqueNames::default();
     for module in modules {
         let prefix = module.path.trim_end_matches('/');
         for route in &module.routes {
@@ -90,16 +90,16 @@ pub(super) fn document(version: &str, modules: &[ModuleStatus], pages: &[Page]) 
             let path = format!("{prefix}{}", pattern.path);
             // Paths under `/_/` are built-in endpoints, whatever a module lists.
             if !path.starts_with(HOST_PREFIX) {
-                let (name, tag) = (function(pattern.method, &path), format!("{} {}", module.name, module.version));
+                let (name, tag) = (function_name(pattern.method, &path), format!("{} {}", module.name, module.version));
                 add(&mut paths, (prefix, &pattern, &route.summary), (&mut names, name), &ANY, &tag);
             }
         }
     }
-    for (method, path, content_type, text) in pages {
+    for (method, path, content_type, text) in endpoints {
         let route = Route { method: (*method).into(), path: (*path).into(), summary: String::new(), reads: false };
         let pattern = Pattern::of(&route).expect("the host's routes are well-formed");
         // No operation of a module has this prefix: theirs start with an HTTP method.
-        let name = format!("host{}", function("", &format!("/{method}{path}").to_lowercase()));
+        let name = format!("host{}", function_name("", &format!("/{method}{path}").to_lowercase()));
         let operation = add(&mut paths, ("", &pattern, text), (&mut names, name), &[content_type], "the host");
         describe(operation, path, text);
     }
@@ -136,7 +136,7 @@ pub(super) fn document(version: &str, modules: &[ModuleStatus], pages: &[Page]) 
 }
 
 /// The function name for a route: `GET /events/{event}/seats` becomes `getEventsByEventSeats`.
-pub fn function(method: &str, path: &str) -> String {
+pub fn function_name(method: &str, path: &str) -> String {
     let mut name = method.to_lowercase();
     for part in path.split('?').next().unwrap_or_default().split('/') {
         let words = part.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
@@ -153,9 +153,9 @@ pub fn function(method: &str, path: &str) -> String {
 
 /// Makes names unique. Different paths, such as `/a-b` and `/a/b`, can have the same function name.
 #[derive(Default)]
-pub struct Names(BTreeSet<String>);
+pub struct UniqueNames(BTreeSet<String>);
 
-impl Names {
+impl UniqueNames {
     /// Returns `name`, with a number appended if it is already taken.
     pub fn take(&mut self, name: String) -> String {
         let numbered = (2..).map(|number| format!("{name}{number}"));
@@ -168,7 +168,7 @@ impl Names {
 
 /// The OpenAPI path template, and the names of its parameters. The names are unique, and contain no path syntax.
 fn template(prefix: &str, pattern: &Pattern<'_>) -> (String, Vec<String>) {
-    let (mut path, mut parameters, mut names) = (prefix.to_owned(), Vec::new(), Names::default());
+    let (mut path, mut parameters, mut names) = (prefix.to_owned(), Vec::new(), UniqueNames::default());
     for segment in &pattern.segments {
         path.push('/');
         match segment {
@@ -187,7 +187,7 @@ fn template(prefix: &str, pattern: &Pattern<'_>) -> (String, Vec<String>) {
 fn add<'p>(
     paths: &'p mut Map<String, Value>,
     (prefix, pattern, summary): (&str, &Pattern<'_>, &str),
-    (names, name): (&mut Names, String),
+    (names, name): (&mut UniqueNames, String),
     types: &[&str],
     tag: &str,
 ) -> &'p mut Value {
@@ -195,15 +195,17 @@ fn add<'p>(
     let content = |types: &[&str]| -> Map<String, Value> {
         types.iter().map(|content_type| ((*content_type).into(), json!({ "schema": schema(content_type) }))).collect()
     };
-    let of_path = in_path
+    let path_parameters = in_path
         .into_iter()
         .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } }));
-    let of_query =
-        pattern.queries.iter().map(|name| json!({ "name": name, "in": "query", "schema": { "type": "string" } }));
+    let query_schemas = pattern
+        .query_parameters
+        .iter()
+        .map(|name| json!({ "name": name, "in": "query", "schema": { "type": "string" } }));
     let mut operation = json!({
         "tags": [tag],
         "summary": summary,
-        "parameters": of_path.chain(of_query).collect::<Vec<_>>(),
+        "parameters": path_parameters.chain(query_schemas).collect::<Vec<_>>(),
         "responses": {
             "200": { "description": "Success", "content": content(types) },
             "default": {
@@ -219,7 +221,7 @@ fn add<'p>(
     let operations = paths.entry(path).or_insert_with(|| json!({}));
     match operations.get_mut(pattern.method.to_lowercase()) {
         // A module can list a route several times, with different query parameters.
-        Some(known) => unite(known, &operation),
+        Some(existing) => merge(existing, &operation),
         None => {
             operation["operationId"] = names.take(name).into();
             operations[pattern.method.to_lowercase()] = operation;
@@ -250,17 +252,21 @@ fn schema(content_type: &str) -> Value {
     }
 }
 
-fn unite(known: &mut Value, other: &Value) {
+fn merge(existing: &mut Value, other: &Value) {
     let names = |parameters: &Value| -> BTreeSet<String> {
         parameters.as_array().into_iter().flatten().map(|parameter| parameter["name"].to_string()).collect()
     };
-    let had = names(&known["parameters"]);
+    let existing_names = names(&existing["parameters"]);
     let new = other["parameters"].as_array().into_iter().flatten();
-    let new: Vec<Value> = new.filter(|parameter| !had.contains(&parameter["name"].to_string())).cloned().collect();
-    known["parameters"].as_array_mut().expect("it was made above").extend(new);
-    known["summary"] =
-        format!("{}; {}", known["summary"].as_str().unwrap_or_default(), other["summary"].as_str().unwrap_or_default())
-            .into();
+    let new: Vec<Value> =
+        new.filter(|parameter| !existing_names.contains(&parameter["name"].to_string())).cloned().collect();
+    existing["parameters"].as_array_mut().expect("it was made above").extend(new);
+    existing["summary"] = format!(
+        "{}; {}",
+        existing["summary"].as_str().unwrap_or_default(),
+        other["summary"].as_str().unwrap_or_default()
+    )
+    .into();
 }
 
 #[cfg(test)]
@@ -295,11 +301,12 @@ mod tests {
     }
 
     #[test]
-    fn no_two_operations_have_one_id() {
+    fn operation_ids_are_unique() {
         let routes = ["/health", "/a-b", "/a/b", "/a/b2"].map(|path| route("GET", path)).into();
         let module = ModuleStatus { path: "/".into(), routes, ..ModuleStatus::default() };
-        for pages in [OF_CLIENTS, &crate::admin::pages()] {
-            let document: Value = serde_json::from_slice(&document("1", std::slice::from_ref(&module), pages)).unwrap();
+        for endpoints in [CLIENT_ENDPOINTS, &crate::admin::endpoints()] {
+            let document: Value =
+                serde_json::from_slice(&document("1", std::slice::from_ref(&module), endpoints)).unwrap();
             let operations = document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap());
             let ids: Vec<&str> = operations.map(|(_, operation)| operation["operationId"].as_str().unwrap()).collect();
             assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len(), "{ids:?}");
@@ -307,11 +314,11 @@ mod tests {
                 assert!(ids.contains(&id), "{id}: {ids:?}");
             }
         }
-        assert_eq!(function("", "/get/_/nodes/{id}"), "GetNodesById");
+        assert_eq!(function_name("", "/get/_/nodes/{id}"), "GetNodesById");
     }
 
     #[test]
-    fn functions_have_names_of_their_own() {
+    fn function_names_derive_from_method_and_path() {
         for (method, path, name) in [
             ("GET", "/", "get"),
             ("GET", "/events/{event}/seats", "getEventsByEventSeats"),
@@ -319,7 +326,7 @@ mod tests {
             ("GET", "/_/nodes/{id}", "getNodesById"),
             ("GET", "/files/{*path}", "getFilesByPath"),
         ] {
-            assert_eq!(function(method, path), name);
+            assert_eq!(function_name(method, path), name);
         }
     }
 }

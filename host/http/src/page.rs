@@ -54,28 +54,28 @@ pub(super) fn page(mut headers: HeaderMap, is_head: bool) -> Reply {
 
 /// Server-sent events with the single-line JSON document from `render`: one immediately, and one whenever it changes. An
 /// error ends the stream.
-pub(super) fn changes<F, R>(render: F, ending: watch::Receiver<()>) -> BoxStream<'static, Bytes>
+pub(super) fn changes<F, R>(render: F, shutdown: watch::Receiver<()>) -> BoxStream<'static, Bytes>
 where
     F: Fn() -> R + Send + 'static,
     R: Future<Output = Result<Vec<u8>, Problem>> + Send,
 {
-    let first = Some((render, ending, None));
+    let first = Some((render, shutdown, None));
     let events = stream::unfold(first, |state| async move {
-        let (render, mut ending, shown) = state?;
+        let (render, mut shutdown, last_sent) = state?;
         loop {
-            if shown.is_some() {
+            if last_sent.is_some() {
                 tokio::select! {
-                    _ = ending.changed() => {
+                    _ = shutdown.changed() => {
                         return Some((last_event(Problem::stream_ended("this node is shutting down")), None));
                     }
                     () = sleep(POLL_INTERVAL) => {}
                 }
             }
             match render().await {
-                Err(why) => return Some((last_event(why), None)),
-                Ok(now) if shown.as_ref() != Some(&now) => {
+                Err(problem) => return Some((last_event(problem), None)),
+                Ok(now) if last_sent.as_ref() != Some(&now) => {
                     let event = [b"data: ", &now[..], b"\n\n"].concat();
-                    return Some((event.into(), Some((render, ending, Some(now)))));
+                    return Some((event.into(), Some((render, shutdown, Some(now)))));
                 }
                 Ok(_) => {}
             }

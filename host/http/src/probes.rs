@@ -36,14 +36,14 @@ impl Server {
             limits: HttpLimits { connections_max: CONNECTIONS_MAX, ..HttpLimits::default() },
             metrics: HttpMetrics::default(),
             connections_max: Box::new(|| usize::MAX),
-            answer: move |request, _| std::future::ready(answer(&*node, &request)),
+            handler: move |request, _| std::future::ready(handler(&*node, &request)),
         }
         .serve(listener, watch::Sender::default())
     }
 }
 
 /// Each path has the client port's name and etcd's.
-fn answer(node: &dyn Probes, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+fn handler(node: &dyn Probes, request: &Request<Incoming>) -> Response<Full<Bytes>> {
     let (status, content_type, text) = match request.uri().path() {
         _ if !matches!(*request.method(), Method::GET | Method::HEAD) => {
             (StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n".into())
@@ -51,7 +51,7 @@ fn answer(node: &dyn Probes, request: &Request<Incoming>) -> Response<Full<Bytes
         "/_/health" | "/livez" => (StatusCode::OK, TEXT, "ok\n".into()),
         "/_/ready" | "/readyz" | "/health" => match node.ready() {
             Ok(()) => (StatusCode::OK, TEXT, "ready\n".into()),
-            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, why + "\n"),
+            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, reason + "\n"),
         },
         "/_/metrics" | "/metrics" => (StatusCode::OK, OPENMETRICS, node.metrics()),
         _ => (StatusCode::NOT_FOUND, TEXT, "this port serves only /_/health, /_/ready and /_/metrics\n".into()),

@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use serde::Serialize;
 
 use raftlet_machine::problems::{PROBLEMS, ProblemType};
-use raftlet_program::{ChangeError, Failure, Outcome, Refusal, RequestId};
+use raftlet_program::{ChangeError, Failure, Outcome, RequestError, RequestId};
 
 /// An error response from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,35 +59,35 @@ impl Problem {
     }
 
     /// The node could not execute a command, or doesn't know its outcome.
-    pub(super) fn command_refused(refusal: &Refusal) -> Self {
-        let kind = match refusal {
-            Refusal::Overloaded { .. } => ProblemType::Overloaded,
-            Refusal::NoLeader { .. } => ProblemType::NoLeader,
-            Refusal::Founding => ProblemType::Founding,
-            Refusal::NoModule => ProblemType::NoActiveModule,
-            Refusal::ModuleBusy => ProblemType::ModuleBusy,
-            Refusal::Outdated => ProblemType::ModuleChanged,
-            Refusal::Starting => ProblemType::Starting,
-            Refusal::ShuttingDown => ProblemType::ShuttingDown,
-            Refusal::Lagging { .. } => ProblemType::Lagging,
-            Refusal::LocalFault(_) => ProblemType::LocalFault,
-            Refusal::DiskFull(_) => ProblemType::DiskFull,
-            Refusal::Quarantined(_) => ProblemType::Quarantined,
-            Refusal::Held(_) => ProblemType::Held,
-            Refusal::Replaced => ProblemType::Replaced,
-            Refusal::InDoubt => ProblemType::InDoubt,
-            Refusal::Timeout { .. } => ProblemType::Timeout,
+    pub(super) fn from_command_error(error: &RequestError) -> Self {
+        let kind = match error {
+            RequestError::Overloaded { .. } => ProblemType::Overloaded,
+            RequestError::NoLeader { .. } => ProblemType::NoLeader,
+            RequestError::Bootstrapping => ProblemType::Founding,
+            RequestError::NoModule => ProblemType::NoActiveModule,
+            RequestError::ModuleBusy => ProblemType::ModuleBusy,
+            RequestError::Outdated => ProblemType::ModuleChanged,
+            RequestError::Starting => ProblemType::Starting,
+            RequestError::ShuttingDown => ProblemType::ShuttingDown,
+            RequestError::Lagging { .. } => ProblemType::Lagging,
+            RequestError::LocalFault(_) => ProblemType::LocalFault,
+            RequestError::DiskFull(_) => ProblemType::DiskFull,
+            RequestError::Quarantined(_) => ProblemType::Quarantined,
+            RequestError::Held(_) => ProblemType::Held,
+            RequestError::Replaced => ProblemType::Replaced,
+            RequestError::InDoubt => ProblemType::InDoubt,
+            RequestError::Timeout { .. } => ProblemType::Timeout,
         };
-        Problem { outcome: refusal.outcome(), ..Problem::new(kind, refusal.to_string()) }
+        Problem { outcome: error.outcome(), ..Problem::new(kind, error.to_string()) }
     }
 
     /// Adds the request's position in its batch.
-    pub(super) fn of_request(self, at: usize) -> Self {
+    pub(super) fn with_batch_position(self, at: usize) -> Self {
         Problem { detail: format!("request {at}: {}", self.detail), ..self }
     }
 
-    pub(super) fn stream_ended(why: &str) -> Self {
-        Problem::new(ProblemType::StreamEnded, why)
+    pub(super) fn stream_ended(reason: &str) -> Self {
+        Problem::new(ProblemType::StreamEnded, reason)
     }
 
     /// For an error that occurs after the command was applied, while the client waits for a streamed result. The client
@@ -97,10 +97,10 @@ impl Problem {
     }
 
     /// The node could not execute a query. Queries change nothing, so the outcome is always `rejected`.
-    pub(super) fn query_refused(refusal: &Refusal) -> Self {
-        let problem = Problem { outcome: Outcome::Rejected, ..Problem::command_refused(refusal) };
-        match refusal {
-            Refusal::Timeout { waited_ms } => Problem {
+    pub(super) fn from_query_error(error: &RequestError) -> Self {
+        let problem = Problem { outcome: Outcome::Rejected, ..Problem::from_command_error(error) };
+        match error {
+            RequestError::Timeout { waited_ms } => Problem {
                 detail: format!("the read did not complete within {waited_ms} ms; it is safe to retry"),
                 ..problem
             },
@@ -163,8 +163,8 @@ impl Problem {
         Problem::new(ProblemType::RepeatedParameter, format!("the parameter {name:?} is given more than once"))
     }
 
-    pub(super) fn bad_key(why: impl Into<String>) -> Self {
-        Problem::new(ProblemType::BadIdempotencyKey, why)
+    pub(super) fn bad_key(reason: impl Into<String>) -> Self {
+        Problem::new(ProblemType::BadIdempotencyKey, reason)
     }
 
     pub(super) fn unsupported_media_type(detail: impl Into<String>) -> Self {
@@ -177,7 +177,7 @@ impl Problem {
     }
 
     /// The request has a `Content-Range`, and the module would mistake the part for the whole body.
-    pub(super) fn not_whole(detail: String) -> Self {
+    pub(super) fn partial_body(detail: String) -> Self {
         Problem::new(ProblemType::PartialBody, detail)
     }
 
@@ -186,12 +186,12 @@ impl Problem {
         Problem { close: true, ..Problem::new(ProblemType::TooLarge, detail) }
     }
 
-    pub(super) fn bodies_too_many() -> Self {
+    pub(super) fn too_many_bodies() -> Self {
         let detail = "the node is receiving too many request bodies at once; retry later";
         Problem { close: true, ..Problem::new(ProblemType::Overloaded, detail) }
     }
 
-    pub(super) fn streams_too_many(limit: usize) -> Self {
+    pub(super) fn too_many_streams(limit: usize) -> Self {
         let detail = format!("{limit} long-lived HTTP/2 streams are already open (--connections-max); retry later");
         Problem::new(ProblemType::Overloaded, detail)
     }
@@ -203,13 +203,13 @@ impl Problem {
         }
     }
 
-    pub(super) fn body_broken(why: &str) -> Self {
-        let detail = format!("the request body can't be read: {why}");
+    pub(super) fn body_broken(reason: &str) -> Self {
+        let detail = format!("the request body can't be read: {reason}");
         Problem { close: true, ..Problem::new(ProblemType::BadBody, detail) }
     }
 
     /// A WebSocket text message is not UTF-8.
-    pub(super) fn no_text() -> Self {
+    pub(super) fn invalid_text() -> Self {
         Problem::new(ProblemType::BadText, "the text message is not valid UTF-8; send binary data in a binary message")
     }
 
@@ -243,8 +243,8 @@ impl Problem {
     }
 
     /// The caller is authenticated, but not authorized.
-    pub(super) fn not_allowed(why: String) -> Self {
-        Problem::new(ProblemType::NotAllowed, why)
+    pub(super) fn not_allowed(reason: String) -> Self {
+        Problem::new(ProblemType::NotAllowed, reason)
     }
 
     pub(super) fn by_host_only(path: &str) -> Self {
@@ -254,25 +254,25 @@ impl Problem {
     }
 
     /// A change to a module failed, and the current version stays active.
-    pub(super) fn not_deployed(why: String) -> Self {
-        Problem::new(ProblemType::NotDeployed, why)
+    pub(super) fn not_deployed(reason: String) -> Self {
+        Problem::new(ProblemType::NotDeployed, reason)
     }
 
     /// An administrative change was rejected.
-    pub(super) fn not_changed(why: String) -> Self {
-        Problem::new(ProblemType::NotChanged, why)
+    pub(super) fn not_changed(reason: String) -> Self {
+        Problem::new(ProblemType::NotChanged, reason)
     }
 
     /// An administrative change didn't succeed. `rejected` builds the problem if it had no effect.
-    pub(super) fn of_change(error: ChangeError, rejected: fn(String) -> Problem) -> Self {
+    pub(super) fn from_change_error(error: ChangeError, rejected: fn(String) -> Problem) -> Self {
         match error {
-            ChangeError::Unknown(why) => Problem::new(ProblemType::ChangeUnconfirmed, why),
+            ChangeError::Unknown(reason) => Problem::new(ProblemType::ChangeUnconfirmed, reason),
             ChangeError::Rejected(_) | ChangeError::Outdated => rejected(error.to_string()),
         }
     }
 
-    pub(super) fn not_ready(why: String) -> Self {
-        Problem::new(ProblemType::NotReady, why)
+    pub(super) fn not_ready(reason: String) -> Self {
+        Problem::new(ProblemType::NotReady, reason)
     }
 
     /// A query that timed out gets `UNAVAILABLE` instead of `DEADLINE_EXCEEDED`, because gRPC clients such as etcd's

@@ -1,4 +1,4 @@
-//! Builds the HTTP response from the node's [`Answer`] or from a [`Problem`]. Only small bodies are copied.
+//! Builds the HTTP response from the node's [`ModuleResponse`] or from a [`Problem`]. Only small bodies are copied.
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -12,27 +12,27 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::problem::Problem;
 use super::unread::{BodyStream, SMALL_BYTES};
-use raftlet_program::{Answer, CommandReply, ModuleReply, RequestId};
+use raftlet_program::{CommandReply, ModuleReply, ModuleResponse, RequestId};
 
 pub(super) type Reply = Response<Bytes>;
 
 /// The response to a request.
-pub(super) enum Answered {
+pub(super) enum HttpResponse {
     Reply(Reply),
     /// A response with a streamed body.
     Stream(Response<BodyStream>),
 }
 
-impl Answered {
+impl HttpResponse {
     /// Holds `permit` until the stream ends.
-    pub(super) fn stream(reply: Response<BodyStream>, permit: Option<OwnedSemaphorePermit>) -> Answered {
-        let Some(permit) = permit else { return Answered::Stream(reply) };
-        Answered::Stream(reply.map(|parts| {
-            let kept = parts.map(move |part| {
+    pub(super) fn stream(reply: Response<BodyStream>, permit: Option<OwnedSemaphorePermit>) -> HttpResponse {
+        let Some(permit) = permit else { return HttpResponse::Stream(reply) };
+        HttpResponse::Stream(reply.map(|parts| {
+            let with_permit = parts.map(move |part| {
                 let _ = &permit;
                 part
             });
-            kept.boxed()
+            with_permit.boxed()
         }))
     }
 }
@@ -63,19 +63,24 @@ const HOST_HEADERS: [&str; 12] = [
 ];
 
 /// `headers` must be empty. It is the request's map, reused to save an allocation.
-pub(super) fn from_answer(answer: Answer, mut headers: HeaderMap, version: Version, is_head: bool) -> Reply {
-    headers.insert(RAFTLET_INDEX, HeaderValue::from(answer.index));
-    headers.insert(RAFTLET_TERM, HeaderValue::from(answer.term));
-    from_reply(&answer.reply, Some(answer.id), headers, version, is_head)
+pub(super) fn from_response(
+    response: ModuleResponse,
+    mut headers: HeaderMap,
+    version: Version,
+    is_head: bool,
+) -> Reply {
+    headers.insert(RAFTLET_INDEX, HeaderValue::from(response.index));
+    headers.insert(RAFTLET_TERM, HeaderValue::from(response.term));
+    from_reply(&response.reply, Some(response.id), headers, version, is_head)
 }
 
 /// The response to one request of a batch, without the index and term headers.
-pub(super) fn of_one(reply: &CommandReply, id: Option<RequestId>, is_head: bool) -> Reply {
+pub(super) fn from_batch_item(reply: &CommandReply, id: Option<RequestId>, is_head: bool) -> Reply {
     from_reply(reply, id, HeaderMap::new(), Version::HTTP_11, is_head)
 }
 
 /// The response for a problem, without the index and term headers.
-pub(super) fn of_problem(problem: Problem) -> Reply {
+pub(super) fn from_problem(problem: Problem) -> Reply {
     problem.into_reply(HeaderMap::new(), Version::HTTP_11, false)
 }
 
@@ -107,7 +112,7 @@ fn from_module(reply: &ModuleReply, mut headers: HeaderMap, version: Version, is
     for header in archived.headers.iter() {
         // Skip a header that HTTP can't carry. The command has been applied, so its response must still be sent.
         let Ok(name) = HeaderName::from_bytes(header.name.as_bytes()) else { continue };
-        if is_hosts(name.as_str()) && name != FOLLOW {
+        if is_reserved_header(name.as_str()) && name != FOLLOW {
             continue;
         }
         if let Ok(value) = HeaderValue::from_bytes(header.value.as_slice()) {
@@ -127,7 +132,7 @@ fn from_module(reply: &ModuleReply, mut headers: HeaderMap, version: Version, is
 }
 
 /// Whether this header (in lower case) is reserved for the host.
-pub(super) fn is_hosts(name: &str) -> bool {
+pub(super) fn is_reserved_header(name: &str) -> bool {
     HOST_HEADERS.contains(&name) || name.starts_with("raftlet-")
 }
 

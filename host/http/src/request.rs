@@ -34,31 +34,33 @@ pub(super) fn method(method: &hyper::Method) -> Option<Method> {
 }
 
 /// Whether a client's header (in lower case) is forwarded to the module. Only the host may set `raftlet-*` headers.
-pub(super) fn is_forwarded(name: &str, asked: &[String]) -> bool {
-    !name.starts_with("raftlet-") && raftlet_machine::is_forwarded(name, asked)
+pub(super) fn is_forwarded(name: &str, requested: &[String]) -> bool {
+    !name.starts_with("raftlet-") && raftlet_machine::is_forwarded(name, requested)
 }
 
-/// The headers to forward to a module that has requested the additional headers `asked`. Omits the idempotency key,
+/// The headers to forward to a module that has requested the additional headers `requested`. Omits the idempotency key,
 /// which [`idempotency_key`] normalizes.
-pub(super) fn forwarded(headers: &HeaderMap, asked: &[String]) -> Vec<Header> {
-    let is_wanted = |name: &str| name != IDEMPOTENCY_KEY && is_forwarded(name, asked);
+pub(super) fn forwarded(headers: &HeaderMap, requested: &[String]) -> Vec<Header> {
+    let is_wanted = |name: &str| name != IDEMPOTENCY_KEY && is_forwarded(name, requested);
     let wanted = headers.iter().filter(|(name, _)| is_wanted(name.as_str()));
     wanted.map(|(name, value)| Header { name: name.as_str().to_owned(), value: value.as_bytes().to_vec() }).collect()
 }
 
 /// Rejects a partial or encoded body, which the module would mistake for the plain, complete one. A module that
 /// requests the header in question handles it itself.
-pub(super) fn check_body(headers: &HeaderMap, asked: &[String]) -> Result<(), Problem> {
-    let said = |name: HeaderName| {
-        let is_unseen = !is_forwarded(name.as_str(), asked);
-        headers.get(name).filter(|_| is_unseen).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+pub(super) fn check_body(headers: &HeaderMap, requested: &[String]) -> Result<(), Problem> {
+    let unforwarded_header = |name: HeaderName| {
+        let is_unforwarded = !is_forwarded(name.as_str(), requested);
+        headers.get(name).filter(|_| is_unforwarded).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
-    if let Some(range) = said(CONTENT_RANGE) {
+    if let Some(range) = unforwarded_header(CONTENT_RANGE) {
         // RFC 9110 §14.5.
-        return Err(Problem::not_whole(format!("Content-Range {range:?} is not supported; send the complete body")));
+        return Err(Problem::partial_body(format!("Content-Range {range:?} is not supported; send the complete body")));
     }
     // RFC 9112 §6.1.
-    if let Some(coding) = said(TRANSFER_ENCODING).filter(|coding| !coding.trim().eq_ignore_ascii_case("chunked")) {
+    if let Some(coding) =
+        unforwarded_header(TRANSFER_ENCODING).filter(|coding| !coding.trim().eq_ignore_ascii_case("chunked"))
+    {
         return Err(Problem::not_implemented(&format!(
             "Transfer-Encoding {coding:?} is not supported; use chunked or none"
         )));
@@ -127,12 +129,12 @@ pub(super) fn consistency(query: &str) -> Result<(Consistency, String), BadConsi
     for parameter in query.split('&') {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         if name == CONSISTENCY {
-            let asked = match value {
+            let requested = match value {
                 "stale" => Consistency::Stale,
                 "linearizable" => Consistency::Linearizable,
                 _ => return Err(BadConsistency),
             };
-            if found.replace(asked).is_some() {
+            if found.replace(requested).is_some() {
                 return Err(BadConsistency);
             }
             continue;
@@ -146,9 +148,9 @@ pub(super) fn consistency(query: &str) -> Result<(Consistency, String), BadConsi
 }
 
 /// Whether a query string has the `consistency` parameter.
-pub(super) fn names_consistency(query: &str) -> bool {
-    let is_it = |parameter: &str| parameter.split('=').next() == Some(CONSISTENCY);
-    query.contains(CONSISTENCY) && query.split('&').any(is_it)
+pub(super) fn has_consistency_parameter(query: &str) -> bool {
+    let is_consistency = |parameter: &str| parameter.split('=').next() == Some(CONSISTENCY);
+    query.contains(CONSISTENCY) && query.split('&').any(is_consistency)
 }
 
 #[cfg(test)]
@@ -159,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consistency_is_taken_out_and_the_rest_stays_as_it_is() {
+    fn consistency_parameter_is_removed_and_others_are_unchanged() {
         let cases = [
             ("", Linearizable, ""),
             ("a=1&b=%00", Linearizable, "a=1&b=%00"),
@@ -170,16 +172,16 @@ mod tests {
             ("a=1&consistency=stale&b=2", Stale, "a=1&b=2"),
             ("xconsistency=odd&consistency%3Dstale", Linearizable, "xconsistency=odd&consistency%3Dstale"),
         ];
-        for (query, asked, rest) in cases {
-            assert_eq!(consistency(query), Ok((asked, rest.to_owned())), "{query}");
+        for (query, requested, rest) in cases {
+            assert_eq!(consistency(query), Ok((requested, rest.to_owned())), "{query}");
         }
     }
 
     #[test]
     fn clients_cannot_send_host_headers() {
-        let asked = [FOLLOW, CLUSTER, SCHEDULED, WITHOUT_LEADER, CALLER, "x-own"].map(str::to_owned);
-        let headers = asked.iter().map(|name| (name.parse().unwrap(), "1".parse().unwrap())).collect();
-        let seen: Vec<String> = forwarded(&headers, &asked).into_iter().map(|header| header.name).collect();
+        let requested = [FOLLOW, CLUSTER, SCHEDULED, WITHOUT_LEADER, CALLER, "x-own"].map(str::to_owned);
+        let headers = requested.iter().map(|name| (name.parse().unwrap(), "1".parse().unwrap())).collect();
+        let seen: Vec<String> = forwarded(&headers, &requested).into_iter().map(|header| header.name).collect();
         assert_eq!(seen, ["x-own"]);
     }
 
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_taken_quoted_or_bare_and_passed_on_bare() {
+    fn idempotency_key_is_accepted_quoted_or_unquoted() {
         let uuid = "8e03978e-40d5-43dd-bc93-6894a57f9324";
         let longest = "k".repeat(255);
         let cases = [
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_could_be_misread_is_refused() {
+    fn ambiguous_idempotency_key_is_rejected() {
         let long = "k".repeat(256);
         let quoted_long = format!("\"{long}\"");
         let cases = [
@@ -228,15 +230,15 @@ mod tests {
             ("a\"b", "in quotes"),
             ("a,b", "in quotes"),
         ];
-        for (value, why) in cases {
-            let refused = key(&[value]).expect_err(value);
-            assert!(refused.contains(why), "{value}: {refused}");
+        for (value, reason) in cases {
+            let error = key(&[value]).expect_err(value);
+            assert!(error.contains(reason), "{value}: {error}");
         }
         assert!(key(&["a", "a"]).expect_err("two").contains("more than once"));
     }
 
     #[test]
-    fn an_unknown_or_second_consistency_is_refused() {
+    fn unknown_or_repeated_consistency_is_rejected() {
         for query in ["consistency=", "consistency", "consistency=STALE", "consistency=stale&consistency=stale"] {
             assert_eq!(consistency(query), Err(BadConsistency), "{query}");
         }

@@ -11,20 +11,20 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
 use raftlet_machine::problems::ProblemType;
 use raftlet_machine::{Method, Request, SLASH};
-use raftlet_program::{CommandReply, Refusal, Scope};
+use raftlet_program::{CommandReply, RequestError, Scope};
 
 use super::app::App;
 use super::authentication::Peer;
 use super::authorization::Grant;
 use super::connections::GaugeGuard;
-use super::head::{consistency, emptied, to_body, to_head};
-use super::host_name::ByName;
+use super::head::{build_request_head, consistency, read_body, take_header_map};
+use super::host_name::ModuleHost;
 use super::live::{self, LiveMode};
-use super::module_metrics::Added;
+use super::module_metrics::HostMetrics;
 use super::openapi::{self, DOCUMENT};
 use super::page::{self, OVERVIEW, PAGE};
 use super::problem::Problem;
-use super::reply::{self, Answered, Reply};
+use super::reply::{self, HttpResponse, Reply};
 use super::request::HOST_PREFIX;
 use super::subscription::Subscription;
 use super::unread::BodyStream;
@@ -36,40 +36,40 @@ const HEALTH: &str = "/_/health";
 const READY: &str = "/_/ready";
 
 /// Handles one request. Every error becomes a response.
-pub(super) async fn answer(app: &Arc<App>, request: hyper::Request<Incoming>, peer: Peer) -> Answered {
+pub(super) async fn handler(app: &Arc<App>, request: hyper::Request<Incoming>, peer: Peer) -> HttpResponse {
     let metrics = &app.metrics;
     let _in_flight = GaugeGuard::count(&metrics.requests_in_flight);
     let (mut parts, body) = request.into_parts();
     authority::restore(&mut parts.uri);
     let is_head = parts.method == hyper::Method::HEAD;
-    let origin = browser::trusted(&parts, &app.limits.allowed_origins);
+    let origin = browser::trusted_origin(&parts, &app.limits.allowed_origins);
     let mut body = Some(body);
     let (class, result) = dispatch(app, &mut parts, &mut body, &peer).await;
     if let (Err(_), Some(body), Version::HTTP_2) = (&result, &mut body, parts.version) {
-        body::read_over(body).await;
+        body::drain(body).await;
     }
-    let refused = result.as_ref().err().map(|problem| problem.status);
-    let mut answered = result.unwrap_or_else(|problem| {
+    let rejection = result.as_ref().err().map(|problem| problem.status);
+    let mut response = result.unwrap_or_else(|problem| {
         if grpc::is_requested(&parts) {
-            return Answered::Reply(grpc::refused(app, &parts, problem));
+            return HttpResponse::Reply(grpc::rejection(app, &parts, problem));
         }
         parts.headers.clear();
-        Answered::Reply(problem.into_reply(parts.headers, parts.version, is_head))
+        HttpResponse::Reply(problem.into_reply(parts.headers, parts.version, is_head))
     });
-    let (status, headers) = match &mut answered {
-        Answered::Reply(reply) => (reply.status(), reply.headers_mut()),
-        Answered::Stream(stream) => (stream.status(), stream.headers_mut()),
+    let (status, headers) = match &mut response {
+        HttpResponse::Reply(reply) => (reply.status(), reply.headers_mut()),
+        HttpResponse::Stream(stream) => (stream.status(), stream.headers_mut()),
     };
-    let status = refused.unwrap_or(status);
+    let status = rejection.unwrap_or(status);
     if let Some(origin) = origin {
-        browser::share(headers, origin);
+        browser::add_cors_headers(headers, origin);
     }
     if !app.limits.allowed_origins.is_empty() {
         // Also for requests without an `Origin`, or a cache could serve this response to a cross-origin request.
         headers.append(VARY, HeaderValue::from_static("origin"));
     }
     metrics.requests(class, status.as_u16()).inc();
-    answered
+    response
 }
 
 /// Returns the request's class for the metrics, and the response. A successful response has taken the request's header
@@ -79,13 +79,13 @@ async fn dispatch(
     parts: &mut Parts,
     body: &mut Option<Incoming>,
     peer: &Peer,
-) -> (&'static str, Result<Answered, Problem>) {
+) -> (&'static str, Result<HttpResponse, Problem>) {
     let routed = host_name::to_path(parts, &*app.api, &peer.confirmed);
     if let Err(problem) = routed.and_then(|()| host_name::by_certificate(parts, app, peer)) {
         return ("host", Err(problem));
     }
     if parts.method == hyper::Method::OPTIONS {
-        return ("host", options(app, parts).map(Answered::Reply));
+        return ("host", options(app, parts).map(HttpResponse::Reply));
     }
     let method = match check_head(app, parts) {
         Ok(method) => method,
@@ -94,7 +94,7 @@ async fn dispatch(
     let path = parts.uri.path();
     // Load balancers have no token.
     if matches!(path, HEALTH | READY) {
-        return ("host", host_page(app, parts, method, None).await.map(Answered::Reply));
+        return ("host", built_in_endpoint(app, parts, method, None).await.map(HttpResponse::Reply));
     }
     // The generated client is the only path under `/_/` that belongs to a module.
     let is_built_in = path.starts_with(HOST_PREFIX) && path != module_client::PATH;
@@ -104,33 +104,33 @@ async fn dispatch(
         Err(problem) => return ("host", Err(problem)),
     };
     if is_built_in {
-        return built_in(app, parts, untaken(body), (method, grant)).await;
+        return built_in(app, parts, expect_body(body), (method, grant)).await;
     }
     if admission.is_some_and(|admission| admission.is_compiling)
-        && let Err(refusal) = app.api.compiled(path).await
+        && let Err(error) = app.api.compiled(path).await
     {
-        return ("host", Err(Problem::query_refused(&refusal)));
+        return ("host", Err(Problem::from_query_error(&error)));
     }
     if method.is_query()
         && let Some(client) = module_client::page(app, parts, &grant, method == Method::Head)
     {
-        return ("host", Ok(Answered::Reply(client)));
+        return ("host", Ok(HttpResponse::Reply(client)));
     }
     if path.starts_with(HOST_PREFIX) {
         return ("host", Err(Problem::not_found(path)));
     }
-    let reads = method.is_query() || method == Method::Post && app.api.post_reads(path);
+    let reads = method.is_query() || method == Method::Post && app.api.is_read_only_post(path);
     if let Err(problem) = grant.allows(reads, path) {
         return (if reads { "query" } else { "command" }, Err(problem));
     }
     if grpc::is_requested(parts) {
         let body = body.take().expect("nobody has taken it");
-        return ("grpc", grpc::answer(app, parts, body, (reads, grant)).await);
+        return ("grpc", grpc::response(app, parts, body, (reads, grant)).await);
     }
     if reads {
-        ("query", query(app, parts, untaken(body), (method, grant)).await)
+        ("query", query(app, parts, expect_body(body), (method, grant)).await)
     } else {
-        ("command", command(app, parts, untaken(body), (method, grant)).await)
+        ("command", command(app, parts, expect_body(body), (method, grant)).await)
     }
 }
 
@@ -140,26 +140,26 @@ async fn built_in(
     parts: &mut Parts,
     body: &mut Incoming,
     (method, grant): (Method, Grant),
-) -> (&'static str, Result<Answered, Problem>) {
+) -> (&'static str, Result<HttpResponse, Problem>) {
     if parts.uri.path() == bulk::PATH {
         if method != Method::Post {
             let problem = Problem::method_not_allowed(parts.method.as_str(), bulk::METHODS);
             return ("bulk", Err(problem));
         }
-        return ("bulk", bulk::answer(app, parts, body, &grant).await.map(Answered::Reply));
+        return ("bulk", bulk::response(app, parts, body, &grant).await.map(HttpResponse::Reply));
     }
     if parts.uri.path() == OVERVIEW
         && live::requested_mode(&parts.headers) == Some(LiveMode::Events)
         && method == Method::Get
     {
         let permit = app.stream_permit(parts.version);
-        return ("host", permit.map(|permit| Answered::stream(overview(app, grant), permit)));
+        return ("host", permit.map(|permit| HttpResponse::stream(overview(app, grant), permit)));
     }
-    let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_part());
-    ("host", host_page(app, parts, method, scope).await.map(Answered::Reply))
+    let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_restricted());
+    ("host", built_in_endpoint(app, parts, method, scope).await.map(HttpResponse::Reply))
 }
 
-fn untaken(body: &mut Option<Incoming>) -> &mut Incoming {
+fn expect_body(body: &mut Option<Incoming>) -> &mut Incoming {
     body.as_mut().expect("only a call of gRPC takes it")
 }
 
@@ -175,10 +175,10 @@ fn methods(path: &str) -> &'static str {
 /// Handles `OPTIONS`, which needs no token because browsers send CORS preflight requests without credentials.
 fn options(app: &App, parts: &Parts) -> Result<Reply, Problem> {
     browser::check_host(parts, &app.limits.allowed_hosts)?;
-    let is_trusted = browser::trusted(parts, &app.limits.allowed_origins).is_some();
+    let is_trusted = browser::trusted_origin(parts, &app.limits.allowed_origins).is_some();
     let path = parts.uri.path();
-    let own = if path.starts_with(HOST_PREFIX) { BTreeSet::new() } else { app.api.methods(path) };
-    Ok(browser::options(parts, is_trusted, methods(path), own))
+    let module_methods = if path.starts_with(HOST_PREFIX) { BTreeSet::new() } else { app.api.methods(path) };
+    Ok(browser::options(parts, is_trusted, methods(path), module_methods))
 }
 
 fn check_head(app: &App, parts: &Parts) -> Result<Method, Problem> {
@@ -205,30 +205,31 @@ async fn command(
     parts: &mut Parts,
     body: &mut Incoming,
     (method, grant): (Method, Grant),
-) -> Result<Answered, Problem> {
+) -> Result<HttpResponse, Problem> {
     let key = request::idempotency_key(&parts.headers).map_err(Problem::bad_key)?;
-    let body = to_body(app, parts, body, method).await?;
+    let body = read_body(app, parts, body, method).await?;
     let (path, query) = (parts.uri.path(), parts.uri.query().unwrap_or_default());
     let prepare = || {
         app.reauthorize(&grant, path)?;
-        if method == Method::Post && app.api.post_reads(path) {
+        if method == Method::Post && app.api.is_read_only_post(path) {
             // A deployment has made the route read-only, so its requests must not be logged.
-            return Err(Problem::command_refused(&Refusal::Outdated));
+            return Err(Problem::from_command_error(&RequestError::Outdated));
         }
-        let mut request = Request { body: body.clone(), ..to_head(app, parts, (method, &grant), query.into())? };
+        let mut request =
+            Request { body: body.clone(), ..build_request_head(app, parts, (method, &grant), query.into())? };
         // At the front, because the prefix header must stay last.
         request.headers.splice(..0, key.clone());
         Ok(request)
     };
-    let answer = app.command(&grant, path, prepare).await??;
+    let response = app.command(&grant, path, prepare).await??;
     if method == Method::Post
-        && stream::is_requested(&answer.reply)
-        && let Ok(mut template) = to_head(app, parts, (Method::Get, &grant), String::new())
+        && stream::is_requested(&response.reply)
+        && let Ok(mut template) = build_request_head(app, parts, (Method::Get, &grant), String::new())
     {
         template.headers.retain(|header| header.name != CONTENT_TYPE.as_str());
-        return stream::start(app, template, answer, parts, grant).await;
+        return stream::start(app, template, response, parts, grant).await;
     }
-    Ok(Answered::Reply(reply::from_answer(answer, emptied(parts), parts.version, false)))
+    Ok(HttpResponse::Reply(reply::from_response(response, take_header_map(parts), parts.version, false)))
 }
 
 async fn query(
@@ -236,61 +237,67 @@ async fn query(
     parts: &mut Parts,
     body: &mut Incoming,
     (method, grant): (Method, Grant),
-) -> Result<Answered, Problem> {
+) -> Result<HttpResponse, Problem> {
     let (consistency, query) = consistency(parts)?;
-    let body = to_body(app, parts, body, method).await?;
+    let body = read_body(app, parts, body, method).await?;
     if !body.is_empty() {
         // The body may have arrived slowly, and the token may have been revoked meanwhile.
         app.reauthorize(&grant, parts.uri.path())?;
     }
-    let request = Request { body, ..to_head(app, parts, (method, &grant), query)? };
+    let request = Request { body, ..build_request_head(app, parts, (method, &grant), query)? };
     if websocket::is_requested(parts) {
-        return websocket::open(app, (request, consistency), parts, grant).await.map(Answered::Reply);
+        return websocket::open(app, (request, consistency), parts, grant).await.map(HttpResponse::Reply);
     }
     match live::requested_mode(&parts.headers).filter(|_| method != Method::Head) {
         Some(LiveMode::Events) => {
             let permit = app.stream_permit(parts.version)?;
             let events = live::events(app, (request, consistency), &parts.headers, grant).await?;
-            return Ok(Answered::stream(events, permit));
+            return Ok(HttpResponse::stream(events, permit));
         }
         Some(LiveMode::Wait(timeout)) => {
             let _permit = app.stream_permit(parts.version)?;
             let subscription = Subscription::new(app, (request, consistency), grant, None);
-            return live::wait(subscription, timeout, &parts.headers).await.map(Answered::Reply);
+            return live::wait(subscription, timeout, &parts.headers).await.map(HttpResponse::Reply);
         }
         None => {}
     }
-    let again = (method == Method::Post).then(|| request.clone());
-    let answer = app.query(&grant, parts.uri.path(), request, consistency).await?;
-    if let Some(template) = again.filter(|_| stream::is_requested(&answer.reply)) {
-        return stream::start(app, template, answer, parts, grant).await;
+    let feed_template = (method == Method::Post).then(|| request.clone());
+    let response = app.query(&grant, parts.uri.path(), request, consistency).await?;
+    if let Some(template) = feed_template.filter(|_| stream::is_requested(&response.reply)) {
+        return stream::start(app, template, response, parts, grant).await;
     }
-    if module_metrics::are_requested(&answer.reply) {
+    if module_metrics::are_requested(&response.reply) {
         let module = app.api.prefix(parts.uri.path()).unwrap_or_else(|| "/".into());
-        let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_part());
+        let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_restricted());
         let (all, words) = (app.api.metrics(scope), app.api.words(parts.uri.path()));
-        let added = Added { all: &all, module: &module, words: &words, shows_all: app.may_use_host_endpoints(&grant) };
-        let reply = reply::from_answer(answer, emptied(parts), parts.version, method == Method::Head);
-        return Ok(Answered::Reply(added.to(reply)));
+        let host_metrics =
+            HostMetrics { all: &all, module: &module, words: &words, includes_all: app.may_use_host_endpoints(&grant) };
+        let reply = reply::from_response(response, take_header_map(parts), parts.version, method == Method::Head);
+        return Ok(HttpResponse::Reply(host_metrics.to(reply)));
     }
-    if let Some(elsewhere) = with_slash(app, parts, &answer.reply) {
-        return Ok(Answered::Reply(elsewhere));
+    if let Some(redirect) = trailing_slash_redirect(app, parts, &response.reply) {
+        return Ok(HttpResponse::Reply(redirect));
     }
-    Ok(Answered::Reply(reply::from_answer(answer, emptied(parts), parts.version, method == Method::Head)))
+    Ok(HttpResponse::Reply(reply::from_response(
+        response,
+        take_header_map(parts),
+        parts.version,
+        method == Method::Head,
+    )))
 }
 
 /// Redirects a browser that has left out the slash after a module's path, if the page has relative links ([`SLASH`]).
-fn with_slash(app: &App, parts: &Parts, reply: &CommandReply) -> Option<Reply> {
+fn trailing_slash_redirect(app: &App, parts: &Parts, reply: &CommandReply) -> Option<Reply> {
     let CommandReply::Module(reply) = reply else { return None };
     reply.get().headers.iter().find(|header| header.name == SLASH)?;
     let accepts = parts.headers.get(ACCEPT)?.to_str().ok()?;
     let path = parts.uri.path();
-    let is_bare = !parts.extensions.get().is_some_and(|by_name: &ByName| by_name.is_below)
+    let is_bare = !parts.extensions.get().is_some_and(|module_host: &ModuleHost| module_host.is_path_prepended)
         && app.api.prefix(path).is_some_and(|prefix| prefix == path);
     // Relative, because a proxy may have stripped a prefix from the path.
-    let place = format!("{}/", path.rsplit('/').next()?);
-    let place = parts.uri.query().map_or_else(|| place.clone(), |query| format!("{place}?{query}"));
-    let headers = HeaderMap::from_iter([(LOCATION, HeaderValue::try_from(place).ok()?)]);
+    let location = format!("{}/", path.rsplit('/').next()?);
+    let location = parts.uri.query().map_or_else(|| location.clone(), |query| format!("{location}?{query}"));
+    let headers = HeaderMap::from_iter([(LOCATION, HeaderValue::try_from(location).ok()?)]);
     (is_bare && accepts.contains("text/html"))
         .then(|| reply::build(StatusCode::TEMPORARY_REDIRECT, headers, Bytes::new(), false))
 }
@@ -302,25 +309,30 @@ fn overview(app: &Arc<App>, grant: Grant) -> Response<BodyStream> {
         let (app, grant) = (shared.clone(), grant.clone());
         async move {
             app.check(&grant, None)?;
-            let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_part());
+            let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_restricted());
             Ok(app.api.overview(scope).await)
         }
     };
-    live::to_reply(page::changes(render, app.ending.clone()))
+    live::to_reply(page::changes(render, app.shutdown.clone()))
 }
 
 /// Serves a read-only built-in endpoint. `scope` limits the modules that the caller sees.
-async fn host_page(app: &App, parts: &mut Parts, method: Method, scope: Option<&Scope>) -> Result<Reply, Problem> {
+async fn built_in_endpoint(
+    app: &App,
+    parts: &mut Parts,
+    method: Method,
+    scope: Option<&Scope>,
+) -> Result<Reply, Problem> {
     let api = &app.api;
     // The authorization tests are generated from this list.
-    if !openapi::OF_CLIENTS.iter().any(|(_, path, ..)| path.split('?').next() == Some(parts.uri.path())) {
+    if !openapi::CLIENT_ENDPOINTS.iter().any(|(_, path, ..)| path.split('?').next() == Some(parts.uri.path())) {
         return Err(Problem::not_found(parts.uri.path()));
     }
     if !method.is_query() {
         return Err(Problem::method_not_allowed(parts.method.as_str(), request::HOST_METHODS));
     }
     if parts.uri.path() == PAGE {
-        return Ok(page::page(emptied(parts), method == Method::Head));
+        return Ok(page::page(take_header_map(parts), method == Method::Head));
     }
     let text = "text/plain; charset=utf-8";
     let (content_type, page) = match parts.uri.path() {
@@ -332,7 +344,7 @@ async fn host_page(app: &App, parts: &mut Parts, method: Method, scope: Option<&
         OVERVIEW => ("application/json", api.overview(scope).await.into()),
         DOCUMENT => {
             let status = api.status(scope);
-            (openapi::JSON, openapi::document(&status.version, &status.modules, openapi::OF_CLIENTS).into())
+            (openapi::JSON, openapi::document(&status.version, &status.modules, openapi::CLIENT_ENDPOINTS).into())
         }
         "/_/status" => {
             let is_brief = parts.uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "modules=false"));
@@ -342,7 +354,7 @@ async fn host_page(app: &App, parts: &mut Parts, method: Method, scope: Option<&
         }
         _ => (reply::OPENMETRICS, api.metrics(scope).into()),
     };
-    let mut headers = emptied(parts);
+    let mut headers = take_header_map(parts);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(reply::build(StatusCode::OK, headers, page, method == Method::Head))
 }

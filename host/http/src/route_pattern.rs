@@ -17,7 +17,7 @@ pub(super) struct Pattern<'r> {
     pub(super) path: &'r str,
     pub(super) segments: Vec<Segment<'r>>,
     /// The names of the query parameters, each once.
-    pub(super) queries: Vec<&'r str>,
+    pub(super) query_parameters: Vec<&'r str>,
 }
 
 pub(super) enum Segment<'r> {
@@ -35,26 +35,27 @@ impl<'r> Pattern<'r> {
         let (path, query) = route.path.split_once('?').unwrap_or((&route.path, ""));
         let parts = path.strip_prefix('/').filter(|rest| !rest.starts_with('/'))?.split('/');
         let is_dots = |part: &str| matches!(&*part.to_ascii_lowercase().replace("%2e", "."), "." | "..");
-        if is_of_grpc(route) || parts.clone().any(is_dots) {
+        if is_grpc(route) || parts.clone().any(is_dots) {
             return None;
         }
         let segment = |part: &'r str| match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
             Some(name) => Segment::Parameter { name: name.trim_start_matches('*'), is_rest: name.starts_with('*') },
             None => Segment::Literal(utf8_percent_encode(part, NOT_IN_PATHS).to_string()),
         };
-        let mut pattern = Pattern { method, path, segments: parts.map(segment).collect(), queries: Vec::new() };
-        pattern.add_queries(query.split('&').filter_map(|pair| pair.split('=').next()));
+        let mut pattern =
+            Pattern { method, path, segments: parts.map(segment).collect(), query_parameters: Vec::new() };
+        pattern.add_query_parameters(query.split('&').filter_map(|pair| pair.split('=').next()));
         Some(pattern)
     }
 
-    pub(super) fn add_queries(&mut self, names: impl IntoIterator<Item = &'r str>) {
-        let mut known: std::collections::BTreeSet<&str> = self.queries.iter().copied().collect();
-        self.queries.extend(names.into_iter().filter(|name| !name.is_empty() && known.insert(name)));
+    pub(super) fn add_query_parameters(&mut self, names: impl IntoIterator<Item = &'r str>) {
+        let mut known: std::collections::BTreeSet<&str> = self.query_parameters.iter().copied().collect();
+        self.query_parameters.extend(names.into_iter().filter(|name| !name.is_empty() && known.insert(name)));
     }
 }
 
 /// Whether the route is a gRPC method, such as `/chat.Chat/Say`.
-fn is_of_grpc(route: &Route) -> bool {
+fn is_grpc(route: &Route) -> bool {
     let mut parts = route.path.split('/').skip(1);
     parts.next().is_some_and(|service| service.contains('.') && !service.contains('{')) && parts.count() == 1
 }

@@ -36,7 +36,7 @@ use super::app::App;
 use super::authentication::{Authenticator, Peer};
 use super::authority::AuthorityRewriter;
 use super::connections::{ConnectionGuard, Connections, GaugeGuard, UpgradeSession};
-use super::reply::Answered;
+use super::reply::HttpResponse;
 use super::route;
 use super::socket::Socket;
 use super::unread::{self, Streams};
@@ -46,7 +46,7 @@ use super::unread::{self, Streams};
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a client may take for the TLS handshake.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Streams that an HTTP/2 connection may have beyond the limit on long-lived ones. Without this margin, a client with
 /// many subscriptions would block on its next request instead of getting an error.
@@ -59,11 +59,11 @@ const SEND_BUFFER_BYTES: usize = 16 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// During shutdown, a connection stays open this long for one last request, which still gets a response.
-pub const LAST_REQUEST: Duration = Duration::from_millis(300);
+pub const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 /// During shutdown, how long to wait for TCP handshakes that have already started.
-const LAST_CONNECTION: Duration = Duration::from_millis(20);
+const LAST_CONNECTION_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long an idle HTTP/2 connection may take to finish its last responses after GOAWAY.
-const GO_AWAY: Duration = Duration::from_secs(600);
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running server. Dropping it aborts all connections; [`Server::shutdown`] stops it gracefully.
 pub struct Server {
@@ -81,7 +81,7 @@ pub(super) struct Listener<F> {
     /// See [`Api::connections_max`].
     pub(super) connections_max: Box<dyn Fn() -> usize + Send + Sync>,
     /// Handles one request.
-    pub(super) answer: F,
+    pub(super) handler: F,
 }
 
 impl Server {
@@ -98,35 +98,35 @@ impl Server {
     ) -> Server {
         let (stop, stopped) = watch::channel(());
         let app = Arc::new(App::new(api.clone(), authenticator.clone(), limits.clone(), metrics.clone(), stopped));
-        let answer = move |request, peer| {
+        let handler = move |request, peer| {
             let app = app.clone();
             async move {
-                match route::answer(&app, request, peer).await {
-                    Answered::Reply(reply) => app.unread.send(reply),
-                    Answered::Stream(stream) => app.unread.send_stream(stream),
+                match route::handler(&app, request, peer).await {
+                    HttpResponse::Reply(reply) => app.unread.send(reply),
+                    HttpResponse::Stream(stream) => app.unread.send_stream(stream),
                 }
             }
         };
         let connections_max = Box::new(move || api.connections_max());
-        Listener { authenticator, http1_only: false, limits, metrics, connections_max, answer }.serve(listener, stop)
+        Listener { authenticator, http1_only: false, limits, metrics, connections_max, handler }.serve(listener, stop)
     }
 
     /// Stops accepting, and closes each connection after the response to its current request, or to one that arrives
-    /// within [`LAST_REQUEST`]. After `deadline`, aborts the remaining connections and returns their number.
+    /// within [`LAST_REQUEST_TIMEOUT`]. After `deadline`, aborts the remaining connections and returns their number.
     pub async fn shutdown(self, deadline: Duration) -> usize {
         self.stop.send_replace(());
         // The accept task fails only if the runtime is shutting down.
         let Ok(mut connections) = self.accepting.await else { return 0 };
         let _ = timeout(deadline, async { while connections.join_next().await.is_some() {} }).await;
-        let cut = connections.len();
+        let aborted = connections.len();
         connections.shutdown().await;
-        cut
+        aborted
     }
 
     /// Like [`Server::shutdown`], but leaves `socket` ready for another server to accept on.
     pub async fn release_listener(self, deadline: Duration, socket: &TcpListener) {
         self.shutdown(deadline).await;
-        accept_new(socket);
+        unblock_new_connections(socket);
     }
 }
 
@@ -176,7 +176,7 @@ where
             count += 1;
             let serve = self.clone().serve_connection(open.begin(count, &stops), socket, address, stops.clone());
             connections.spawn(unread::connection(count, Box::pin(serve)));
-            if connections.len() > connections_max() && open.end_idlest(count) {
+            if connections.len() > connections_max() && open.evict_idlest(count) {
                 evicted += 1;
                 if evicted.is_power_of_two() {
                     tracing::warn!(
@@ -196,13 +196,13 @@ where
                     Err(error) => accept_failed(&mut errors, error).await,
                 },
                 // New modules have lowered the limit.
-                () = sleep(ACCEPT_PAUSE), if excess > 1 => (1..excess).for_each(|_| _ = open.end_idlest(0)),
+                () = sleep(ACCEPT_PAUSE), if excess > 1 => (1..excess).for_each(|_| _ = open.evict_idlest(0)),
             }
         }
         // Clients in the backlog may already have sent a request. Serve them, or they wouldn't learn its outcome.
         let Ok(listener) = listener.into_std() else { return connections };
-        let is_closing = refuse_new(&listener);
-        for rest in [LAST_CONNECTION, Duration::ZERO] {
+        let is_closing = block_new_connections(&listener);
+        for rest in [LAST_CONNECTION_TIMEOUT, Duration::ZERO] {
             while let Ok((socket, address)) = listener.accept() {
                 if let Ok(socket) = socket.set_nonblocking(true).and_then(|()| TcpStream::from_std(socket)) {
                     begin(&mut connections, socket, address);
@@ -217,7 +217,7 @@ where
 
     async fn serve_connection(
         self: Arc<Self>,
-        usage: ConnectionGuard,
+        guard: ConnectionGuard,
         socket: TcpStream,
         address: SocketAddr,
         mut stopped: watch::Receiver<()>,
@@ -229,13 +229,13 @@ where
         #[cfg(target_os = "linux")]
         let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(2 * self.limits.write_timeout));
         // Boxed, like every short-lived future here, to keep the memory per idle connection small.
-        let handshake = timeout(HANDSHAKE_WITHIN, Box::pin(self.handshake(socket, address, stopped.clone())));
+        let handshake = timeout(HANDSHAKE_TIMEOUT, Box::pin(self.handshake(socket, address, stopped.clone())));
         let handshake = tokio::select! {
             // Polled first, so that a connection without TLS, which is ready at once, is served even during shutdown.
             biased;
             handshake = handshake => handshake,
             _ = stopped.changed() => return,
-            () = usage.ended() => return,
+            () = guard.ended() => return,
         };
         let Ok(Some((socket, peer))) = handshake else { return };
         let (is_http1, is_used) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -244,7 +244,7 @@ where
             is_http1.store(!is_http2, Relaxed);
             is_used.store(true, Relaxed);
             // Boxed, because the enclosing futures would otherwise reserve its size several times, even while idle.
-            let (reply, busy) = (Box::pin((self.answer)(request, peer.clone())), usage.busy());
+            let (reply, busy) = (Box::pin((self.handler)(request, peer.clone())), guard.busy());
             async move {
                 let mut reply = reply.await;
                 if !is_http2 && busy.is_last() {
@@ -262,22 +262,22 @@ where
             }
         });
         let streams = Arc::<AtomicU64>::default();
-        let http = http(&self.limits, usage.number, streams.clone());
+        let http = http(&self.limits, guard.number, streams.clone());
         let http = if self.http1_only { http.http1_only() } else { http };
         let mut connection =
             pin!(http.serve_connection_with_upgrades(TokioIo::new(AuthorityRewriter::new(socket)), service));
         loop {
             tokio::select! {
                 biased;
-                _ = after_ready_streams(connection.as_mut(), &streams) => return usage.run_upgrade().await,
+                _ = after_ready_streams(connection.as_mut(), &streams) => return guard.run_upgrade().await,
                 _ = stopped.changed() => {
                     // A request may be in flight. If the connection closed now, the client wouldn't learn its outcome.
-                    if timeout(LAST_REQUEST, connection.as_mut()).await.is_ok() {
-                        return usage.run_upgrade().await;
+                    if timeout(LAST_REQUEST_TIMEOUT, connection.as_mut()).await.is_ok() {
+                        return guard.run_upgrade().await;
                     }
                     break;
                 }
-                () = usage.ended() => return,
+                () = guard.ended() => return,
                 // hyper closes idle HTTP/1 connections itself, but not HTTP/2 connections, or those that haven't sent
                 // enough to tell the protocol.
                 () = sleep(self.limits.idle_timeout) => {
@@ -288,7 +288,7 @@ where
             }
         }
         connection.as_mut().graceful_shutdown();
-        let _ = timeout(GO_AWAY, connection).await;
+        let _ = timeout(GOAWAY_TIMEOUT, connection).await;
     }
 
     /// Performs the TLS handshake, if the port uses TLS. Returns `None` if it fails.
@@ -306,8 +306,8 @@ where
             if !certificates.is_tls(&mut socket).await? {
                 return Ok(None);
             }
-            let here = socket.local_addr()?.ip();
-            certificates.accept(Socket::new(socket, stall_timeout, stopped), here).await.map(Some)
+            let local_ip = socket.local_addr()?.ip();
+            certificates.accept(Socket::new(socket, stall_timeout, stopped), local_ip).await.map(Some)
         };
         match accepted.await {
             Ok(accepted) => {
@@ -341,7 +341,7 @@ async fn after_ready_streams<F: Future>(mut connection: Pin<&mut F>, streams: &A
 /// connections in its backlog, and without the filter there could always be one more. New clients retransmit a second
 /// later, and their connection is refused then. Returns false if the system doesn't support this.
 #[cfg(target_os = "linux")]
-fn refuse_new(listener: &std::net::TcpListener) -> bool {
+fn block_new_connections(listener: &std::net::TcpListener) -> bool {
     // A BPF program that drops a packet if its TCP flags have SYN but not ACK.
     let filter = [(0x30, 0, 0, 13), (0x54, 0, 0, 0x12), (0x15, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, u32::MAX)];
     let filter = filter.map(|(code, jump, other, number)| socket2::SockFilter::new(code, jump, other, number));
@@ -349,12 +349,12 @@ fn refuse_new(listener: &std::net::TcpListener) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn refuse_new(_: &std::net::TcpListener) -> bool {
+fn block_new_connections(_: &std::net::TcpListener) -> bool {
     false
 }
 
-/// Undoes [`refuse_new`].
-fn accept_new(listener: &TcpListener) {
+/// Undoes [`block_new_connections`].
+fn unblock_new_connections(listener: &TcpListener) {
     // Fails only if there was no filter.
     #[cfg(target_os = "linux")]
     let _ = SockRef::from(listener).detach_filter();

@@ -112,7 +112,7 @@ impl Drop for Listing {
 
 /// One client's subscription, which is shared with equal ones whenever that is possible.
 pub(super) enum Subscriber {
-    Alone(Box<Subscription>),
+    Unshared(Box<Subscription>),
     Sharing { app: Arc<App>, grant: Grant, position: Arc<Position>, next: Shared<NextEvent> },
     Ended,
 }
@@ -120,7 +120,7 @@ pub(super) enum Subscriber {
 impl Subscriber {
     pub(super) fn new(subscription: Subscription) -> Subscriber {
         if !subscription.may_be_shared() {
-            return Subscriber::Alone(Box::new(subscription));
+            return Subscriber::Unshared(Box::new(subscription));
         }
         let (app, grant, subscription) = subscription.into_shared();
         let (position, next) = join(&app, Arc::new(subscription.position()), subscription);
@@ -130,15 +130,15 @@ impl Subscriber {
     /// Waits for the next event. Returns `None` after the end of a feed, or after an error.
     pub(super) async fn next(self) -> Option<(Result<Step, Problem>, Subscriber)> {
         let (app, grant, position, next) = match self {
-            Subscriber::Alone(mut subscription) => {
+            Subscriber::Unshared(mut subscription) => {
                 return Some((subscription.next().await?, Subscriber::new(*subscription)));
             }
             Subscriber::Sharing { app, grant, position, next } => (app, grant, position, next),
             Subscriber::Ended => return None,
         };
         let event = next.await;
-        if let Err(why) = app.check(&grant, Some(&position.request.path)) {
-            return Some((Err(why), Subscriber::Ended));
+        if let Err(problem) = app.check(&grant, Some(&position.request.path)) {
+            return Some((Err(problem), Subscriber::Ended));
         }
         let Some((position, successor)) = &event.successor else {
             return Some((event.step.clone(), Subscriber::Ended));
@@ -146,7 +146,7 @@ impl Subscriber {
         let claimed = successor.lock().expect("no code panics under this lock").claim(&app, position);
         let subscriber = match claimed {
             Some((position, next)) => Subscriber::Sharing { app, grant, position, next },
-            None => Subscriber::Alone(Box::new(Subscription::at(&app, position, grant))),
+            None => Subscriber::Unshared(Box::new(Subscription::at(&app, position, grant))),
         };
         Some((event.step.clone(), subscriber))
     }

@@ -45,7 +45,11 @@ impl Socket {
     }
 
     /// Passes on `written`, or fails if the write has been blocked for too long.
-    fn in_time(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn with_write_timeout(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             self.blocked = None;
             return written;
@@ -66,7 +70,7 @@ impl AsyncRead for Socket {
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.in_time(written, cx)
+        self.with_write_timeout(written, cx)
     }
 
     fn poll_write_vectored(
@@ -75,7 +79,7 @@ impl AsyncWrite for Socket {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.in_time(written, cx)
+        self.with_write_timeout(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -85,7 +89,7 @@ impl AsyncWrite for Socket {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         // hyper doesn't read during a streamed response, so an idle stream wouldn't notice that its client has left.
-        if unread::is_listening() && self.is_closed(cx) {
+        if unread::has_disconnect_guard() && self.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         Poll::Ready(Ok(()))
@@ -99,11 +103,11 @@ impl AsyncWrite for Socket {
             ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
         }
         let lingering = lingering.get_or_insert_with(|| Box::pin(sleep(LINGER)));
-        let mut scrap = [0; 4096];
+        let mut scratch = [0; 4096];
         while matches!(stopped.has_changed(), Ok(false)) && lingering.as_mut().poll(cx).is_pending() {
-            let mut scrap = ReadBuf::new(&mut scrap);
-            ready!(Pin::new(&mut *stream).poll_read(cx, &mut scrap))?;
-            if scrap.filled().is_empty() {
+            let mut scratch = ReadBuf::new(&mut scratch);
+            ready!(Pin::new(&mut *stream).poll_read(cx, &mut scratch))?;
+            if scratch.filled().is_empty() {
                 break;
             }
         }

@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::header::{ETAG, HeaderMap};
 use hyper::{StatusCode, Version};
 use raftlet_machine::{AGAIN, CHANGES_AT, FOLLOW, FOLLOW_PARTS, Header, Request};
-use raftlet_program::{Changed, CommandReply, Followed};
+use raftlet_program::{Changed, CommandReply, SubscriptionResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -81,7 +81,7 @@ pub(super) struct Subscription {
     not_before: Instant,
     /// The feed has ended, or an error has occurred.
     is_last: bool,
-    ending: watch::Receiver<()>,
+    shutdown: watch::Receiver<()>,
 }
 
 impl Subscription {
@@ -92,7 +92,7 @@ impl Subscription {
         grant: Grant,
         id: Option<String>,
     ) -> Self {
-        let (app, ending) = (app.clone(), app.ending.clone());
+        let (app, shutdown) = (app.clone(), app.shutdown.clone());
         Subscription {
             app,
             request,
@@ -107,7 +107,7 @@ impl Subscription {
             is_repeat: false,
             not_before: Instant::now(),
             is_last: false,
-            ending,
+            shutdown,
         }
     }
 
@@ -206,8 +206,8 @@ impl Subscription {
         if let Some(changed) = &mut self.changed {
             tokio::select! {
                 biased;
-                _ = self.ending.changed() => return Err(Problem::stream_ended("this node is shutting down")),
-                why = self.app.api.lost() => return Err(Problem::stream_ended(&why)),
+                _ = self.shutdown.changed() => return Err(Problem::stream_ended("this node is shutting down")),
+                reason = self.app.api.subscription_error() => return Err(Problem::stream_ended(&reason)),
                 is_timed = changed => {
                     self.changed = None;
                     if is_timed {
@@ -235,16 +235,16 @@ impl Subscription {
         // Boxed, so that an idle subscription doesn't hold the memory for a query's future.
         let followed = Box::pin(self.query()).await;
         self.is_querying.store(false, Relaxed);
-        let Followed { answer, changed, .. } = followed?;
+        let SubscriptionResponse { response, changed, .. } = followed?;
         (self.consistency, self.is_repeat) = (Consistency::Stale, true);
-        let changes_at_ms = answer.reply.header(CHANGES_AT).and_then(|ms| ms.parse().ok());
+        let changes_at_ms = response.reply.header(CHANGES_AT).and_then(|ms| ms.parse().ok());
         let changed = changed_or_due(changed, changes_at_ms).boxed();
-        let cursor = answer.reply.header(FOLLOW).map(String::from);
+        let cursor = response.reply.header(FOLLOW).map(String::from);
         // An error says nothing about the parts, so the stream can't continue without losing events.
         self.is_last |= cursor.is_none() && had_parts;
-        let has_parts = self.parts.is_some() && answer.reply.header(FOLLOW_PARTS).is_some();
-        let tag = cursor.as_ref().is_none_or(String::is_empty).then(|| tag_of(&answer.reply));
-        let reply = reply::from_answer(answer, HeaderMap::new(), Version::HTTP_11, false);
+        let has_parts = self.parts.is_some() && response.reply.header(FOLLOW_PARTS).is_some();
+        let tag = cursor.as_ref().is_none_or(String::is_empty).then(|| tag_of(&response.reply));
+        let reply = reply::from_response(response, HeaderMap::new(), Version::HTTP_11, false);
         let has_content = reply.status() != StatusCode::NO_CONTENT;
         let id = match cursor {
             None => {
@@ -275,30 +275,31 @@ impl Subscription {
     }
 
     /// Runs the query with the parts that are due, and advances them.
-    async fn query(&mut self) -> Result<Followed, Problem> {
-        let (mut consistency, mut given) = (self.consistency, None);
+    async fn query(&mut self) -> Result<SubscriptionResponse, Problem> {
+        let (mut consistency, mut selected) = (self.consistency, None);
         if let Some(parts) = self.parts.as_deref().filter(|_| self.app.requests_parts(&self.request.path)) {
             let (selection, is_timed) = parts.due().await;
-            (consistency, given) =
+            (consistency, selected) =
                 (if is_timed { Consistency::Linearizable } else { consistency }, Some((parts, selection)));
         }
         loop {
             let mut request = self.request.clone();
             let again = self.is_trusted.then(|| Header { name: AGAIN.into(), value: Vec::new() });
-            request
-                .headers
-                .splice(..0, again.into_iter().chain(given.as_ref().map(|(parts, given)| parts.header(given))));
+            request.headers.splice(
+                ..0,
+                again.into_iter().chain(selected.as_ref().map(|(parts, selected)| parts.header(selected))),
+            );
             let followed = self.app.api.follow(&self.client, request, consistency, self.is_repeat).await;
-            let mut followed = followed.map_err(|refusal| Problem::query_refused(&refusal))?;
+            let mut followed = followed.map_err(|error| Problem::from_query_error(&error))?;
             self.authorize()?;
             self.app.check_parts(self.parts.as_deref(), &self.request.path)?;
-            let Some((parts, mut selection)) = given else { return Ok(followed) };
-            if selection.extend(&followed.answer.reply)? {
+            let Some((parts, mut selection)) = selected else { return Ok(followed) };
+            if selection.extend(&followed.response.reply)? {
                 // This node's state is at least as new as that of the last attempt.
-                (consistency, given) = (Consistency::Stale, Some((parts, selection)));
+                (consistency, selected) = (Consistency::Stale, Some((parts, selection)));
                 continue;
             }
-            parts.advance(selection, &followed.answer.reply, std::mem::take(&mut followed.parts))?;
+            parts.advance(selection, &followed.response.reply, std::mem::take(&mut followed.parts))?;
             return Ok(followed);
         }
     }
@@ -316,24 +317,24 @@ pub(super) async fn changed_or_due(changed: Changed, at_ms: Option<u64>) -> bool
 }
 
 /// An entity tag without its quotes and `W/` prefix.
-pub(super) fn bare(tag: &str) -> &str {
+pub(super) fn unquote_etag(tag: &str) -> &str {
     tag.trim().trim_start_matches("W/").trim_matches('"')
 }
 
 /// Identifies a response, by its `ETag` or else by a digest of its status and body.
 pub(super) fn tag(reply: &Reply) -> String {
-    let own = reply.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
-    own.map_or_else(
+    let etag = reply.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
+    etag.map_or_else(
         || {
             let mut hasher = blake3::Hasher::new();
             hasher.update(reply.status().as_str().as_bytes()).update(reply.body());
             hasher.finalize().to_hex()[..16].to_owned()
         },
-        |tag| bare(tag).to_owned(),
+        |tag| unquote_etag(tag).to_owned(),
     )
 }
 
 /// The tag of a response without a failure's request ID, which differs each time.
 fn tag_of(reply: &CommandReply) -> String {
-    tag(&reply::of_one(reply, None, false))
+    tag(&reply::from_batch_item(reply, None, false))
 }

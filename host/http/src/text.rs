@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_keeps_its_meaning_and_ordinary_text_stays_as_it_is() {
+    fn escaping_preserves_json_and_ordinary_text() {
         let all: String = ('\0'..='\u{3000}').chain(['😀']).collect();
         let line = one_line(serde_json::json!(all));
         assert!(!line.contains(is_unsafe));

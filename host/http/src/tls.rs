@@ -29,7 +29,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::client_certificate::{ClientCertificates, Presented};
+use super::client_certificate::{CertificateCredentials, ClientCertificates};
 use super::socket::Socket;
 
 /// The contexts for `blake3::derive_key`.
@@ -38,7 +38,7 @@ const SERIAL: &str = "raftlet 2026-12-22 serial number of that authority";
 /// The PKCS #8 encoding of a P-256 private key, up to its scalar (RFC 5958, RFC 5915).
 const PKCS8_P256: [u8; 35] = *b"\x30\x41\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x27\x30\x25\x02\x01\x01\x04\x20";
 /// Certificates are backdated by this much, to tolerate clock skew.
-const VALID_SINCE: time::Duration = time::Duration::days(30);
+const BACKDATE: time::Duration = time::Duration::days(30);
 /// Some clients refuse certificates that are valid for over 825 days.
 const VALID_FOR: time::Duration = time::Duration::days(365);
 /// A generated certificate is replaced after this time.
@@ -54,7 +54,7 @@ pub struct Certificates {
     source: Source,
     /// The current configuration for each local address and server name that clients connect to. All names that the
     /// certificates don't cover share the empty one.
-    made: Mutex<HashMap<(IpAddr, Option<String>), Cached>>,
+    cached: Mutex<HashMap<(IpAddr, Option<String>), Cached>>,
     pub(super) clients: Arc<ClientCertificates>,
 }
 
@@ -63,9 +63,9 @@ type Names = dyn Fn(Option<&str>) -> Vec<String> + Send + Sync;
 
 enum Source {
     Cluster {
-        authority: Box<dyn Fn() -> Result<Authority, String> + Send + Sync>,
+        authority: Box<dyn Fn() -> Result<CertificateAuthority, String> + Send + Sync>,
         /// The CA in use, and since when. After a key rotation, clients have until [`RENEW_AFTER`] to trust the new one.
-        signer: Mutex<Option<(Instant, Box<Authority>)>>,
+        signer: Mutex<Option<(Instant, Box<CertificateAuthority>)>>,
         names: Box<Names>,
     },
     Files {
@@ -78,28 +78,28 @@ struct Cached {
     config: Arc<ServerConfig>,
     at: Instant,
     /// The modification times of the certificate and key files.
-    written: Option<[SystemTime; 2]>,
+    modified_times: Option<[SystemTime; 2]>,
     names: Vec<String>,
     /// The last reload error that was logged, so that it isn't repeated.
     logged_error: Option<String>,
 }
 
 /// The CA that signs the nodes' certificates for clients.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Derives the CA from the cluster key.
     ///
     /// # Errors
     /// The CA's certificate can't be generated.
-    pub fn of(cluster_key: &[u8; 32]) -> Result<Authority, String> {
-        Authority::made(cluster_key).map_err(|e| e.to_string())
+    pub fn of(cluster_key: &[u8; 32]) -> Result<CertificateAuthority, String> {
+        CertificateAuthority::derive(cluster_key).map_err(|e| e.to_string())
     }
 
-    fn made(cluster_key: &[u8; 32]) -> Result<Authority, rcgen::Error> {
+    fn derive(cluster_key: &[u8; 32]) -> Result<CertificateAuthority, rcgen::Error> {
         let mut scalar = blake3::derive_key(CONTEXT, cluster_key);
         // Keeps the scalar below the order of the group.
         scalar[0] &= 0x7f;
@@ -114,7 +114,7 @@ impl Authority {
         let number = blake3::derive_key(SERIAL, cluster_key);
         params.serial_number = Some(SerialNumber::from_slice(&number[..16]));
         let pem = params.self_signed(&private)?.pem();
-        Ok(Authority { issuer: Issuer::new(params, private), pem })
+        Ok(CertificateAuthority { issuer: Issuer::new(params, private), pem })
     }
 
     /// The CA certificate for clients to trust. Its signature differs each time it is derived, which doesn't matter.
@@ -131,7 +131,7 @@ impl Authority {
 
     fn sign(&self, names: &[String], address: IpAddr) -> Result<Arc<ServerConfig>, String> {
         let text = |e: &dyn std::fmt::Display| e.to_string();
-        let own = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| text(&e))?;
+        let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| text(&e))?;
         let names = [names, &["localhost".into(), address.to_string()]].concat();
         let mut params = CertificateParams::new(names).map_err(|e| text(&e))?;
         params.distinguished_name.push(DnType::CommonName, "raftlet");
@@ -139,9 +139,9 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let now = OffsetDateTime::now_utc();
-        (params.not_before, params.not_after) = (now - VALID_SINCE, now + VALID_FOR);
-        let certificate = params.signed_by(&own, &self.issuer).map_err(|e| text(&e))?;
-        let private = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(own.serialize_der()));
+        (params.not_before, params.not_after) = (now - BACKDATE, now + VALID_FOR);
+        let certificate = params.signed_by(&key_pair, &self.issuer).map_err(|e| text(&e))?;
+        let private = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key_pair.serialize_der()));
         config(vec![certificate.der().clone()], private)
     }
 }
@@ -149,13 +149,13 @@ impl Authority {
 impl Certificates {
     /// Generates certificates for `localhost`, the local address, and what `names` returns for the client's server name
     /// (SNI). `authority` is called only when a client connects, because a node that hasn't joined a cluster has no CA yet.
-    pub fn of_cluster(
-        authority: impl Fn() -> Result<Authority, String> + Send + Sync + 'static,
+    pub fn for_cluster(
+        authority: impl Fn() -> Result<CertificateAuthority, String> + Send + Sync + 'static,
         names: impl Fn(Option<&str>) -> Vec<String> + Send + Sync + 'static,
     ) -> Certificates {
         let source =
             Source::Cluster { authority: Box::new(authority), signer: Mutex::default(), names: Box::new(names) };
-        Certificates { source, made: Mutex::default(), clients: Arc::default() }
+        Certificates { source, cached: Mutex::default(), clients: Arc::default() }
     }
 
     /// Also authenticates clients by the names in certificates that the operator's CAs have issued.
@@ -169,74 +169,78 @@ impl Certificates {
     /// The files can't be read, or don't match.
     pub fn from_files(certificate: PathBuf, key: PathBuf) -> Result<Certificates, String> {
         let source = Source::Files { certificate, key };
-        let certificates = Certificates { source, made: Mutex::default(), clients: Arc::default() };
+        let certificates = Certificates { source, cached: Mutex::default(), clients: Arc::default() };
         certificates.make(IpAddr::from([0; 4]), Vec::new())?;
         Ok(certificates)
     }
 
     fn make(&self, address: IpAddr, names: Vec<String>) -> Result<Cached, String> {
-        let (config, at, written) = match &self.source {
+        let (config, at, modified_times) = match &self.source {
             Source::Cluster { authority, signer, .. } => {
                 let mut signer = signer.lock().expect("no code panics under this lock");
                 signer.take_if(|(since, _)| since.elapsed() >= RENEW_AFTER);
                 let (since, authority) = match &*signer {
-                    Some(present) => present,
+                    Some(current) => current,
                     None => signer.insert((Instant::now(), Box::new(authority()?))),
                 };
                 (authority.sign(&names, address)?, *since, None)
             }
             Source::Files { certificate, key } => {
-                let wrong = |e: &dyn std::fmt::Display| format!("{}, {}: {e}", certificate.display(), key.display());
-                let written = written([certificate, key]);
+                let invalid = |e: &dyn std::fmt::Display| format!("{}, {}: {e}", certificate.display(), key.display());
+                let modified_times = modified_times([certificate, key]);
                 let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
                 let private = PrivateKeyDer::from_pem_file(key)
                     .map_err(|e| format!("can't read a PEM private key from --tls-key {}: {e}", key.display()))?;
-                (config(chain.map_err(|e| wrong(&e))?, private).map_err(|e| wrong(&e))?, Instant::now(), written)
+                (
+                    config(chain.map_err(|e| invalid(&e))?, private).map_err(|e| invalid(&e))?,
+                    Instant::now(),
+                    modified_times,
+                )
             }
         };
-        Ok(Cached { config, at, written, names, logged_error: None })
+        Ok(Cached { config, at, modified_times, names, logged_error: None })
     }
 
     fn config(&self, address: IpAddr, server_name: Option<&str>) -> Result<Arc<ServerConfig>, String> {
         let (key, names) = match &self.source {
             Source::Cluster { names, .. } => {
                 let names = names(server_name);
-                let covered = |asked| names.iter().find(|name| *name == asked).cloned().unwrap_or_default();
+                let covered = |requested| names.iter().find(|name| *name == requested).cloned().unwrap_or_default();
                 ((address, server_name.map(covered)), names)
             }
             // A certificate from files is the same for all clients.
             Source::Files { .. } => ((IpAddr::from([0; 4]), None), Vec::new()),
         };
-        let mut made = self.made.lock().expect("no code panics under this lock");
-        let is_new = |made: &mut Cached| match &self.source {
-            Source::Cluster { .. } => made.at.elapsed() < RENEW_AFTER && made.names == names,
+        let mut cached = self.cached.lock().expect("no code panics under this lock");
+        let is_fresh = |cached: &mut Cached| match &self.source {
+            Source::Cluster { .. } => cached.at.elapsed() < RENEW_AFTER && cached.names == names,
             Source::Files { certificate, key } => {
-                made.at.elapsed() < CHECK_INTERVAL || {
-                    made.at = Instant::now();
-                    made.written == written([certificate, key])
+                cached.at.elapsed() < CHECK_INTERVAL || {
+                    cached.at = Instant::now();
+                    cached.modified_times == modified_times([certificate, key])
                 }
             }
         };
-        let Some(present) = made.get_mut(&key) else {
+        let Some(current) = cached.get_mut(&key) else {
             let new = self.make(address, names)?;
             let config = new.config.clone();
             // Forgets the names of removed modules.
-            made.retain(|_, made| made.at.elapsed() < RENEW_AFTER);
-            made.insert(key, new);
+            cached.retain(|_, cached| cached.at.elapsed() < RENEW_AFTER);
+            cached.insert(key, new);
             return Ok(config);
         };
-        if !is_new(present) {
+        if !is_fresh(current) {
             match self.make(address, names) {
-                Ok(new) => *present = new,
+                Ok(new) => *current = new,
                 // Only one of the two files may have been replaced so far.
-                Err(why) if present.logged_error.as_ref() != Some(&why) => {
-                    tracing::error!("failed to reload the TLS certificate; the previous one stays in use: {why}");
-                    present.logged_error = Some(why);
+                Err(reason) if current.logged_error.as_ref() != Some(&reason) => {
+                    tracing::error!("failed to reload the TLS certificate; the previous one stays in use: {reason}");
+                    current.logged_error = Some(reason);
                 }
                 Err(_) => {}
             }
         }
-        Ok(present.config.clone())
+        Ok(current.config.clone())
     }
 
     /// Whether the client starts a TLS handshake. If not, sends it a plain HTTP error.
@@ -254,7 +258,7 @@ impl Certificates {
         &self,
         socket: Socket,
         address: IpAddr,
-    ) -> io::Result<(TlsStream<Socket>, Option<Arc<Presented>>)> {
+    ) -> io::Result<(TlsStream<Socket>, Option<Arc<CertificateCredentials>>)> {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
         let config = self.config(address, handshake.client_hello().server_name()).map_err(io::Error::other)?;
         let stream = handshake.into_stream(config).await?;
@@ -270,8 +274,8 @@ pub fn certificate_expiry(file: &Path) -> Option<u64> {
     x509_parser::parse_x509_certificate(&certificate).ok()?.1.validity().not_after.timestamp().try_into().ok()
 }
 
-fn written(files: [&PathBuf; 2]) -> Option<[SystemTime; 2]> {
-    let [one, two] = files.map(|file| fs::metadata(file).and_then(|about| about.modified()).ok());
+fn modified_times(files: [&PathBuf; 2]) -> Option<[SystemTime; 2]> {
+    let [one, two] = files.map(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
     Some([one?, two?])
 }
 
@@ -368,43 +372,43 @@ mod tests {
     fn mismatched_certificate_files_are_logged_once() {
         let dir = tempfile::tempdir().unwrap();
         let (certificate, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
-        let write = |is_whole: bool| {
-            let own = KeyPair::generate().unwrap();
-            let made = CertificateParams::new(vec!["a".into()]).unwrap().self_signed(&own).unwrap();
-            fs::write(&certificate, made.pem()).unwrap();
-            if is_whole {
-                fs::write(&key, own.serialize_pem()).unwrap();
+        let write = |writes_key: bool| {
+            let key_pair = KeyPair::generate().unwrap();
+            let cached = CertificateParams::new(vec!["a".into()]).unwrap().self_signed(&key_pair).unwrap();
+            fs::write(&certificate, cached.pem()).unwrap();
+            if writes_key {
+                fs::write(&key, key_pair.serialize_pem()).unwrap();
             }
         };
         write(true);
         let certificates = Certificates::from_files(certificate.clone(), key.clone()).unwrap();
-        let said = Arc::new(AtomicUsize::new(0));
-        let look = || {
-            certificates.made.lock().unwrap().values_mut().for_each(|made| made.at -= CHECK_INTERVAL);
+        let logged = Arc::new(AtomicUsize::new(0));
+        let reload = || {
+            certificates.cached.lock().unwrap().values_mut().for_each(|cached| cached.at -= CHECK_INTERVAL);
             certificates.config(IpAddr::from([127, 0, 0, 1]), None).unwrap();
-            said.load(Relaxed)
+            logged.load(Relaxed)
         };
-        let _counted = tracing::subscriber::set_default(Counter(said.clone()));
-        assert_eq!(look(), 0);
+        let _counted = tracing::subscriber::set_default(Counter(logged.clone()));
+        assert_eq!(reload(), 0);
         write(false);
-        assert_eq!([look(), look(), look()], [1; 3]);
+        assert_eq!([reload(), reload(), reload()], [1; 3]);
         write(true);
-        assert_eq!(look(), 1);
+        assert_eq!(reload(), 1);
         write(false);
-        assert_eq!(look(), 2, "it was sound in between");
+        assert_eq!(reload(), 2, "it was sound in between");
     }
 
     #[test]
     fn all_names_share_one_ca_and_unknown_names_one_certificate() {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let counter = asked.clone();
-        let authority = move || Authority::of(&[counter.fetch_add(1, Relaxed) as u8; 32]);
+        let calls = Arc::new(AtomicUsize::new(0));
+        let counter = calls.clone();
+        let authority = move || CertificateAuthority::of(&[counter.fetch_add(1, Relaxed) as u8; 32]);
         let names =
             |name: Option<&str>| name.filter(|name| name.starts_with("known")).map(Into::into).into_iter().collect();
-        let certificates = Certificates::of_cluster(authority, names);
+        let certificates = Certificates::for_cluster(authority, names);
         for name in (0..20).flat_map(|number| [format!("known{}", number % 3), format!("other{number}")]) {
             certificates.config(IpAddr::from([127, 0, 0, 1]), Some(&name)).unwrap();
         }
-        assert_eq!((asked.load(Relaxed), certificates.made.lock().unwrap().len()), (1, 4));
+        assert_eq!((calls.load(Relaxed), certificates.cached.lock().unwrap().len()), (1, 4));
     }
 }

@@ -26,7 +26,7 @@ use raftlet_metrics::HttpMetrics;
 /// Smaller replies go out in one piece, and only the number of streams bounds them.
 pub(super) const SMALL_BYTES: usize = 1 << 10;
 /// Large responses are passed to the connection in chunks of this size.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 /// A response that has made progress within this time is aborted only after all stalled ones.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
@@ -39,71 +39,80 @@ tokio::task_local! {
 pub(super) struct Sender {
     /// All streams of a connection have the same number.
     connection: u64,
-    cut: Notify,
+    aborted: Notify,
     /// The part of a large response that hasn't been sent. `None` once the sender has been aborted.
-    left: Mutex<Option<Bytes>>,
+    remaining: Mutex<Option<Bytes>>,
     /// The response is a stream that has had an earlier message.
     is_feed: AtomicBool,
     /// Part of a large response is waiting to be sent.
-    waits: AtomicBool,
-    /// The time of the last progress, in milliseconds after `began`.
-    moved_ms: AtomicU64,
-    began: Instant,
-    /// See [`Listening`].
-    listening: AtomicBool,
+    is_pending: AtomicBool,
+    /// The time of the last progress, in milliseconds after `started`.
+    progress_ms: AtomicU64,
+    started: Instant,
+    /// See [`DisconnectGuard`].
+    disconnect_guard: AtomicBool,
 }
 
 /// While this guard exists, an HTTP/1 client that closes its sending side counts as disconnected.
-pub(super) struct Listening(Arc<Sender>);
+pub(super) struct DisconnectGuard(Arc<Sender>);
 
 /// Must be called by the task that sends the response.
-pub(super) fn listening() -> Listening {
+pub(super) fn disconnect_guard() -> DisconnectGuard {
     let sender = SENDER.with(Arc::clone);
-    sender.listening.store(true, Relaxed);
-    Listening(sender)
+    sender.disconnect_guard.store(true, Relaxed);
+    DisconnectGuard(sender)
 }
 
-/// Whether this task's connection has a [`Listening`] guard.
-pub(super) fn is_listening() -> bool {
-    SENDER.try_with(|sender| sender.listening.load(Relaxed)).unwrap_or(false)
+/// Whether this task's connection has a [`DisconnectGuard`] guard.
+pub(super) fn has_disconnect_guard() -> bool {
+    SENDER.try_with(|sender| sender.disconnect_guard.load(Relaxed)).unwrap_or(false)
 }
 
-impl Drop for Listening {
+impl Drop for DisconnectGuard {
     fn drop(&mut self) {
-        self.0.listening.store(false, Relaxed);
+        self.0.disconnect_guard.store(false, Relaxed);
     }
 }
 
 impl Sender {
     fn new(connection: u64) -> Arc<Sender> {
-        let (waits, moved_ms) = (AtomicBool::new(false), AtomicU64::new(0));
-        let (cut, is_feed, listening) = Default::default();
-        let left = Mutex::new(Some(Bytes::new()));
-        Arc::new(Sender { connection, cut, left, is_feed, waits, moved_ms, began: Instant::now(), listening })
+        let (is_pending, progress_ms) = (AtomicBool::new(false), AtomicU64::new(0));
+        let (aborted, is_feed, disconnect_guard) = Default::default();
+        let remaining = Mutex::new(Some(Bytes::new()));
+        Arc::new(Sender {
+            connection,
+            aborted,
+            remaining,
+            is_feed,
+            is_pending,
+            progress_ms,
+            started: Instant::now(),
+            disconnect_guard,
+        })
     }
 
-    fn left(&self) -> MutexGuard<'_, Option<Bytes>> {
-        self.left.lock().expect("no code panics under this lock")
+    fn remaining(&self) -> MutexGuard<'_, Option<Bytes>> {
+        self.remaining.lock().expect("no code panics under this lock")
     }
 
-    fn record_progress(&self, waits: bool) {
-        self.waits.store(waits, Relaxed);
-        self.moved_ms.store(self.began.elapsed().as_millis() as u64, Relaxed);
+    fn record_progress(&self, is_pending: bool) {
+        self.is_pending.store(is_pending, Relaxed);
+        self.progress_ms.store(self.started.elapsed().as_millis() as u64, Relaxed);
     }
 
     fn stalled_for(&self) -> Duration {
-        self.began.elapsed().saturating_sub(Duration::from_millis(self.moved_ms.load(Relaxed)))
+        self.started.elapsed().saturating_sub(Duration::from_millis(self.progress_ms.load(Relaxed)))
     }
 
     /// Resolves when the sender is aborted to free memory.
-    async fn cut_off(&self) {
-        self.cut.notified().await;
+    async fn wait_for_abort(&self) {
+        self.aborted.notified().await;
     }
 
-    /// Like [`Sender::cut_off`], but a feed gets some time to fail by itself. HTTP/2 then resets it with `INTERNAL_ERROR`,
+    /// Like [`Sender::wait_for_abort`], but a feed gets some time to fail by itself. HTTP/2 then resets it with `INTERNAL_ERROR`,
     /// after which etcd's clients resume a watch. A dropped stream is reset with `CANCEL`, after which they give up.
     async fn reset(&self) {
-        self.cut_off().await;
+        self.wait_for_abort().await;
         if self.is_feed.load(Relaxed) {
             sleep(STALLED_AFTER).await;
         }
@@ -114,11 +123,11 @@ impl Sender {
         let mut wait = stall_timeout;
         loop {
             sleep(wait).await;
-            let still = if self.waits.load(Relaxed) { self.stalled_for() } else { Duration::ZERO };
-            if still >= stall_timeout {
+            let stalled = if self.is_pending.load(Relaxed) { self.stalled_for() } else { Duration::ZERO };
+            if stalled >= stall_timeout {
                 return;
             }
-            wait = stall_timeout - still;
+            wait = stall_timeout - stalled;
         }
     }
 }
@@ -128,7 +137,7 @@ pub(super) async fn connection<F: Future>(number: u64, serve: F) {
     let sender = Sender::new(number);
     SENDER
         .scope(sender.clone(), async {
-            tokio::select! { _ = serve => {}, () = sender.cut_off() => {} }
+            tokio::select! { _ = serve => {}, () = sender.wait_for_abort() => {} }
         })
         .await;
 }
@@ -165,7 +174,7 @@ impl<F: Future + Send + 'static> Executor<F> for Streams {
 }
 
 /// All unread responses of one port.
-pub(super) struct Unread {
+pub(super) struct UnreadResponses {
     limit: usize,
     metrics: HttpMetrics,
     waiting: Mutex<Waiting>,
@@ -179,19 +188,19 @@ struct Waiting {
     next: u64,
 }
 
-impl Unread {
-    pub(super) fn new(limit: usize, metrics: HttpMetrics) -> Arc<Unread> {
-        Arc::new(Unread { limit, metrics, waiting: Mutex::default() })
+impl UnreadResponses {
+    pub(super) fn new(limit: usize, metrics: HttpMetrics) -> Arc<UnreadResponses> {
+        Arc::new(UnreadResponses { limit, metrics, waiting: Mutex::default() })
     }
 
     /// Charges a response to the budget until it is read. Must be called by the task that sends it.
-    pub(super) fn send(self: &Arc<Self>, reply: Response<Bytes>) -> Response<Sending> {
-        reply.map(|bytes| Sending { part: self.part(bytes), more: None, has_begun: false })
+    pub(super) fn send(self: &Arc<Self>, reply: Response<Bytes>) -> Response<ResponseBody> {
+        reply.map(|bytes| ResponseBody { part: self.part(bytes), more: None, has_begun: false })
     }
 
-    /// Like [`Unread::send`], for a streamed response. Each part is charged until it is read.
-    pub(super) fn send_stream(self: &Arc<Self>, reply: Response<BodyStream>) -> Response<Sending> {
-        reply.map(|more| Sending {
+    /// Like [`UnreadResponses::send`], for a streamed response. Each part is charged until it is read.
+    pub(super) fn send_stream(self: &Arc<Self>, reply: Response<BodyStream>) -> Response<ResponseBody> {
+        reply.map(|more| ResponseBody {
             part: Part::Small(Bytes::new()),
             more: Some((more, self.clone())),
             has_begun: false,
@@ -201,8 +210,8 @@ impl Unread {
     fn part(self: &Arc<Self>, bytes: Bytes) -> Part {
         let Some(slot) = self.slot(&bytes) else { return Part::Small(bytes) };
         let length = bytes.len();
-        if let Some(left) = slot.sender.left().as_mut() {
-            *left = bytes;
+        if let Some(remaining) = slot.sender.remaining().as_mut() {
+            *remaining = bytes;
         }
         Part::Large(slot, length)
     }
@@ -228,28 +237,28 @@ impl Unread {
 
     /// Aborts responses until `bytes` fit and an eighth of the budget is free. The margin keeps this scan rare.
     fn evict(&self, waiting: &mut Waiting, bytes: usize) {
-        let mut of_connection: HashMap<u64, usize> = HashMap::new();
+        let mut connection_bytes: HashMap<u64, usize> = HashMap::new();
         for (sender, bytes) in waiting.replies.values() {
-            *of_connection.entry(sender.connection).or_default() += bytes;
+            *connection_bytes.entry(sender.connection).or_default() += bytes;
         }
-        let badness = |sender: &Sender| (sender.stalled_for() >= STALLED_AFTER, of_connection[&sender.connection]);
+        let priority = |sender: &Sender| (sender.stalled_for() >= STALLED_AFTER, connection_bytes[&sender.connection]);
         let mut worst: Vec<_> =
-            waiting.replies.iter().map(|(number, (sender, _))| (badness(sender), *number)).collect();
+            waiting.replies.iter().map(|(number, (sender, _))| (priority(sender), *number)).collect();
         worst.sort_unstable_by(|a, b| b.cmp(a));
-        let mut cut = 0;
+        let mut aborted = 0;
         for (_, number) in worst {
             if waiting.bytes + bytes <= self.limit / 8 * 7 {
                 break;
             }
             if let Some(sender) = waiting.remove(number) {
-                *sender.left() = None;
-                sender.cut.notify_one();
-                cut += 1;
+                *sender.remaining() = None;
+                sender.aborted.notify_one();
+                aborted += 1;
             }
         }
-        self.metrics.replies_cut_off.inc_by(cut);
+        self.metrics.replies_cut_off.inc_by(aborted);
         tracing::warn!(
-            "unread responses reached --replies-bytes-max ({} bytes); aborted {cut}, slowest clients first",
+            "unread responses reached --replies-bytes-max ({} bytes); aborted {aborted}, slowest clients first",
             self.limit
         );
     }
@@ -268,7 +277,7 @@ pub(super) type BodyStream = BoxStream<'static, Frame<Bytes>>;
 
 /// A response's share of the budget.
 pub(super) struct Slot {
-    unread: Arc<Unread>,
+    unread: Arc<UnreadResponses>,
     number: u64,
     bytes: usize,
     sender: Arc<Sender>,
@@ -284,7 +293,7 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.sender.record_progress(false);
-        self.sender.left().iter_mut().for_each(|left| *left = Bytes::new());
+        self.sender.remaining().iter_mut().for_each(|remaining| *remaining = Bytes::new());
         self.unread.waiting.lock().expect("no code panics under this lock").remove(self.number);
         self.unread.metrics.unread_replies_bytes.dec_by(self.bytes as u64);
     }
@@ -292,9 +301,9 @@ impl Drop for Slot {
 
 /// A response body. A large one is sent in copied chunks, so that a buffer with the last chunk doesn't keep all of it
 /// alive.
-pub(super) struct Sending {
+pub(super) struct ResponseBody {
     part: Part,
-    more: Option<(BodyStream, Arc<Unread>)>,
+    more: Option<(BodyStream, Arc<UnreadResponses>)>,
     /// `more` has yielded a part.
     has_begun: bool,
 }
@@ -302,16 +311,16 @@ pub(super) struct Sending {
 /// What is being sent.
 enum Part {
     Small(Bytes),
-    /// With its length. The bytes are in [`Sender::left`], where an abort can free them.
+    /// With its length. The bytes are in [`Sender::remaining`], where an abort can free them.
     Large(Slot, usize),
 }
 
-impl Body for Sending {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = &'static str;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let Sending { part, more, has_begun } = self.get_mut();
+        let ResponseBody { part, more, has_begun } = self.get_mut();
         loop {
             match part {
                 Part::Small(bytes) if !bytes.is_empty() => {
@@ -319,12 +328,16 @@ impl Body for Sending {
                 }
                 Part::Small(_) => {}
                 Part::Large(slot, length) => {
-                    let piece = slot.sender.left().as_mut().map(|left| left.split_to(left.len().min(PIECE_BYTES)));
-                    let Some(piece) = piece else { return Poll::Ready(Some(Err("over --replies-bytes-max"))) };
-                    if !piece.is_empty() {
-                        *length -= piece.len();
+                    let chunk = slot
+                        .sender
+                        .remaining()
+                        .as_mut()
+                        .map(|remaining| remaining.split_to(remaining.len().min(CHUNK_BYTES)));
+                    let Some(chunk) = chunk else { return Poll::Ready(Some(Err("over --replies-bytes-max"))) };
+                    if !chunk.is_empty() {
+                        *length -= chunk.len();
                         slot.record_progress();
-                        return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))));
+                        return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&chunk)))));
                     }
                 }
             }

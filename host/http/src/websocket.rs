@@ -68,7 +68,7 @@ pub(super) async fn open(
     *head.version_mut() = parts.version;
     *head.headers_mut() = parts.headers.clone();
     *head.extensions_mut() = std::mem::take(&mut parts.extensions);
-    let reply = create_response(&head).map_err(|why| Problem::new(ProblemType::BadWebSocket, why.to_string()))?;
+    let reply = create_response(&head).map_err(|error| Problem::new(ProblemType::BadWebSocket, error.to_string()))?;
     let mut subscription = Subscription::new(app, (request.clone(), consistency), grant.clone(), None);
     let first = subscription.read().await?;
     // The path may have only a POST route.
@@ -84,11 +84,11 @@ pub(super) async fn open(
             .max_message_size(Some(MESSAGE_BYTES_MAX));
         let socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
         let (mut sink, frames) = socket.split();
-        let heard = Arc::new(AtomicBool::new(true));
+        let is_alive = Arc::new(AtomicBool::new(true));
         let messages = frames.filter_map({
-            let heard = heard.clone();
+            let is_alive = is_alive.clone();
             move |frame| {
-                heard.store(true, Relaxed);
+                is_alive.store(true, Relaxed);
                 std::future::ready(message(frame))
             }
         });
@@ -96,14 +96,14 @@ pub(super) async fn open(
         let closed = stream::once(async { Err(Problem::stream_ended("the client has closed the connection")) });
         let mut request = Request { method: Method::Post, ..request };
         request.headers.retain(|header| header.name != CONTENT_TYPE.as_str());
-        let reads = app.api.post_reads(&request.path);
+        let reads = app.api.is_read_only_post(&request.path);
         let mut bidi = BidiStream::new(&app, (request, reads), grant);
         bidi.set_messages(messages.chain(closed).boxed());
         if is_subscribed {
             bidi.follow(subscription);
         }
-        if let Some(why) = serve(&app, &mut bidi, &mut sink, first, &heard).await {
-            let _ = sink.send(Frames::Close(Some(why))).await;
+        if let Some(error) = serve(&app, &mut bidi, &mut sink, first, &is_alive).await {
+            let _ = sink.send(Frames::Close(Some(error))).await;
             let _ = timeout(LINGER, bidi.drain()).await;
         }
     };
@@ -123,7 +123,7 @@ async fn serve(
     bidi: &mut BidiStream,
     sink: &mut Sink,
     first: Option<Reply>,
-    heard: &AtomicBool,
+    is_alive: &AtomicBool,
 ) -> Option<CloseFrame> {
     if let Some(first) = first {
         send(app, sink, first).await.ok()?;
@@ -133,11 +133,11 @@ async fn serve(
         tokio::select! {
             next = bidi.next() => match next {
                 Some(Ok(reply)) => send(app, sink, reply).await.ok()?,
-                Some(Err(why)) => return Some(to_close(why)),
+                Some(Err(problem)) => return Some(to_close(problem)),
                 None => return Some(CloseFrame { code: CloseCode::Normal, reason: "the feed has ended".into() }),
             },
             _ = pings.tick() => {
-                if !heard.swap(false, Relaxed) {
+                if !is_alive.swap(false, Relaxed) {
                     return None;
                 }
                 sink.send(Frames::Ping(Bytes::new())).await.ok()?;
@@ -161,8 +161,8 @@ fn message(frame: Result<Frames, Error>) -> Option<Result<Message, Problem>> {
         Err(Error::Capacity(CapacityError::MessageTooLong { .. })) => {
             Some(Err(Problem::body_too_large(MESSAGE_BYTES_MAX)))
         }
-        Err(Error::Utf8(_)) => Some(Err(Problem::no_text())),
-        Err(why) => Some(Err(Problem::body_broken(&why.to_string()))),
+        Err(Error::Utf8(_)) => Some(Err(Problem::invalid_text())),
+        Err(error) => Some(Err(Problem::body_broken(&error.to_string()))),
     }
 }
 
@@ -173,14 +173,14 @@ async fn send(app: &App, sink: &mut Sink, reply: Reply) -> Result<(), Error> {
         return Ok(());
     }
     let is_binary = reply.headers().get(CONTENT_TYPE).is_none_or(|name| name == "application/octet-stream");
-    let mut left = reply.into_body();
-    let slot = app.unread.slot(&left);
-    let is_text = !is_binary && Utf8Bytes::try_from(left.clone()).is_ok();
+    let mut remaining = reply.into_body();
+    let slot = app.unread.slot(&remaining);
+    let is_text = !is_binary && Utf8Bytes::try_from(remaining.clone()).is_ok();
     let mut kind = if is_text { Data::Text } else { Data::Binary };
     loop {
-        let piece = left.split_to(left.len().min(FRAME_BYTES));
-        sink.send(Frames::Frame(Frame::message(piece, OpCode::Data(kind), left.is_empty()))).await?;
-        if left.is_empty() {
+        let chunk = remaining.split_to(remaining.len().min(FRAME_BYTES));
+        sink.send(Frames::Frame(Frame::message(chunk, OpCode::Data(kind), remaining.is_empty()))).await?;
+        if remaining.is_empty() {
             return Ok(());
         }
         slot.iter().for_each(|slot| slot.record_progress());
@@ -188,15 +188,15 @@ async fn send(app: &App, sink: &mut Sink, reply: Reply) -> Result<(), Error> {
     }
 }
 
-fn to_close(why: Problem) -> CloseFrame {
-    let code = match why.status {
+fn to_close(problem: Problem) -> CloseFrame {
+    let code = match problem.status {
         StatusCode::PAYLOAD_TOO_LARGE => CloseCode::Size,
         StatusCode::UNPROCESSABLE_ENTITY => CloseCode::Invalid,
         StatusCode::BAD_REQUEST => CloseCode::Protocol,
         status if status.is_client_error() => CloseCode::Policy,
         _ => CloseCode::Again,
     };
-    let mut reason = why.detail;
+    let mut reason = problem.detail;
     reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
     CloseFrame { code, reason: reason.into() }
 }

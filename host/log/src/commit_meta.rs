@@ -40,20 +40,20 @@ pub(super) struct CommitMeta {
 
 /// Why the log can't be read.
 #[derive(Debug)]
-pub(super) enum Unreadable {
+pub(super) enum ReadError {
     Damage(Damage),
     Sled(sled::Error),
 }
 
-impl From<Damage> for Unreadable {
+impl From<Damage> for ReadError {
     fn from(damage: Damage) -> Self {
-        Unreadable::Damage(damage)
+        ReadError::Damage(damage)
     }
 }
 
-impl From<sled::Error> for Unreadable {
+impl From<sled::Error> for ReadError {
     fn from(error: sled::Error) -> Self {
-        Unreadable::Sled(error)
+        ReadError::Sled(error)
     }
 }
 
@@ -100,8 +100,9 @@ impl CommitMeta {
             vote.committed = flags & VOTE_COMMITTED != 0;
             vote
         });
-        let fits = bounds.purged.is_none_or(|p| p.index.checked_add(1) == Some(bounds.first) && Some(p) <= bounds.last);
-        fits.then_some(CommitMeta { sequence: u64_at(bytes, 0), bounds, committed: id(56, COMMITTED), vote })
+        let is_consistent =
+            bounds.purged.is_none_or(|p| p.index.checked_add(1) == Some(bounds.first) && Some(p) <= bounds.last);
+        is_consistent.then_some(CommitMeta { sequence: u64_at(bytes, 0), bounds, committed: id(56, COMMITTED), vote })
     }
 
     /// Encodes the metadata as the value of [`keys::LAST`].
@@ -117,9 +118,9 @@ impl CommitMeta {
 
 /// Returns the metadata of the newest commit in the tree. Later groups come from later commits, so only the last group
 /// can be newer than the value of [`keys::LAST`].
-pub(super) fn newest(tree: &Tree) -> Result<CommitMeta, Unreadable> {
+pub(super) fn newest(tree: &Tree) -> Result<CommitMeta, ReadError> {
     let meta = tree.get(keys::LAST)?.and_then(|value| CommitMeta::from_meta(&value));
-    let meta = meta.ok_or(Unreadable::Damage(Damage::Meta("last")))?;
+    let meta = meta.ok_or(ReadError::Damage(Damage::Meta("last")))?;
     let Some((key, value)) = tree.get_lt(keys::ENTRY_END)? else { return Ok(meta) };
     let Some((index, chunk)) = keys::parse_chunk(&key) else { return Ok(meta) };
     if value.get(1) != Some(&KIND_GROUP) {
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_that_contradict_themselves_are_refused() {
+    fn inconsistent_bounds_are_rejected() {
         let commit_meta = |first, last| CommitMeta {
             sequence: 1,
             bounds: Bounds { purged: Some(log_id(1, 3)), first, last: Some(log_id(1, last)) },

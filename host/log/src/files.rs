@@ -25,7 +25,7 @@ use raftlet_entry::{FIRST_LEVEL, LEVEL};
 /// Version of the directory layout.
 const LAYOUT_VERSION: u32 = 4;
 /// The same layout, but the log may contain entries that need a feature level above the first.
-const RAISED: u32 = 5;
+const LAYOUT_VERSION_UPGRADED: u32 = 5;
 
 /// Each watermark slot fills a sector, so that a torn write can't damage the other slot.
 const SLOT_BYTES: usize = 512;
@@ -126,13 +126,13 @@ impl Marker {
     /// This binary doesn't support the log's format or feature level.
     pub(super) fn check(&self) -> Result<(), String> {
         match (self.format, self.level) {
-            (LAYOUT_VERSION, _) | (RAISED, ..=LEVEL) => Ok(()),
-            (RAISED, level) => Err(format!(
+            (LAYOUT_VERSION, _) | (LAYOUT_VERSION_UPGRADED, ..=LEVEL) => Ok(()),
+            (LAYOUT_VERSION_UPGRADED, level) => Err(format!(
                 "its cluster was upgraded to feature level {level}, but this binary supports only up to {LEVEL}; \
                  install a newer release"
             )),
             (other, _) => Err(format!(
-                "it has format version {other}, but this binary supports only {LAYOUT_VERSION} and {RAISED}"
+                "it has format version {other}, but this binary supports only {LAYOUT_VERSION} and {LAYOUT_VERSION_UPGRADED}"
             )),
         }
     }
@@ -140,7 +140,7 @@ impl Marker {
     /// Durably raises the marker's feature level, so that older binaries refuse to open the log.
     pub(super) fn raise(&mut self, dir: &Path, level: u32) -> io::Result<()> {
         if level > self.level {
-            let raised = Marker { format: RAISED, level, ..self.clone() };
+            let raised = Marker { format: LAYOUT_VERSION_UPGRADED, level, ..self.clone() };
             write_durably(dir, MARKER, &serde_json::to_vec_pretty(&raised)?)?;
             *self = raised;
         }
@@ -212,14 +212,14 @@ pub(super) struct Watermark {
     /// Index of the next entry as of that commit.
     pub next: u64,
     /// The slot to write next. The two slots alternate, so that one is always intact.
-    spare: u64,
+    next_slot: u64,
 }
 
 impl Watermark {
     pub(super) fn create(path: &Path, sequence: u64, next: u64) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(2 * SLOT_BYTES as u64)?;
-        let mut watermark = Watermark { file, sequence: 0, next: 0, spare: 0 };
+        let mut watermark = Watermark { file, sequence: 0, next: 0, next_slot: 0 };
         watermark.raise(sequence, next)?;
         watermark.sync()?;
         Ok(watermark)
@@ -241,7 +241,7 @@ impl Watermark {
                 newest = newest.max(Some((u64_at(data, 0), u64_at(data, 8), 1 - slot)));
             }
         }
-        Ok(newest.map(|(sequence, next, spare)| Watermark { file, sequence, next, spare }))
+        Ok(newest.map(|(sequence, next, next_slot)| Watermark { file, sequence, next, next_slot }))
     }
 
     pub(super) fn raise(&mut self, sequence: u64, next: u64) -> io::Result<()> {
@@ -249,9 +249,9 @@ impl Watermark {
         let mut data = [0; 16];
         data[..8].copy_from_slice(&sequence.to_le_bytes());
         data[8..].copy_from_slice(&next.to_le_bytes());
-        self.file.write_all_at(&seal(WATERMARK, &data), self.spare * SLOT_BYTES as u64)?;
+        self.file.write_all_at(&seal(WATERMARK, &data), self.next_slot * SLOT_BYTES as u64)?;
         (self.sequence, self.next) = (sequence, next);
-        self.spare = 1 - self.spare;
+        self.next_slot = 1 - self.next_slot;
         Ok(())
     }
 
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(Watermark::open(&path).unwrap().unwrap().sequence, 5);
         watermark.file.write_all_at(b"x", 3).unwrap();
         let mut watermark = Watermark::open(&path).unwrap().unwrap();
-        assert_eq!((watermark.sequence, watermark.next, watermark.spare), (2, 7, 0));
+        assert_eq!((watermark.sequence, watermark.next, watermark.next_slot), (2, 7, 0));
         watermark.raise(6, 3).unwrap();
         assert_eq!(Watermark::open(&path).unwrap().unwrap().sequence, 6);
         watermark.file.write_all_at(b"x", 3).unwrap();

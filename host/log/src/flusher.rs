@@ -19,21 +19,21 @@ pub(super) struct Flusher {
 /// Events that a test can observe or block on.
 #[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum FlushEvent {
     /// The thread is about to sync sled.
-    Begins,
+    Started,
     /// The writer is blocked until the sync is done.
-    AwaitedFor,
+    WriterBlocked,
 }
 
 #[cfg(test)]
-pub type Observer = Arc<dyn Fn(Moment) + Send + Sync>;
+pub type Observer = Arc<dyn Fn(FlushEvent) + Send + Sync>;
 
 struct State {
     /// The newest commit for which a sync was requested, and the newest that is synced.
-    asked: u64,
+    requested: u64,
     done: u64,
-    ends: bool,
+    stopping: bool,
     /// The error of a failed sync, which is permanent.
     failed: Option<Arc<str>>,
     #[cfg(test)]
@@ -44,9 +44,9 @@ impl Flusher {
     /// `done` is the newest commit that is durable in sled.
     pub(super) fn start(db: sled::Db, db_file: File, done: u64) -> io::Result<Self> {
         let state = State {
-            asked: done,
+            requested: done,
             done,
-            ends: false,
+            stopping: false,
             failed: None,
             #[cfg(test)]
             observer: None,
@@ -64,10 +64,10 @@ impl Flusher {
     }
 
     /// Requests a sync of all commits up to `upto`, which sled must already have in memory.
-    pub(super) fn ask(&self, upto: u64) {
+    pub(super) fn request(&self, upto: u64) {
         {
             let mut state = lock(&self.state.0);
-            state.asked = state.asked.max(upto);
+            state.requested = state.requested.max(upto);
         }
         // Notify after unlocking, because the woken thread needs the lock.
         self.state.1.notify_all();
@@ -77,7 +77,7 @@ impl Flusher {
     pub(super) fn done(&self, upto: u64) {
         let mut state = lock(&self.state.0);
         state.done = state.done.max(upto);
-        state.asked = state.asked.max(upto);
+        state.requested = state.requested.max(upto);
     }
 
     /// The newest commit up to which sled is durable.
@@ -92,14 +92,14 @@ impl Flusher {
     pub(super) fn wait(&self, upto: u64) -> io::Result<()> {
         let mut state = lock(&self.state.0);
         loop {
-            if let Some(why) = &state.failed {
-                return Err(io::Error::other(format!("sled could not be synced: {why}")));
+            if let Some(reason) = &state.failed {
+                return Err(io::Error::other(format!("sled could not be synced: {reason}")));
             }
             if state.done >= upto {
                 return Ok(());
             }
             #[cfg(test)]
-            state.observer.iter().for_each(|observe| observe(Moment::AwaitedFor));
+            state.observer.iter().for_each(|observe| observe(FlushEvent::WriterBlocked));
             state = self.state.1.wait(state).unwrap_or_else(std::sync::PoisonError::into_inner);
         }
     }
@@ -113,7 +113,7 @@ impl Flusher {
 
 impl Drop for Flusher {
     fn drop(&mut self) {
-        lock(&self.state.0).ends = true;
+        lock(&self.state.0).stopping = true;
         self.state.1.notify_all();
         if let Some(thread) = self.thread.take() {
             drop(thread.join());
@@ -126,18 +126,18 @@ fn work(db: &sled::Db, db_file: &File, shared: &(Mutex<State>, Condvar)) {
     loop {
         let upto = {
             let mut state = lock(state);
-            while !state.ends && state.asked <= state.done {
+            while !state.stopping && state.requested <= state.done {
                 state = changed.wait(state).unwrap_or_else(std::sync::PoisonError::into_inner);
             }
-            if state.ends {
+            if state.stopping {
                 return;
             }
-            state.asked
+            state.requested
         };
         #[cfg(test)]
         {
             let observer = lock(state).observer.clone();
-            observer.iter().for_each(|observe| observe(Moment::Begins));
+            observer.iter().for_each(|observe| observe(FlushEvent::Started));
         }
         let synced = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sync(db, db_file)));
         let synced = synced.unwrap_or_else(|_| Err(io::Error::other("sled panicked")));

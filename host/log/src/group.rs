@@ -85,7 +85,7 @@ impl Group<'_> {
 
     /// The byte range of each entry's record within the value.
     pub(super) fn records(&self) -> Result<Vec<std::ops::Range<usize>>, Damage> {
-        let broken = |why| Damage::Format { index: self.first, why };
+        let malformed = |reason| Damage::Format { index: self.first, reason };
         let mut records = Vec::new();
         let mut at = GROUP_HEADER_BYTES;
         while at < self.value.len() {
@@ -94,12 +94,12 @@ impl Group<'_> {
             let end = usize::try_from(payload).ok().and_then(|payload| at.checked_add(HEADER_BYTES + payload));
             let end = end
                 .filter(|end| *end <= self.value.len())
-                .ok_or(broken("a record extends past the end of its group"))?;
+                .ok_or(malformed("a record extends past the end of its group"))?;
             records.push(at..end);
             at = end;
         }
         if records.len() != self.count as usize {
-            return Err(broken("the entry count doesn't match the group header"));
+            return Err(malformed("the entry count doesn't match the group header"));
         }
         Ok(records)
     }
@@ -108,12 +108,12 @@ impl Group<'_> {
 /// Verifies and parses the group that begins with the entry at `index`.
 pub(super) fn open<'a>(key: &[u8], value: &'a [u8], index: u64) -> Result<Group<'a>, Damage> {
     check_value(key, value, index, 0, GROUP_HEADER_BYTES)?;
-    let broken = |why| Damage::Format { index, why };
+    let malformed = |reason| Damage::Format { index, reason };
     let commit_meta = value[COMMIT_META_AT..COUNT_AT].try_into().ok().and_then(CommitMeta::from_bytes);
-    let commit_meta = commit_meta.ok_or(broken("the commit metadata is inconsistent"))?;
+    let commit_meta = commit_meta.ok_or(malformed("the commit metadata is inconsistent"))?;
     let count = u32::from_le_bytes(value[COUNT_AT..COUNT_AT + 4].try_into().expect("4 bytes"));
     if count == 0 || index.checked_add(u64::from(count)).is_none() {
-        return Err(broken("the entry count is invalid"));
+        return Err(malformed("the entry count is invalid"));
     }
     Ok(Group { commit_meta, first: index, count, value })
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use sled::Db;
 
-use super::commit_meta::{self, CommitMeta, Unreadable};
+use super::commit_meta::{self, CommitMeta, ReadError};
 use super::files::{Marker, Paths, try_lock};
 use super::open::{self, OpenError};
 use super::record::{Damage, KIND_GROUP};
@@ -31,7 +31,7 @@ pub struct Bounds {
 
 /// How an entry is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum EntryLayout {
     /// In a group of this many entries.
     Group(u32),
     /// Split into this many chunks.
@@ -41,12 +41,12 @@ pub enum Place {
 /// An entry or a defect, reported in log order.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)]
-pub enum Found {
+pub enum LogItem {
     Entry {
         entry: Entry,
         /// The size of its encoded record.
         bytes: usize,
-        place: Place,
+        layout: EntryLayout,
     },
     /// A missing or damaged entry.
     Damage(Damage),
@@ -70,24 +70,24 @@ pub struct Report {
     pub damage: Vec<String>,
 }
 
-/// Reads the log in `dir` (the `raft-log` directory), and passes the entries and defects in `range` to `take`, in
+/// Reads the log in `dir` (the `raft-log` directory), and passes the entries and defects in `range` to `on_item`, in
 /// order.
 ///
 /// # Errors
 /// The log doesn't exist, is in use, has an unreadable marker, or can't be opened by sled. All other problems are in
 /// the report.
-pub fn inspect(dir: &Path, range: Range<u64>, mut take: impl FnMut(Found)) -> Result<Report, OpenError> {
+pub fn inspect(dir: &Path, range: Range<u64>, mut on_item: impl FnMut(LogItem)) -> Result<Report, OpenError> {
     let io = |error| OpenError::Io { dir: dir.to_owned(), error };
     let paths = Paths::new(dir);
     let marker = Marker::read(&paths.marker)
-        .map_err(|e| OpenError::Marker { path: paths.marker.clone(), why: e.to_string() })?;
+        .map_err(|e| OpenError::Marker { path: paths.marker.clone(), reason: e.to_string() })?;
     let marker = match marker {
         Some(marker) => marker,
         None if paths.has_data() => return Err(OpenError::MarkerMissing(paths.dir)),
         None => return Err(OpenError::Absent(paths.dir)),
     };
     let _lock = try_lock(&paths.lock).map_err(io)?.ok_or_else(|| OpenError::Locked(dir.to_owned()))?;
-    super::rewrite::end(&paths).map_err(io)?;
+    super::rewrite::recover(&paths).map_err(io)?;
     let mut report = Report::default();
     let watermark = match open::check_files(&paths, &marker) {
         Ok(watermark) => Some(watermark),
@@ -98,24 +98,24 @@ pub fn inspect(dir: &Path, range: Range<u64>, mut take: impl FnMut(Found)) -> Re
         Err(e) => return Err(e),
     };
     super::files::delete_unfinished_snapshots(&paths.sled).map_err(io)?;
-    open::settle(&paths).map_err(io)?;
+    open::sync_and_evict(&paths).map_err(io)?;
     let db = open::open_sled(&paths, LogOptions::default().cache_bytes, &marker)?;
     // sled can panic on a damaged file.
-    let looked = catch_unwind(AssertUnwindSafe(|| {
+    let scanned = catch_unwind(AssertUnwindSafe(|| {
         if let Err(e) = open::check_identity(&paths, &marker, &db) {
             report.damage.push(e.to_string());
         }
         match open::replay(&paths, &marker, &db) {
             Ok(Ok(())) => {}
-            Ok(Err(Unreadable::Damage(damage))) => report.damage.push(damage.to_string()),
-            Ok(Err(Unreadable::Sled(e))) => return Err(e),
+            Ok(Err(ReadError::Damage(damage))) => report.damage.push(damage.to_string()),
+            Ok(Err(ReadError::Sled(e))) => return Err(e),
             Err(e) => report.damage.push(format!("the journal can't be read: {e}")),
         }
         let durable = watermark.map(|watermark| (watermark.sequence, watermark.next));
-        look(&db, durable, range, &mut report, &mut take)
+        scan(&db, durable, range, &mut report, &mut on_item)
     }));
     open::drop_db(db);
-    match looked {
+    match scanned {
         Ok(Ok(())) => {}
         Ok(Err(e)) => report.damage.push(format!("sled can't read any further: {e}")),
         Err(_) => report.damage.push(open::panicked(&paths).to_string()),
@@ -123,16 +123,16 @@ pub fn inspect(dir: &Path, range: Range<u64>, mut take: impl FnMut(Found)) -> Re
     Ok(report)
 }
 
-fn look(
+fn scan(
     db: &Db,
     durable: Option<(u64, u64)>,
     range: Range<u64>,
     report: &mut Report,
-    take: &mut dyn FnMut(Found),
+    on_item: &mut dyn FnMut(LogItem),
 ) -> sled::Result<()> {
     let commit_meta = match commit_meta::newest(db) {
         Ok(commit_meta) => Some(commit_meta),
-        Err(Unreadable::Damage(damage)) => {
+        Err(ReadError::Damage(damage)) => {
             // Replaying the journal may have reported the same damage.
             let damage = damage.to_string();
             if !report.damage.contains(&damage) {
@@ -140,7 +140,7 @@ fn look(
             }
             None
         }
-        Err(Unreadable::Sled(e)) => return Err(e),
+        Err(ReadError::Sled(e)) => return Err(e),
     };
     if let Some(CommitMeta { sequence, bounds, committed, vote }) = commit_meta {
         let super::view::Bounds { purged, first, last } = bounds;
@@ -166,7 +166,7 @@ fn look(
         let first = db.range(keys.clone()).keys().next().transpose()?;
         next = first.and_then(|key| keys::parse_chunk(&key)).map_or(0, |(index, _)| index);
     }
-    let mut reader = Reader { next, end, walk: None, damaged: None, report, take };
+    let mut reader = Reader { next, end, walk: None, damaged: None, report, on_item };
     let mut touch = Touch::default();
     for item in db.range(keys) {
         let (key, value) = item?;
@@ -194,13 +194,13 @@ struct Reader<'a> {
     /// The index under which the last damage was found.
     damaged: Option<u64>,
     report: &'a mut Report,
-    take: &'a mut dyn FnMut(Found),
+    on_item: &'a mut dyn FnMut(LogItem),
 }
 
 impl Reader<'_> {
     fn value(&mut self, key: &[u8], value: &[u8]) {
         let Some((index, chunk)) = keys::parse_chunk(key) else {
-            return self.damage(Damage::Format { index: self.next, why: "a key is not a valid entry key" });
+            return self.damage(Damage::Format { index: self.next, reason: "a key is not a valid entry key" });
         };
         if let Some(unfinished) = self.walk.as_ref().and_then(Walk::unfinished).filter(|_| index != self.next) {
             self.damage(unfinished);
@@ -217,13 +217,13 @@ impl Reader<'_> {
             self.walk = None;
         }
         let walk = self.walk.get_or_insert_with(|| Walk::new(self.next));
-        let place = match group::open(key, value, index) {
-            Ok(group) if value.get(1) == Some(&KIND_GROUP) => Place::Group(group.count),
-            _ => Place::Chunks(chunk + 1),
+        let layout = match group::open(key, value, index) {
+            Ok(group) if value.get(1) == Some(&KIND_GROUP) => EntryLayout::Group(group.count),
+            _ => EntryLayout::Chunks(chunk + 1),
         };
-        match place {
-            Place::Group(_) => self.report.groups += 1,
-            Place::Chunks(_) => self.report.chunks += 1,
+        match layout {
+            EntryLayout::Group(_) => self.report.groups += 1,
+            EntryLayout::Chunks(_) => self.report.chunks += 1,
         }
         let mut entries = Vec::new();
         let stepped = walk.step(key, value, |entry, bytes| entries.push((entry, bytes)));
@@ -232,7 +232,7 @@ impl Reader<'_> {
             if entry.log_id.index < self.end {
                 self.report.entries += 1;
                 self.report.bytes += bytes as u64;
-                (self.take)(Found::Entry { entry, bytes, place });
+                (self.on_item)(LogItem::Entry { entry, bytes, layout });
             }
         }
         if let Err(damage) = stepped {
@@ -246,7 +246,7 @@ impl Reader<'_> {
     /// Reports the entries from `self.next` up to `index` as missing. They may have been in a damaged group.
     fn missing(&mut self, index: u64) {
         let from = self.next;
-        (self.take)(Found::Damage(Damage::Missing(from)));
+        (self.on_item)(LogItem::Damage(Damage::Missing(from)));
         self.report.damage.push(match index - from {
             1 => Damage::Missing(from).to_string(),
             _ => format!("entries {from} to {} are missing", index - 1),
@@ -255,7 +255,7 @@ impl Reader<'_> {
 
     fn damage(&mut self, damage: Damage) {
         self.report.damage.push(damage.to_string());
-        (self.take)(Found::Damage(damage));
+        (self.on_item)(LogItem::Damage(damage));
     }
 
     /// `bounded` says whether the log's last index is known.

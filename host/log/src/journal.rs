@@ -48,7 +48,7 @@ pub(super) struct Journal {
     /// The newest sequence in each half.
     newest: [u64; 2],
     /// The sequence number of the previous commit.
-    before: u64,
+    previous: u64,
     buffer: Vec<u8>,
 }
 
@@ -57,9 +57,9 @@ pub(super) struct Journal {
 pub(super) enum Written {
     /// The commit is in the journal, which must now be synced. `filled` is set if it started a new half, and is the
     /// last sequence number in the full one.
-    Here { filled: Option<u64> },
+    Journaled { filled: Option<u64> },
     /// The commit is too large for the journal, and must be synced in sled.
-    Elsewhere,
+    TooLarge,
 }
 
 /// One commit that was read back.
@@ -67,7 +67,7 @@ pub(super) enum Written {
 pub(super) struct Record {
     pub sequence: u64,
     /// The sequence number of the previous commit that was synced on its own. Deletions after a purge are not.
-    pub before: u64,
+    pub previous: u64,
     pub write: Write,
 }
 
@@ -80,26 +80,35 @@ impl Journal {
         file.sync_all()
     }
 
-    /// Opens the journal for writing. All its intact records must be durable in sled, whose newest commit is `have`.
+    /// Opens the journal for writing. All its intact records must be durable in sled, whose newest commit is `sled_sequence`.
     /// Records with a higher sequence number were torn by a crash. They are erased, because if the next record were
     /// torn too, they would seem to follow it and make it look acknowledged.
-    pub(super) fn open(path: &Path, identity: &[u8], have: u64) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, identity: &[u8], sled_sequence: u64) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let half_bytes = file.metadata()?.len() / 2;
         let crc_seed = crc32fast::hash(identity);
         let mut sectors = vec![0; 2 * half_bytes as usize];
         file.read_exact_at(&mut sectors, 0)?;
         for at in (0..sectors.len()).step_by(SECTOR_BYTES) {
-            if header(&sectors, at, crc_seed).is_some_and(|header| header.sequence > have) {
+            if header(&sectors, at, crc_seed).is_some_and(|header| header.sequence > sled_sequence) {
                 file.write_all_at(&[0; SECTOR_BYTES], at as u64)?;
             }
         }
         file.sync_data()?;
-        Ok(Journal { file, crc_seed, half_bytes, half: 0, at: 0, newest: [have; 2], before: have, buffer: Vec::new() })
+        Ok(Journal {
+            file,
+            crc_seed,
+            half_bytes,
+            half: 0,
+            at: 0,
+            newest: [sled_sequence; 2],
+            previous: sled_sequence,
+            buffer: Vec::new(),
+        })
     }
 
     /// If this write would start the other half, returns the commit up to which sled must be durable first.
-    pub(super) fn needs(&self, write: &Write) -> Option<u64> {
+    pub(super) fn required_sync(&self, write: &Write) -> Option<u64> {
         let bytes = record_bytes(write);
         (self.fits(bytes) && self.at + bytes as u64 > self.half_bytes).then(|| self.newest[1 - self.half])
     }
@@ -108,31 +117,31 @@ impl Journal {
         bytes as u64 <= self.half_bytes / RECORDS_PER_HALF
     }
 
-    /// Writes one commit without syncing. The caller must have waited for [`Journal::needs`].
+    /// Writes one commit without syncing. The caller must have waited for [`Journal::required_sync`].
     pub(super) fn write(&mut self, sequence: u64, write: &Write) -> io::Result<Written> {
         let bytes = record_bytes(write);
-        let before = std::mem::replace(&mut self.before, sequence);
+        let previous = std::mem::replace(&mut self.previous, sequence);
         if !self.fits(bytes) {
-            return Ok(Written::Elsewhere);
+            return Ok(Written::TooLarge);
         }
         let mut filled = None;
         if self.at + bytes as u64 > self.half_bytes {
             filled = Some(self.newest[self.half]);
             (self.half, self.at) = (1 - self.half, 0);
         }
-        self.encode(sequence, before, write);
+        self.encode(sequence, previous, write);
         debug_assert_eq!(self.buffer.len(), bytes);
         self.file.write_all_at(&self.buffer, self.half as u64 * self.half_bytes + self.at)?;
         self.at += bytes as u64;
         self.newest[self.half] = sequence;
-        Ok(Written::Here { filled })
+        Ok(Written::Journaled { filled })
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
-    fn encode(&mut self, sequence: u64, before: u64, write: &Write) {
+    fn encode(&mut self, sequence: u64, previous: u64, write: &Write) {
         let buffer = &mut self.buffer;
         buffer.clear();
         buffer.resize(HEADER_BYTES, 0);
@@ -152,7 +161,7 @@ impl Journal {
         buffer[..4].copy_from_slice(MAGIC);
         buffer[4..8].copy_from_slice(&changes.to_le_bytes());
         buffer[8..16].copy_from_slice(&sequence.to_le_bytes());
-        buffer[16..24].copy_from_slice(&before.to_le_bytes());
+        buffer[16..24].copy_from_slice(&previous.to_le_bytes());
         buffer[24..28].copy_from_slice(&crc.to_le_bytes());
         let crc = header_crc(self.crc_seed, &buffer[..28]);
         buffer[28..32].copy_from_slice(&crc.to_le_bytes());
@@ -178,54 +187,54 @@ fn header_crc(seed: u32, bytes: &[u8]) -> u32 {
 
 struct Header {
     sequence: u64,
-    before: u64,
+    previous: u64,
     changes: usize,
     crc: u32,
 }
 
-/// Returns the commits after `have`, the newest commit in sled, in order.
+/// Returns the commits after `sled_sequence`, the newest commit in sled, in order.
 ///
 /// # Errors
 /// One of them is damaged or missing. A damaged newest record is not an error: it was never acknowledged, provided that
 /// the watermark agrees.
-pub(super) fn read(file: &[u8], identity: &[u8], have: u64) -> Result<Vec<Record>, Damage> {
+pub(super) fn read(file: &[u8], identity: &[u8], sled_sequence: u64) -> Result<Vec<Record>, Damage> {
     let seed = crc32fast::hash(identity);
     let (first, second) = file.split_at(file.len() / 2);
     let mut records = Vec::new();
     for half in [first, second] {
-        read_half(half, seed, have, &mut records)?;
+        read_half(half, seed, sled_sequence, &mut records)?;
     }
     records.sort_by_key(|record| record.sequence);
-    let mut last = have;
+    let mut last = sled_sequence;
     for record in &records {
-        if record.before > last {
-            return Err(Damage::Journal { commit: last + 1, why: "it is missing" });
+        if record.previous > last {
+            return Err(Damage::Journal { commit: last + 1, reason: "it is missing" });
         }
         last = record.sequence;
     }
     Ok(records)
 }
 
-fn read_half(half: &[u8], seed: u32, have: u64, records: &mut Vec<Record>) -> Result<(), Damage> {
+fn read_half(half: &[u8], seed: u32, sled_sequence: u64, records: &mut Vec<Record>) -> Result<(), Damage> {
     let (mut at, mut last) = (0, 0);
     while let Some(header) = header(half, at, seed).filter(|header| header.sequence > last) {
         let end = at + HEADER_BYTES + header.changes;
         let Some(changes) = half.get(at + HEADER_BYTES..end).filter(|c| crc32fast::hash(c) == header.crc) else {
             break;
         };
-        if header.sequence > have {
-            let broken = Damage::Journal { commit: header.sequence, why: "its contents are malformed" };
-            let write = Write { changes: decode(changes).ok_or(broken)? };
-            records.push(Record { sequence: header.sequence, before: header.before, write });
+        if header.sequence > sled_sequence {
+            let malformed = Damage::Journal { commit: header.sequence, reason: "its contents are malformed" };
+            let write = Write { changes: decode(changes).ok_or(malformed)? };
+            records.push(Record { sequence: header.sequence, previous: header.previous, write });
         }
         last = header.sequence;
         at = end.next_multiple_of(SECTOR_BYTES);
     }
     // Records with older sequence numbers are left over from the previous use of this half.
     let mut behind = (at..half.len()).step_by(SECTOR_BYTES).skip(1).filter_map(|at| header(half, at, seed));
-    match behind.find(|header| header.sequence > last.max(have)) {
+    match behind.find(|header| header.sequence > last.max(sled_sequence)) {
         Some(newer) => {
-            Err(Damage::Journal { commit: newer.before, why: "it is damaged, and a newer commit follows it" })
+            Err(Damage::Journal { commit: newer.previous, reason: "it is damaged, and a newer commit follows it" })
         }
         None => Ok(()),
     }
@@ -237,7 +246,7 @@ fn header(half: &[u8], at: usize, seed: u32) -> Option<Header> {
     let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
     (bytes.starts_with(MAGIC) && header_crc(seed, &bytes[..28]) == u32_at(28)).then(|| Header {
         sequence: u64_at(8),
-        before: u64_at(16),
+        previous: u64_at(16),
         changes: u32_at(4) as usize,
         crc: u32_at(24),
     })
@@ -270,12 +279,12 @@ fn decode(mut bytes: &[u8]) -> Option<Vec<Edit>> {
 
 /// The first sector of a record, as a torn write would leave it.
 #[cfg(test)]
-pub(super) fn torn_header(identity: &[u8], sequence: u64, before: u64) -> Vec<u8> {
+pub(super) fn torn_header(identity: &[u8], sequence: u64, previous: u64) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
     Journal::create(&path, 2 << 20).unwrap();
-    let mut journal = Journal::open(&path, identity, before).unwrap();
-    journal.encode(sequence, before, &Write { changes: vec![(b"torn".into(), Some(vec![7; 2_000].into()))] });
+    let mut journal = Journal::open(&path, identity, previous).unwrap();
+    journal.encode(sequence, previous, &Write { changes: vec![(b"torn".into(), Some(vec![7; 2_000].into()))] });
     journal.buffer[..SECTOR_BYTES].to_vec()
 }
 

@@ -27,7 +27,7 @@ impl Case {
     fn write(&mut self, sequences: std::ops::Range<u64>) {
         for sequence in sequences {
             let write = one(sequence as u8, 1000);
-            assert!(matches!(self.journal.write(sequence, &write).unwrap(), Written::Here { .. }));
+            assert!(matches!(self.journal.write(sequence, &write).unwrap(), Written::Journaled { .. }));
         }
     }
 
@@ -36,8 +36,8 @@ impl Case {
     }
 }
 
-fn sequences(file: &[u8], have: u64) -> Result<Vec<u64>, String> {
-    let records = read(file, ID, have).map_err(|damage| damage.to_string())?;
+fn sequences(file: &[u8], sled_sequence: u64) -> Result<Vec<u64>, String> {
+    let records = read(file, ID, sled_sequence).map_err(|damage| damage.to_string())?;
     for record in &records {
         assert_eq!(record.write, one(record.sequence as u8, 1000));
     }
@@ -45,7 +45,7 @@ fn sequences(file: &[u8], have: u64) -> Result<Vec<u64>, String> {
 }
 
 #[test]
-fn what_was_written_is_read_and_what_sled_has_is_left_out() {
+fn read_returns_only_commits_missing_from_sled() {
     let mut case = case();
     assert_eq!(sequences(&case.file(), 10), Ok(vec![]));
     case.write(11..15);
@@ -56,15 +56,15 @@ fn what_was_written_is_read_and_what_sled_has_is_left_out() {
 }
 
 #[test]
-fn halves_take_turns_and_say_what_must_be_in_sled_first() {
+fn halves_alternate_and_report_required_sync() {
     let mut case = case();
     // 10 of 1,536 bytes fit into a half.
     case.write(11..21);
-    assert_eq!(case.journal.needs(&one(0, 1000)), Some(10), "nothing new is in the other half");
-    assert_eq!(case.journal.write(21, &one(21, 1000)).unwrap(), Written::Here { filled: Some(20) });
+    assert_eq!(case.journal.required_sync(&one(0, 1000)), Some(10), "nothing new is in the other half");
+    assert_eq!(case.journal.write(21, &one(21, 1000)).unwrap(), Written::Journaled { filled: Some(20) });
     case.write(22..31);
     assert_eq!(sequences(&case.file(), 10).unwrap().len(), 20);
-    assert_eq!(case.journal.needs(&one(0, 1000)), Some(20));
+    assert_eq!(case.journal.required_sync(&one(0, 1000)), Some(20));
     case.write(31..33);
     assert_eq!(sequences(&case.file(), 20), Ok((21..33).collect()));
     let missing = sequences(&case.file(), 15).unwrap_err();
@@ -72,13 +72,13 @@ fn halves_take_turns_and_say_what_must_be_in_sled_first() {
 }
 
 #[test]
-fn commits_that_sled_alone_has_leave_no_gap() {
+fn commits_bypassing_journal_leave_no_gap() {
     let mut case = case();
     case.write(11..13);
     // 13 only goes to sled, unsynced: 14 doesn't rest on it.
     case.write(14..15);
     assert_eq!(sequences(&case.file(), 10), Ok(vec![11, 12, 14]));
-    assert_eq!(case.journal.write(15, &one(15, 9000)).unwrap(), Written::Elsewhere);
+    assert_eq!(case.journal.write(15, &one(15, 9000)).unwrap(), Written::TooLarge);
     case.write(16..17);
     assert_eq!(sequences(&case.file(), 15), Ok(vec![16]));
     let missing = sequences(&case.file(), 14).unwrap_err();
@@ -86,7 +86,7 @@ fn commits_that_sled_alone_has_leave_no_gap() {
 }
 
 #[test]
-fn only_the_newest_may_be_torn() {
+fn only_newest_record_may_be_torn() {
     let mut case = case();
     case.write(11..14);
     let file = case.file();
@@ -98,9 +98,9 @@ fn only_the_newest_may_be_torn() {
         assert_eq!(sequences(&torn, 10), Ok(left), "byte {byte}");
     }
     for byte in 0..2 * 1536 {
-        let mut rotten = file.clone();
-        rotten[byte] ^= 0x40;
-        match sequences(&rotten, 10) {
+        let mut corrupted = file.clone();
+        corrupted[byte] ^= 0x40;
+        match sequences(&corrupted, 10) {
             Ok(all) => assert_eq!(all, [11, 12, 13], "byte {byte} is padding"),
             Err(damage) => assert!(damage.contains("commit"), "{damage}"),
         }
@@ -109,7 +109,7 @@ fn only_the_newest_may_be_torn() {
 
 /// Two power cuts, each of which tears the first sectors of the newest record from the others.
 #[test]
-fn a_torn_record_is_none_after_the_next_start() {
+fn torn_record_is_erased_on_reopen() {
     let mut case = case();
     case.write(11..14);
     let torn = |path: &Path, at: u64| {
@@ -125,7 +125,7 @@ fn a_torn_record_is_none_after_the_next_start() {
 }
 
 #[test]
-fn a_damaged_record_at_the_end_of_the_older_half_is_missed() {
+fn damaged_last_record_of_older_half_is_reported_missing() {
     let mut case = case();
     case.write(11..23);
     let mut file = case.file();
@@ -135,7 +135,7 @@ fn a_damaged_record_at_the_end_of_the_older_half_is_missed() {
 }
 
 #[test]
-fn a_half_that_is_written_anew_hides_what_it_had() {
+fn overwritten_half_hides_old_records() {
     let mut case = case();
     case.write(11..35);
     assert_eq!(sequences(&case.file(), 20), Ok((21..35).collect()));

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_are_no_chunks() {
+    fn other_keys_do_not_parse_as_chunks() {
         for key in [IDENTITY, LAST, FILLERS[0], b"", b"e", b"e1234567890123"] {
             assert_eq!(parse_chunk(key), None);
             assert!(!range(0, None).contains(&IVec::from(key)) || key.first() == Some(&ENTRY));

@@ -73,7 +73,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot, watch};
 
-pub use inspect::{Found, Place, Report, inspect};
+pub use inspect::{EntryLayout, LogItem, Report, inspect};
 pub use metrics::{Commit, CommitObserver, LogMetrics};
 pub use open::OpenError;
 pub use record::Damage;
@@ -155,7 +155,7 @@ impl Default for LogOptions {
 impl LogOptions {
     /// The options for a data directory with this quota, or without one if it is 0. sled's file takes about five segments
     /// even for a short log, so a small quota needs small segments.
-    pub fn within(quota_bytes: u64) -> LogOptions {
+    pub fn for_quota(quota_bytes: u64) -> LogOptions {
         let mut options = LogOptions::default();
         while options.segment_bytes > 2 << 20 && (1..32 * options.segment_bytes as u64).contains(&quota_bytes) {
             options.segment_bytes /= 2;
@@ -258,7 +258,7 @@ impl SledLog {
     }
 
     /// Locks a stopped node's log without opening it, so that the node can't start until the returned file is dropped.
-    pub fn hold(dir: &Path) -> Result<std::fs::File, OpenError> {
+    pub fn lock_dir(dir: &Path) -> Result<std::fs::File, OpenError> {
         let paths = files::Paths::new(dir);
         if !paths.dir.is_dir() {
             return Err(OpenError::Absent(paths.dir));
@@ -287,11 +287,11 @@ impl SledLog {
             view.closed = true;
             self.send(call, view, Op::Close, Ack::Done(tx))?;
         }
-        rx.await.unwrap_or_else(|_| Err(self.gone()))
+        rx.await.unwrap_or_else(|_| Err(self.closed_error()))
     }
 
     /// How long the current commit has been running, or zero if there is none.
-    pub fn busy(&self) -> Duration {
+    pub fn busy_for(&self) -> Duration {
         lock(&self.shared.view).writing.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
@@ -322,22 +322,22 @@ impl SledLog {
         let sent = self.queue.send(Queued { op_number, op, ack });
         drop(call);
         sent.map_err(|mpsc::SendError(queued)| {
-            queued.ack.answer(Err(self.gone()));
-            self.gone()
+            queued.ack.complete(Err(self.closed_error()));
+            self.closed_error()
         })
     }
 
     /// Fails if the log is closed or a write has failed.
     fn check_writable(&self, view: &View) -> io::Result<()> {
-        if view.closed || view.failure.is_some() { Err(self.gone_with(view)) } else { Ok(()) }
+        if view.closed || view.failure.is_some() { Err(self.closed_error_with(view)) } else { Ok(()) }
     }
 
-    fn gone(&self) -> io::Error {
+    fn closed_error(&self) -> io::Error {
         let view = lock(&self.shared.view);
-        self.gone_with(&view)
+        self.closed_error_with(&view)
     }
 
-    fn gone_with(&self, view: &View) -> io::Error {
+    fn closed_error_with(&self, view: &View) -> io::Error {
         match &view.failure {
             Some(failure) => failed_error(failure),
             None => io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed"),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::LogOptions;
-use super::commit_meta::{self, CommitMeta, Unreadable};
+use super::commit_meta::{self, CommitMeta, ReadError};
 use super::files::{Marker, Paths, Watermark, delete_unfinished_snapshots, enable_dirsync, sync_dir, try_lock};
 use super::flusher;
 use super::journal::{self, Journal};
@@ -19,11 +19,11 @@ use super::record::{self, Damage};
 use super::rewrite;
 use super::view::Bounds;
 use super::walk::{self, Touch, Walk};
-use super::writer::Start;
+use super::writer::DiskState;
 use raftlet_disk::failpoint;
 
 /// sled's background threads release its file lock shortly after the database is dropped.
-const SLED_LOCK_WAIT: Duration = Duration::from_secs(5);
+const SLED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a log could not be opened. The log is unchanged, except that the journal may have been replayed into sled.
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +38,8 @@ pub enum OpenError {
     #[error("{} has log data but no marker file log.json; restore the directory exactly as it was when the node \
          stopped, never from an older copy", .0.display())]
     MarkerMissing(PathBuf),
-    #[error("the log's marker file {} can't be used: {why}", .path.display())]
-    Marker { path: PathBuf, why: String },
+    #[error("the log's marker file {} can't be used: {reason}", .path.display())]
+    Marker { path: PathBuf, reason: String },
     #[error(
         "the log in {} has missing or empty data ({what}); starting without it could lose acknowledged entries: \
          restore the directory exactly as it was when the node stopped, never from an older copy",
@@ -56,8 +56,8 @@ pub enum OpenError {
     RolledBack { dir: PathBuf, found: u64, durable: u64, lost: Range<u64> },
     #[error("the log in {} is damaged: {damage}; this data may have been acknowledged, so it can't be discarded", .dir.display())]
     Damaged { dir: PathBuf, damage: Damage },
-    #[error("the log in {} can't be opened: its files in sled/ can't be read: {why}", .dir.display())]
-    Sled { dir: PathBuf, why: String },
+    #[error("the log in {} can't be opened: its files in sled/ can't be read: {reason}", .dir.display())]
+    Sled { dir: PathBuf, reason: String },
     #[error("the log in {} can't be opened: {error}", .dir.display())]
     Io { dir: PathBuf, error: io::Error },
 }
@@ -72,7 +72,7 @@ fn missing_entries(lost: &Range<u64>) -> String {
 
 /// A log that was opened or created.
 pub(super) struct Opened {
-    pub start: Start,
+    pub start: DiskState,
     pub marker: Marker,
     /// The total encoded size of its entries.
     pub bytes: u64,
@@ -91,12 +91,12 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<Opened, OpenError
     }
     let lock_file = try_lock(&paths.lock).map_err(io)?.ok_or_else(|| OpenError::Locked(dir.to_owned()))?;
     let marker = Marker::read(&paths.marker)
-        .map_err(|e| OpenError::Marker { path: paths.marker.clone(), why: e.to_string() })?;
+        .map_err(|e| OpenError::Marker { path: paths.marker.clone(), reason: e.to_string() })?;
     match marker {
         Some(marker) => {
             options.on_locked.iter().for_each(|notify| notify());
-            rewrite::end(&paths).map_err(io)?;
-            let held = lock_file.try_clone().map_err(io)?;
+            rewrite::recover(&paths).map_err(io)?;
+            let lock_clone = lock_file.try_clone().map_err(io)?;
             let opened = reopen(&paths, options, marker, lock_file)?;
             let file_bytes = opened.start.db_file.metadata().map_err(io)?.len();
             if !rewrite::is_due(file_bytes, opened.bytes, options.freed_bytes_min) {
@@ -106,11 +106,11 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<Opened, OpenError
             match rewrite::rewrite(&paths, &marker, start) {
                 Ok(false) => tracing::debug!("compaction would not shrink the log file ({} MiB)", file_bytes >> 20),
                 Ok(true) => tracing::info!("compacted the log file, which had grown to {} MiB", file_bytes >> 20),
-                Err(why) if options.freed_bytes_min == 0 => return Err(why),
-                Err(why) => tracing::warn!("can't compact the log file: {why}"),
+                Err(reason) if options.freed_bytes_min == 0 => return Err(reason),
+                Err(reason) => tracing::warn!("can't compact the log file: {reason}"),
             }
-            rewrite::end(&paths).map_err(io)?;
-            reopen(&paths, options, marker, held)
+            rewrite::recover(&paths).map_err(io)?;
+            reopen(&paths, options, marker, lock_clone)
         }
         None if paths.has_data() && !paths.marker_creating.exists() => Err(OpenError::MarkerMissing(paths.dir)),
         None if !options.create => Err(OpenError::Absent(dir.to_owned())),
@@ -149,7 +149,7 @@ fn create(paths: &Paths, options: &LogOptions, lock_file: File) -> Result<Opened
     fs::rename(&paths.marker_creating, &paths.marker).map_err(io)?;
     failpoint!("log.create-after-rename");
     sync_dir(&paths.dir).map_err(io)?;
-    let start = Start {
+    let start = DiskState {
         db,
         db_file,
         flusher_file: File::open(&paths.db).map_err(io)?,
@@ -171,14 +171,14 @@ fn reopen(paths: &Paths, options: &LogOptions, marker: Marker, lock_file: File) 
     let io = |error| OpenError::Io { dir: paths.dir.clone(), error };
     let watermark = check_files(paths, &marker)?;
     delete_unfinished_snapshots(&paths.sled).map_err(io)?;
-    settle(paths).map_err(io)?;
+    sync_and_evict(paths).map_err(io)?;
     failpoint!("log.open");
     let db = open_sled(paths, options.cache_bytes, &marker)?;
     // sled can panic on a damaged file, even long after opening it.
-    let examined = catch_unwind(AssertUnwindSafe(|| examine(paths, &marker, &watermark, &db)));
-    let examined = examined.unwrap_or_else(|_| Err(panicked(paths)));
-    let (commit_meta, oldest, bytes, db_file) = match examined {
-        Ok(examined) => examined,
+    let verified = catch_unwind(AssertUnwindSafe(|| replay_and_verify(paths, &marker, &watermark, &db)));
+    let verified = verified.unwrap_or_else(|_| Err(panicked(paths)));
+    let (commit_meta, oldest, bytes, db_file) = match verified {
+        Ok(verified) => verified,
         Err(e) => {
             drop_db(db);
             return Err(e);
@@ -186,7 +186,7 @@ fn reopen(paths: &Paths, options: &LogOptions, marker: Marker, lock_file: File) 
     };
     let CommitMeta { sequence, bounds, committed, vote } = commit_meta;
     let journal = Journal::open(&paths.journal, marker.identity.as_bytes(), sequence).map_err(io)?;
-    let start = Start {
+    let start = DiskState {
         db,
         db_file,
         flusher_file: File::open(&paths.db).map_err(io)?,
@@ -209,10 +209,10 @@ fn reopen(paths: &Paths, options: &LogOptions, marker: Marker, lock_file: File) 
 /// A killed process may have left unsynced data. sled would sync a snapshot that refers to it, and a power failure
 /// could then keep the snapshot but lose the data. The eviction makes sled read what is really on disk, without cached
 /// pages whose write failed. The journal supplies what is missing.
-pub(super) fn settle(paths: &Paths) -> io::Result<()> {
+pub(super) fn sync_and_evict(paths: &Paths) -> io::Result<()> {
     let file = File::open(&paths.db)?;
     file.sync_all()?;
-    raftlet_disk::forget_cached(&file, 0, None)
+    raftlet_disk::drop_page_cache(&file, 0, None)
 }
 
 /// Checks the marker, and that all files exist. Must run before sled opens, which would replace a missing file with an
@@ -224,7 +224,7 @@ pub(super) fn check_files(paths: &Paths, marker: &Marker) -> Result<Watermark, O
     marker
         .check()
         .and_then(|()| super::check_sizes(marker.segment_bytes, marker.chunk_bytes))
-        .map_err(|why| OpenError::Marker { path: paths.marker.clone(), why })?;
+        .map_err(|reason| OpenError::Marker { path: paths.marker.clone(), reason })?;
     match fs::metadata(&paths.db) {
         Ok(file) if file.len() > 0 => {}
         Ok(_) => return Err(missing("sled/db is empty")),
@@ -242,7 +242,7 @@ pub(super) fn check_files(paths: &Paths, marker: &Marker) -> Result<Watermark, O
 
 /// Replays the journal and verifies the whole log against the marker and the watermark. Returns the newest commit
 /// metadata, the index of the oldest stored value, the total size of the entries, and a file handle for syncs.
-pub(super) fn examine(
+pub(super) fn replay_and_verify(
     paths: &Paths,
     marker: &Marker,
     watermark: &Watermark,
@@ -251,12 +251,12 @@ pub(super) fn examine(
     let dir = || paths.dir.clone();
     let io = |error| OpenError::Io { dir: dir(), error };
     check_identity(paths, marker, db)?;
-    let unreadable = |error| match error {
-        Unreadable::Damage(damage) => OpenError::Damaged { dir: dir(), damage },
-        Unreadable::Sled(e) => sled_error(paths, e),
+    let read_error = |error| match error {
+        ReadError::Damage(damage) => OpenError::Damaged { dir: dir(), damage },
+        ReadError::Sled(e) => sled_error(paths, e),
     };
-    replay(paths, marker, db).map_err(io)?.map_err(unreadable)?;
-    let commit_meta = commit_meta::newest(db).map_err(unreadable)?;
+    replay(paths, marker, db).map_err(io)?.map_err(read_error)?;
+    let commit_meta = commit_meta::newest(db).map_err(read_error)?;
     if commit_meta.sequence < watermark.sequence {
         let lost = commit_meta.bounds.next()..watermark.next;
         return Err(OpenError::RolledBack {
@@ -266,7 +266,7 @@ pub(super) fn examine(
             lost,
         });
     }
-    let (oldest, bytes) = verify(db, commit_meta.bounds).map_err(unreadable)?;
+    let (oldest, bytes) = verify(db, commit_meta.bounds).map_err(read_error)?;
     let db_file = File::open(&paths.db).map_err(io)?;
     let parts = Parts::new(marker.segment_bytes, marker.chunk_bytes);
     drop_beyond(db, &db_file, commit_meta.bounds, &parts).map_err(io)?;
@@ -278,11 +278,11 @@ pub(super) fn examine(
 
 /// Applies the commits that only the journal has to sled. Idempotent. No sync is needed, because the journal keeps
 /// them.
-pub(super) fn replay(paths: &Paths, marker: &Marker, db: &sled::Db) -> io::Result<Result<(), Unreadable>> {
+pub(super) fn replay(paths: &Paths, marker: &Marker, db: &sled::Db) -> io::Result<Result<(), ReadError>> {
     let file = fs::read(&paths.journal)?;
     Ok((|| {
-        let have = commit_meta::newest(db)?.sequence;
-        let records = journal::read(&file, marker.identity.as_bytes(), have)?;
+        let sled_sequence = commit_meta::newest(db)?.sequence;
+        let records = journal::read(&file, marker.identity.as_bytes(), sled_sequence)?;
         if let (Some(first), Some(last)) = (records.first(), records.last()) {
             tracing::debug!(first = first.sequence, last = last.sequence, "replaying commits from the journal");
         }
@@ -312,12 +312,12 @@ pub(super) fn drop_db(db: sled::Db) {
 }
 
 pub(super) fn panicked(paths: &Paths) -> OpenError {
-    OpenError::Sled { dir: paths.dir.clone(), why: "sled panicked; its file sled/db is damaged".into() }
+    OpenError::Sled { dir: paths.dir.clone(), reason: "sled panicked; its file sled/db is damaged".into() }
 }
 
 /// Reads and verifies all entries. Returns the index of the oldest stored value, which may be purged and awaiting
 /// deletion, and the total size of the entries.
-fn verify(db: &sled::Db, bounds: Bounds) -> Result<(u64, u64), Unreadable> {
+fn verify(db: &sled::Db, bounds: Bounds) -> Result<(u64, u64), ReadError> {
     let end = bounds.next();
     let mut walk = Walk::new(bounds.first);
     let (mut last, mut total) = (None, 0);
@@ -333,7 +333,7 @@ fn verify(db: &sled::Db, bounds: Bounds) -> Result<(u64, u64), Unreadable> {
     walk.finish(end)?;
     // A fully purged log has a last log id but no entries.
     if last.is_some() && last != bounds.last {
-        return Err(Unreadable::Damage(Damage::Meta("last")));
+        return Err(ReadError::Damage(Damage::Meta("last")));
     }
     let oldest = db.range(keys::range(0, Some(bounds.first))).keys().next().transpose()?;
     Ok((oldest.and_then(|key| keys::parse_chunk(&key)).map_or(bounds.first, |(index, _)| index), total))
@@ -381,7 +381,7 @@ pub(super) fn open_sled(paths: &Paths, cache_bytes: u64, marker: &Marker) -> Res
                 return Ok(db);
             }
             Err(e) if !e.to_string().contains("could not acquire lock") => return Err(sled_error(paths, e)),
-            Err(_) if started.elapsed() > SLED_LOCK_WAIT => return Err(OpenError::Locked(paths.dir.clone())),
+            Err(_) if started.elapsed() > SLED_LOCK_TIMEOUT => return Err(OpenError::Locked(paths.dir.clone())),
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
         }
     }
@@ -401,5 +401,5 @@ fn sync_all(paths: &Paths) -> io::Result<()> {
 }
 
 pub(super) fn sled_error(paths: &Paths, error: sled::Error) -> OpenError {
-    OpenError::Sled { dir: paths.dir.clone(), why: error.to_string() }
+    OpenError::Sled { dir: paths.dir.clone(), reason: error.to_string() }
 }

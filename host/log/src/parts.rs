@@ -54,7 +54,7 @@ impl Parts {
     /// Estimates the bytes that a write changes. In a batch, each change counts as a maximum-size value, because a
     /// deleted value, or one that shares a leaf with the commit metadata, may be that large.
     fn cost(&self, write: &Write) -> usize {
-        let change = |value: Option<usize>| value.filter(|_| write.is_one()).unwrap_or(self.value_bytes_max);
+        let change = |value: Option<usize>| value.filter(|_| write.is_single_insert()).unwrap_or(self.value_bytes_max);
         write.changes.iter().map(|(_, value)| change(value.as_ref().map(|value| value.len()))).sum()
     }
 }
@@ -68,17 +68,17 @@ pub(super) struct Unsynced {
 
 /// Whether earlier commits must be synced before sled receives the next one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sync {
-    Nothing,
+pub(super) enum SyncAction {
+    Skip,
     /// Start a background sync up to this commit.
-    Soon(u64),
+    Background(u64),
     /// Wait for a sync up to this commit.
-    First(u64),
+    Blocking(u64),
 }
 
 impl Unsynced {
     /// Counts a commit that sled is about to receive. `synced` is the newest commit that is durable in sled.
-    pub(super) fn add(&mut self, sequence: u64, write: &Write, synced: u64, parts: &Parts) -> Sync {
+    pub(super) fn add(&mut self, sequence: u64, write: &Write, synced: u64, parts: &Parts) -> SyncAction {
         while let Some((_, bytes)) = self.commits.pop_front_if(|(sequence, _)| *sequence <= synced) {
             self.bytes -= bytes;
         }
@@ -87,9 +87,9 @@ impl Unsynced {
         self.commits.push_back((sequence, cost));
         self.bytes += cost;
         match before {
-            Some(upto) if self.bytes > parts.unsynced_max => Sync::First(upto),
-            Some(upto) if self.bytes > parts.unsynced_max / 2 => Sync::Soon(upto),
-            _ => Sync::Nothing,
+            Some(upto) if self.bytes > parts.unsynced_max => SyncAction::Blocking(upto),
+            Some(upto) if self.bytes > parts.unsynced_max / 2 => SyncAction::Background(upto),
+            _ => SyncAction::Skip,
         }
     }
 }
@@ -99,15 +99,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sled_is_synced_before_it_has_too_much() {
+    fn sled_is_synced_before_unsynced_limit_is_exceeded() {
         let parts = Parts::new(8 << 20, 16 << 10);
         let deletion = Write { changes: (0..40_u8).map(|n| (vec![n].into(), None)).collect() };
         let mut unsynced = Unsynced::default();
-        assert_eq!(unsynced.add(1, &deletion, 0, &parts), Sync::Nothing, "nothing is before it");
-        assert_eq!(unsynced.add(2, &deletion, 0, &parts), Sync::First(1));
-        assert_eq!(unsynced.add(3, &deletion, 2, &parts), Sync::Nothing, "all before it is synced");
+        assert_eq!(unsynced.add(1, &deletion, 0, &parts), SyncAction::Skip, "nothing is before it");
+        assert_eq!(unsynced.add(2, &deletion, 0, &parts), SyncAction::Blocking(1));
+        assert_eq!(unsynced.add(3, &deletion, 2, &parts), SyncAction::Skip, "all before it is synced");
         let small = Write { changes: vec![(b"a".into(), Some(vec![0; 100].into()))] };
-        assert_eq!(unsynced.add(4, &small, 2, &parts), Sync::Soon(3));
-        assert_eq!(unsynced.add(5, &small, 4, &parts), Sync::Nothing);
+        assert_eq!(unsynced.add(4, &small, 2, &parts), SyncAction::Background(3));
+        assert_eq!(unsynced.add(5, &small, 4, &parts), SyncAction::Skip);
     }
 }

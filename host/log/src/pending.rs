@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use sled::{Batch, IVec, Tree};
 
-use super::commit_meta::{CommitMeta, Unreadable};
+use super::commit_meta::{CommitMeta, ReadError};
 use super::parts::Parts;
 use super::record::{self, KIND_GROUP};
 use super::{group, keys, store, walk};
@@ -22,7 +22,7 @@ pub(super) struct Pending {
     /// Entries in index order. The tree has no values at or after the first of them.
     queued: Vec<Entry>,
     /// The remaining chunks of a large entry that is being written in several parts.
-    cut: Option<(LogId, VecDeque<(IVec, IVec)>)>,
+    split_entry: Option<(LogId, VecDeque<(IVec, IVec)>)>,
     /// The commit metadata has changed, so a write is needed even without entries.
     meta_changed: bool,
     /// The tree has values after the last entry, so recovery wouldn't find commit metadata that is only in a group.
@@ -57,7 +57,7 @@ impl Pending {
 
     /// Truncates the log before `index`. Nothing else may be pending. If `index` is inside a group, the group is
     /// rewritten with its earlier entries. [`Pending::remove_beyond`] deletes the later values afterwards.
-    pub(super) fn truncate(&mut self, tree: &Tree, index: u64) -> Result<(), Unreadable> {
+    pub(super) fn truncate(&mut self, tree: &Tree, index: u64) -> Result<(), ReadError> {
         assert!(self.is_empty(), "a truncation must be a separate write");
         self.meta_changed = true;
         self.beyond = true;
@@ -86,22 +86,22 @@ impl Pending {
 
     /// Drops the queued entries before `first`, which were purged before they were written.
     pub(super) fn purge(&mut self, first: u64) {
-        let gone = self.queued.partition_point(|entry| entry.log_id.index < first);
-        self.queued.drain(..gone);
+        let purged = self.queued.partition_point(|entry| entry.log_id.index < first);
+        self.queued.drain(..purged);
         self.meta_changed = true;
     }
 
     /// Schedules the removal of up to `count` values whose entries are all in [start, end). Returns a lower bound for
     /// the oldest remaining value's index, and whether more values are left to remove.
     pub(super) fn remove(&mut self, tree: &Tree, start: u64, end: u64, count: usize) -> sled::Result<(u64, bool)> {
-        let mut held: Option<(IVec, u64)> = None;
+        let mut candidate: Option<(IVec, u64)> = None;
         for key in tree.range(keys::range(start, None)).keys() {
             let key = key?;
             let Some((index, _)) = keys::parse_chunk(&key) else { break };
             // This value's first index is where the previous value ends.
-            if let Some((key, first)) = held.take() {
+            if let Some((key, first)) = candidate.take() {
                 if index > end {
-                    held = Some((key, first));
+                    candidate = Some((key, first));
                     break;
                 }
                 if self.removed.len() >= count {
@@ -112,9 +112,9 @@ impl Pending {
             if index >= end {
                 return Ok((index, false));
             }
-            held = Some((key, index));
+            candidate = Some((key, index));
         }
-        let Some((key, first)) = held else { return Ok((end, false)) };
+        let Some((key, first)) = candidate else { return Ok((end, false)) };
         let Some(value) = tree.get(&key)? else { return Ok((end, false)) };
         // Leave a damaged group in place, so that a reader reports it.
         let last_end = if value.get(1) == Some(&KIND_GROUP) {
@@ -134,17 +134,17 @@ impl Pending {
         self.removed.len()
     }
 
-    /// How many values of entries were written since [`Pending::count_again`].
+    /// How many values of entries were written since [`Pending::reset_values_written`].
     pub(super) fn values_written(&self) -> usize {
         self.values_written
     }
 
-    pub(super) fn count_again(&mut self) {
+    pub(super) fn reset_values_written(&mut self) {
         self.values_written = 0;
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.removed.is_empty() && self.queued.is_empty() && self.cut.is_none() && !self.meta_changed
+        self.removed.is_empty() && self.queued.is_empty() && self.split_entry.is_none() && !self.meta_changed
     }
 
     /// Encodes the first `count` queued entries as groups, or as chunks if they are too large for a group.
@@ -162,7 +162,7 @@ impl Pending {
             self.counts.1 += bytes as u64;
             if !group::Builder::can_hold(bytes, value_bytes_max) {
                 values.extend(self.builder.finish(commit_meta));
-                record::cut(entry.log_id, &head, &payload, value_bytes_max, |key, value| values.push((key, value)));
+                record::split(entry.log_id, &head, &payload, value_bytes_max, |key, value| values.push((key, value)));
                 continue;
             }
             if !self.builder.has_room(index, bytes, value_bytes_max) {
@@ -175,15 +175,15 @@ impl Pending {
     }
 
     /// Takes the next part of the changes as one write. Also returns its counts, and the log's last entry after it.
-    /// `whole` is the commit metadata with all changes applied, and `written` is the last entry before this write.
+    /// `final_meta` is the commit metadata with all changes applied, and `written` is the last entry before this write.
     pub(super) fn take(
         &mut self,
-        whole: &CommitMeta,
+        final_meta: &CommitMeta,
         written: Option<LogId>,
         parts: &Parts,
     ) -> (Write, Counts, Option<LogId>) {
-        let (mut values, last) = self.next_values(whole, written, parts);
-        let commit_meta = whole.ending_at(last);
+        let (mut values, last) = self.next_values(final_meta, written, parts);
+        let commit_meta = final_meta.ending_at(last);
         self.values_written += values.len();
         let removed = std::mem::take(&mut self.removed);
         self.meta_changed = false;
@@ -205,28 +205,28 @@ impl Pending {
     /// Returns the values of the next part, and the log's last entry after it.
     fn next_values(
         &mut self,
-        whole: &CommitMeta,
+        final_meta: &CommitMeta,
         written: Option<LogId>,
         parts: &Parts,
     ) -> (Vec<(IVec, IVec)>, Option<LogId>) {
-        if self.cut.is_none() {
+        if self.split_entry.is_none() {
             let (count, bytes) = self.next_entries(parts.bytes_max);
             let Some(last) = count.checked_sub(1).map(|last| self.queued[last].log_id) else {
-                return (Vec::new(), whole.bounds.last);
+                return (Vec::new(), final_meta.bounds.last);
             };
-            let values = self.encode(count, &whole.ending_at(Some(last)), parts.value_bytes_max);
+            let values = self.encode(count, &final_meta.ending_at(Some(last)), parts.value_bytes_max);
             if bytes <= parts.bytes_max {
                 return (values, Some(last));
             }
-            self.cut = Some((last, values.into()));
+            self.split_entry = Some((last, values.into()));
         }
-        let (id, mut pieces) = self.cut.take().expect("a large entry is being written");
-        let values = pieces.drain(..parts.values_max().min(pieces.len())).collect();
-        if pieces.is_empty() {
+        let (id, mut chunks) = self.split_entry.take().expect("a large entry is being written");
+        let values = chunks.drain(..parts.values_max().min(chunks.len())).collect();
+        if chunks.is_empty() {
             return (values, Some(id));
         }
         // The entry becomes part of the log with its last chunk. Until then, its chunks lie beyond the log's end.
-        self.cut = Some((id, pieces));
+        self.split_entry = Some((id, chunks));
         (values, written)
     }
 
@@ -260,7 +260,7 @@ impl Write {
         tree.apply_batch(batch)
     }
 
-    pub(super) fn is_one(&self) -> bool {
+    pub(super) fn is_single_insert(&self) -> bool {
         matches!(self.changes.as_slice(), [(_, Some(_))])
     }
 }

@@ -26,7 +26,7 @@ pub(super) enum Op {
     Truncate(Option<LogId>),
     Purge(LogId),
     /// Wakes the writer, so that it saves a new `committed` if no other commit follows.
-    Nudge,
+    SaveCommitted,
     Close,
 }
 
@@ -38,7 +38,7 @@ pub(super) enum Ack {
 }
 
 impl Ack {
-    pub(super) fn answer(self, result: io::Result<()>) {
+    pub(super) fn complete(self, result: io::Result<()>) {
         match self {
             Ack::None => {}
             Ack::Flushed(callback) => callback.io_completed(result),

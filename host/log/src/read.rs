@@ -76,7 +76,7 @@ impl SledLog {
     /// Streams the entries of [start, end) that the log contains at the time of the call.
     pub(super) fn stream(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + Send + use<> {
         let range = lock(&self.shared.view).clamp(start, end);
-        let state = Cursor { log: self.clone(), next: range.start, end: range.end, piece: Vec::new().into_iter() };
+        let state = Cursor { log: self.clone(), next: range.start, end: range.end, buffered: Vec::new().into_iter() };
         stream::try_unfold(state, |mut cursor| async move { Ok(cursor.next().await?.map(|entry| (entry, cursor))) })
     }
 
@@ -88,7 +88,7 @@ impl SledLog {
         end: u64,
     ) -> impl Stream<Item = Result<Entry, LeaderBoundedStreamError<TypeConfig>>> + Send + use<> {
         let range = lock(&self.shared.view).clamp(start, end);
-        let cursor = Cursor { log: self.clone(), next: range.start, end: range.end, piece: Vec::new().into_iter() };
+        let cursor = Cursor { log: self.clone(), next: range.start, end: range.end, buffered: Vec::new().into_iter() };
         stream::try_unfold((cursor, leader), |(mut cursor, leader)| async move {
             cursor.check_leader(leader)?;
             let next = cursor.next().await?;
@@ -112,14 +112,14 @@ impl Shared {
         let keys = walk::range(tree, range.start, range.end).map_err(io::Error::other)?;
         for item in tree.range(keys) {
             let (key, value) = item.map_err(io::Error::other)?;
-            let take = |entry: Entry, bytes| {
+            let on_entry = |entry: Entry, bytes| {
                 full |= !out.is_empty() && used + bytes > bytes_max;
                 if !full && entry.log_id.index < range.end {
                     out.push(entry);
                     used += bytes;
                 }
             };
-            walk.step(&key, &value, take).map_err(damage)?;
+            walk.step(&key, &value, on_entry).map_err(damage)?;
             if full {
                 break;
             }
@@ -137,16 +137,16 @@ struct Cursor {
     log: SledLog,
     next: u64,
     end: u64,
-    piece: std::vec::IntoIter<Entry>,
+    buffered: std::vec::IntoIter<Entry>,
 }
 
 impl Cursor {
     async fn next(&mut self) -> io::Result<Option<Entry>> {
-        if self.piece.len() == 0 && self.next < self.end {
+        if self.buffered.len() == 0 && self.next < self.end {
             let bytes_max = self.log.shared.options.read_bytes_max;
-            self.piece = self.log.read(self.next, self.end, bytes_max).await?.into_iter();
+            self.buffered = self.log.read(self.next, self.end, bytes_max).await?.into_iter();
         }
-        let Some(entry) = self.piece.next() else {
+        let Some(entry) = self.buffered.next() else {
             // All entries up to `end` existed when the stream began.
             return if self.next < self.end { Err(self.hole()) } else { Ok(None) };
         };
@@ -158,8 +158,8 @@ impl Cursor {
     }
 
     fn hole(&self) -> io::Error {
-        let why = format!("entry {} was truncated or purged before it could be read", self.next);
-        io::Error::new(io::ErrorKind::NotFound, why)
+        let reason = format!("entry {} was truncated or purged before it could be read", self.next);
+        io::Error::new(io::ErrorKind::NotFound, reason)
     }
 
     fn check_leader(&self, leader: LeaderId) -> Result<(), LeaderBoundedStreamError<TypeConfig>> {

@@ -36,26 +36,26 @@ pub enum Damage {
     Checksum { index: u64, chunk: u32 },
     #[error("entry {index}: its record has format version {version}; this binary supports version {RECORD_VERSION}")]
     Version { index: u64, version: u8 },
-    #[error("entry {index}: its record is malformed: {why}")]
-    Format { index: u64, why: &'static str },
+    #[error("entry {index}: its record is malformed: {reason}")]
+    Format { index: u64, reason: &'static str },
     #[error("entry {index}: {error}")]
     Entry { index: u64, error: DecodeError },
-    #[error("commit {commit} in the journal can't be used: {why}")]
-    Journal { commit: u64, why: &'static str },
+    #[error("commit {commit} in the journal can't be used: {reason}")]
+    Journal { commit: u64, reason: &'static str },
     #[error("the log's metadata value '{0}' is damaged or missing")]
     Meta(&'static str),
 }
 
 /// Splits an encoded entry (`head` and `payload`) into values of at most `chunk_bytes`, and passes them to `put` in
 /// order.
-pub(super) fn cut(id: LogId, head: &[u8], payload: &[u8], chunk_bytes: usize, mut put: impl FnMut(IVec, IVec)) {
+pub(super) fn split(id: LogId, head: &[u8], payload: &[u8], chunk_bytes: usize, mut put: impl FnMut(IVec, IVec)) {
     let total = head.len() + payload.len();
-    let room = chunk_bytes - CHUNK_HEADER_BYTES;
-    let chunks = u32::try_from(total.div_ceil(room)).expect("an entry has fewer than 2^32 chunks");
+    let data_bytes_max = chunk_bytes - CHUNK_HEADER_BYTES;
+    let chunks = u32::try_from(total.div_ceil(data_bytes_max)).expect("an entry has fewer than 2^32 chunks");
     let mut value = Vec::with_capacity(chunk_bytes.min(total + CHUNK_HEADER_BYTES));
     let mut at = 0;
     for chunk in 0..chunks {
-        let end = (at + room).min(total);
+        let end = (at + data_bytes_max).min(total);
         let key = keys::chunk(id.index, chunk);
         value.clear();
         value.extend_from_slice(&[RECORD_VERSION, KIND_CHUNK, 0, 0, 0, 0, 0, 0]);
@@ -95,8 +95,8 @@ pub(super) fn check_value(key: &[u8], value: &[u8], index: u64, chunk: u32, head
     if value[0] != RECORD_VERSION {
         return Err(Damage::Version { index, version: value[0] });
     }
-    let said = u32::from_le_bytes([value[4], value[5], value[6], value[7]]);
-    if said == value_crc(key, value) { Ok(()) } else { Err(Damage::Checksum { index, chunk }) }
+    let stored_crc = u32::from_le_bytes([value[4], value[5], value[6], value[7]]);
+    if stored_crc == value_crc(key, value) { Ok(()) } else { Err(Damage::Checksum { index, chunk }) }
 }
 
 /// Fills in the checksum of an otherwise complete chunk or group.
@@ -126,8 +126,8 @@ pub(super) fn seal(key: &[u8], data: &[u8]) -> Vec<u8> {
 /// Decodes a metadata value. Returns `None` if its version, length or checksum is wrong.
 pub(super) fn unseal<'a>(key: &[u8], bytes: &'a [u8], len: usize) -> Option<&'a [u8]> {
     let (head, data) = bytes.split_at_checked(5)?;
-    let said = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
-    (head[0] == RECORD_VERSION && data.len() == len && said == meta_crc(key, data)).then_some(data)
+    let stored_crc = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
+    (head[0] == RECORD_VERSION && data.len() == len && stored_crc == meta_crc(key, data)).then_some(data)
 }
 
 fn meta_crc(key: &[u8], data: &[u8]) -> u32 {

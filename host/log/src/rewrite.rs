@@ -18,13 +18,13 @@ use super::keys;
 use super::open::{self, OpenError, drop_db, open_sled, panicked, sled_error};
 use super::parts::Parts;
 use super::walk;
-use super::writer::Start;
+use super::writer::DiskState;
 use raftlet_disk::failpoint;
 
 /// sled's cache size for the copy, which is read only once.
 const CACHE_BYTES: u64 = 16 << 20;
 /// How long sled's threads may take to release a file.
-const RELEASED_WITHIN: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether compaction would free at least `freed_bytes_min` and three quarters of the file. Always true for a minimum
 /// of 0.
@@ -33,7 +33,7 @@ pub(super) fn is_due(file_bytes: u64, content_bytes: u64, freed_bytes_min: u64) 
 }
 
 /// Completes or rolls back an interrupted compaction.
-pub(super) fn end(paths: &Paths) -> io::Result<()> {
+pub(super) fn recover(paths: &Paths) -> io::Result<()> {
     if !paths.sled.exists() && paths.sled_old.exists() {
         fs::rename(&paths.sled_new, &paths.sled)?;
         sync_dir(&paths.dir)?;
@@ -48,27 +48,27 @@ pub(super) fn end(paths: &Paths) -> io::Result<()> {
 
 /// Compacts a log that was just opened, and closes it. Returns whether the copy replaced the original. The original
 /// stays if copying fails, or if the copy isn't smaller, which can happen with large values.
-pub(super) fn rewrite(paths: &Paths, marker: &Marker, start: Start) -> Result<bool, OpenError> {
+pub(super) fn rewrite(paths: &Paths, marker: &Marker, start: DiskState) -> Result<bool, OpenError> {
     let copied = catch_unwind(AssertUnwindSafe(|| copy(paths, marker, &start)));
     drop_db(start.db);
     let io = |error| OpenError::Io { dir: paths.dir.clone(), error };
-    if let Err(why) = copied.unwrap_or_else(|_| Err(panicked(paths))) {
-        end(paths).map_err(io)?;
-        return Err(why);
+    if let Err(reason) = copied.unwrap_or_else(|_| Err(panicked(paths))) {
+        recover(paths).map_err(io)?;
+        return Err(reason);
     }
     for db in [&paths.db, &paths.copy().db] {
         wait_until_released(db).map_err(io)?;
     }
     let bytes = |paths: &Paths| fs::metadata(&paths.db).map(|file| file.len()).map_err(io);
     if bytes(&paths.copy())? >= bytes(paths)? {
-        end(paths).map_err(io)?;
+        recover(paths).map_err(io)?;
         return Ok(false);
     }
     replace(paths).map_err(io)?;
     Ok(true)
 }
 
-fn copy(paths: &Paths, marker: &Marker, Start { db, watermark, bounds, .. }: &Start) -> Result<(), OpenError> {
+fn copy(paths: &Paths, marker: &Marker, DiskState { db, watermark, bounds, .. }: &DiskState) -> Result<(), OpenError> {
     let io = |error| OpenError::Io { dir: paths.dir.clone(), error };
     let old = |e| sled_error(paths, e);
     let copy = paths.copy();
@@ -88,9 +88,9 @@ fn copy(paths: &Paths, marker: &Marker, Start { db, watermark, bounds, .. }: &St
         }
     }
     // Verify and sync the copy, as at startup.
-    let examined = open::examine(&copy, marker, watermark, &new).map(drop);
+    let verified = open::replay_and_verify(&copy, marker, watermark, &new).map(drop);
     drop_db(new);
-    examined
+    verified
 }
 
 pub(super) fn replace(paths: &Paths) -> io::Result<()> {
@@ -105,7 +105,7 @@ pub(super) fn replace(paths: &Paths) -> io::Result<()> {
 pub(super) fn wait_until_released(db: &std::path::Path) -> io::Result<()> {
     let started = Instant::now();
     while try_lock(db)?.is_none() {
-        if started.elapsed() > RELEASED_WITHIN {
+        if started.elapsed() > RELEASE_TIMEOUT {
             return Err(io::Error::other(format!("timed out waiting for sled to release {}", db.display())));
         }
         std::thread::sleep(Duration::from_millis(5));

@@ -33,15 +33,15 @@ impl SledLog {
             change(&mut view);
             self.send(call, view, op, Ack::Done(tx))?;
         }
-        rx.await.unwrap_or_else(|_| Err(self.gone()))
+        rx.await.unwrap_or_else(|_| Err(self.closed_error()))
     }
 
     /// Reserves queue memory. This can't deadlock, because the writer frees memory without depending on any caller.
-    async fn queue_room(&self, bytes: usize) -> io::Result<tokio::sync::OwnedSemaphorePermit> {
+    async fn reserve_queue_memory(&self, bytes: usize) -> io::Result<tokio::sync::OwnedSemaphorePermit> {
         let all = self.shared.options.queue_bytes_max / QUEUE_UNIT_BYTES;
         // An append that is larger than the whole budget waits until the queue is empty.
         let units = bytes.div_ceil(QUEUE_UNIT_BYTES).min(all) as u32;
-        self.queue_budget.clone().acquire_many_owned(units).await.map_err(|_| self.gone())
+        self.queue_budget.clone().acquire_many_owned(units).await.map_err(|_| self.closed_error())
     }
 }
 
@@ -68,7 +68,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
         self.check_writable(&view)?;
         view.committed = committed;
         if view.writer_sleeps {
-            self.send(call, view, Op::Nudge, Ack::None)?;
+            self.send(call, view, Op::SaveCommitted, Ack::None)?;
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
             self.raise(level).await?;
         }
         let bytes = entries.iter().map(|(_, bytes)| bytes).sum();
-        let permit = self.queue_room(bytes).await?;
+        let permit = self.reserve_queue_memory(bytes).await?;
         let call = lock(&self.shared.calls);
         let mut view = lock(&self.shared.view);
         self.check_writable(&view)?;

@@ -7,14 +7,14 @@ use raftlet_entry::Entry;
 
 /// Consecutive entries, oldest first. The size is limited, but entries that aren't durable are never evicted.
 pub(super) struct Tail {
-    entries: VecDeque<Kept>,
+    entries: VecDeque<CachedEntry>,
     /// Index of the oldest entry here, or of the next one if there is none.
     first: u64,
     bytes: usize,
     bytes_max: usize,
 }
 
-struct Kept {
+struct CachedEntry {
     entry: Entry,
     bytes: usize,
     /// The number of the append operation. Eviction can't go by index, because indices are reused after a truncation.
@@ -39,14 +39,14 @@ impl Tail {
     pub(super) fn push(&mut self, entry: Entry, bytes: usize, op_number: u64) {
         assert_eq!(entry.log_id.index, self.next(), "entries of the tail must be consecutive");
         self.bytes += bytes;
-        self.entries.push_back(Kept { entry, bytes, op_number });
+        self.entries.push_back(CachedEntry { entry, bytes, op_number });
     }
 
     /// Drops all entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
         while self.next() > index {
             match self.entries.pop_back() {
-                Some(kept) => self.bytes -= kept.bytes,
+                Some(cached) => self.bytes -= cached.bytes,
                 None => break,
             }
         }
@@ -65,7 +65,7 @@ impl Tail {
 
     /// Evicts the oldest entries until the size limit is met, except those from operations after `durable`.
     pub(super) fn evict(&mut self, durable: u64) {
-        while self.bytes > self.bytes_max && self.entries.front().is_some_and(|kept| kept.op_number <= durable) {
+        while self.bytes > self.bytes_max && self.entries.front().is_some_and(|cached| cached.op_number <= durable) {
             self.pop_front();
         }
     }
@@ -75,12 +75,12 @@ impl Tail {
     pub(super) fn read(&self, start: u64, end: u64, bytes_max: usize, used: &mut usize, out: &mut Vec<Entry>) {
         assert!(start >= self.first, "entry {start} is not in the tail, which begins at {}", self.first);
         let (from, to) = ((start - self.first) as usize, (end.min(self.next()) - self.first) as usize);
-        for kept in self.entries.range(from.min(to)..to) {
-            if !out.is_empty() && *used + kept.bytes > bytes_max {
+        for cached in self.entries.range(from.min(to)..to) {
+            if !out.is_empty() && *used + cached.bytes > bytes_max {
                 return;
             }
-            *used += kept.bytes;
-            out.push(kept.entry.clone());
+            *used += cached.bytes;
+            out.push(cached.entry.clone());
         }
     }
 
@@ -89,8 +89,8 @@ impl Tail {
     }
 
     fn pop_front(&mut self) -> bool {
-        let Some(kept) = self.entries.pop_front() else { return false };
-        self.bytes -= kept.bytes;
+        let Some(cached) = self.entries.pop_front() else { return false };
+        self.bytes -= cached.bytes;
         self.first += 1;
         true
     }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn it_forgets_the_oldest_but_never_what_is_not_durable() {
+    fn evicts_oldest_entries_only_if_durable() {
         let mut tail = tail(6);
         tail.evict(0);
         assert_eq!((tail.first(), tail.bytes()), (11, 50));

@@ -12,24 +12,24 @@ use super::{LogOptions, SledLog, rewrite};
 /// Returns false, without doing anything, if the disk has too little free space.
 pub(super) fn rewrite(dir: &Path, options: &LogOptions) -> Result<bool, OpenError> {
     let io = |error| OpenError::Io { dir: dir.to_owned(), error };
-    let _held = SledLog::hold(dir)?;
+    let _lock = SledLog::lock_dir(dir)?;
     let paths = Paths::new(dir);
-    rewrite::end(&paths).map_err(io)?;
+    rewrite::recover(&paths).map_err(io)?;
     let disk = rustix::fs::statvfs(dir).map_err(|error| io(error.into()))?;
     // Allow for the copy, its compacted version, and as much again for other users of the disk.
     if disk.f_bavail.saturating_mul(disk.f_frsize) / 3 < file_bytes(&paths).map_err(io)? {
         return Ok(false);
     }
     let written = copy(&paths).map_err(io).and_then(|()| open::open(&paths.trial, options));
-    let taken = written.and_then(|opened| {
+    let adopted = written.and_then(|opened| {
         open::drop_db(opened.start.db);
-        take(&paths).map_err(io)
+        adopt_if_smaller(&paths).map_err(io)
     });
-    rewrite::end(&paths).map_err(io)?;
-    taken.map(|()| true)
+    rewrite::recover(&paths).map_err(io)?;
+    adopted.map(|()| true)
 }
 
-fn take(paths: &Paths) -> io::Result<()> {
+fn adopt_if_smaller(paths: &Paths) -> io::Result<()> {
     let trial = Paths::new(&paths.trial);
     rewrite::wait_until_released(&trial.db)?;
     if file_bytes(&trial)? < file_bytes(paths)? {

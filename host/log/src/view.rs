@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_keeps_what_is_before() {
+    fn truncation_keeps_earlier_entries() {
         let log = Bounds { purged: Some(log_id(1, 3)), first: 4, last: Some(log_id(2, 8)) };
         assert_eq!(log.truncated(Some(log_id(1, 6))).last, Some(log_id(1, 6)));
         assert_eq!(log.truncated(Some(log_id(2, 8))), log);

@@ -72,7 +72,7 @@ impl Walk {
     pub(super) fn step(&mut self, key: &[u8], value: &[u8], mut take: impl FnMut(Entry, usize)) -> Result<(), Damage> {
         let expected = self.next_index;
         let Some((index, chunk)) = keys::parse_chunk(key) else {
-            return Err(Damage::Format { index: expected, why: "a key is not a valid entry key" });
+            return Err(Damage::Format { index: expected, reason: "a key is not a valid entry key" });
         };
         if chunk == 0 && self.next_chunk == 0 && value.get(1) == Some(&KIND_GROUP) {
             return self.step_group(key, value, index, take);
@@ -89,10 +89,10 @@ impl Walk {
             self.chunks = chunks;
             self.check_term(index, term)?;
         } else if (self.chunks, self.term) != (chunks, term) {
-            return Err(Damage::Format { index, why: "its chunks belong to two different records" });
+            return Err(Damage::Format { index, reason: "its chunks belong to two different records" });
         }
         if chunk >= chunks {
-            return Err(Damage::Format { index, why: "it has more chunks than its header declares" });
+            return Err(Damage::Format { index, reason: "it has more chunks than its header declares" });
         }
         self.record.extend_from_slice(data);
         self.next_chunk += 1;
@@ -103,7 +103,7 @@ impl Walk {
             if entry.log_id.leader_id.term != term {
                 return Err(Damage::Format {
                     index,
-                    why: "the entry's term differs from the term in its chunk header",
+                    reason: "the entry's term differs from the term in its chunk header",
                 });
             }
             self.next_index += 1;
@@ -126,7 +126,7 @@ impl Walk {
         self.fresh = false;
         let group = group::open(key, value, first)?;
         if group.commit_meta.sequence < self.sequence {
-            return Err(Damage::Format { index: first, why: "its commit is older than that of the previous entry" });
+            return Err(Damage::Format { index: first, reason: "its commit is older than that of the previous entry" });
         }
         self.sequence = group.commit_meta.sequence;
         let records = group.records()?;
@@ -155,7 +155,7 @@ impl Walk {
 
     fn check_term(&mut self, index: u64, term: u64) -> Result<(), Damage> {
         if term < self.term {
-            return Err(Damage::Format { index, why: "its term is lower than that of the previous entry" });
+            return Err(Damage::Format { index, reason: "its term is lower than that of the previous entry" });
         }
         self.term = term;
         Ok(())
@@ -165,7 +165,7 @@ impl Walk {
     fn gap(&self, found: u64) -> Damage {
         let index = self.next_index;
         match self.next_chunk {
-            0 if found < index => Damage::Format { index: found, why: "it is stored twice" },
+            0 if found < index => Damage::Format { index: found, reason: "it is stored twice" },
             0 => Damage::Missing(index),
             chunk => Damage::MissingChunk { index, chunk },
         }
@@ -175,7 +175,7 @@ impl Walk {
 fn decode(record: Bytes, index: u64) -> Result<Entry, Damage> {
     let entry = codec::decode(record).map_err(|error| Damage::Entry { index, error })?;
     if entry.log_id.index != index {
-        return Err(Damage::Format { index, why: "the entry's index differs from the index in its key" });
+        return Err(Damage::Format { index, reason: "the entry's index differs from the index in its key" });
     }
     Ok(entry)
 }
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_all_sizes_survive() {
+    fn entries_of_all_sizes_round_trip() {
         for payload in [0, 1, 11, 12, 13, 88, 99, 100, 101, 107, 108, 109, 1_000] {
             let entries = [entry(1, 7, payload), entry(2, 8, payload), entry(2, 9, 0), entry(2, 10, 0)];
             for value_bytes_max in [192, 193, 300, 2_000] {
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!(walk(7, 9, &all).unwrap(), entries[2..]);
         all.extend(values(2, &[entry(1, 9, 10)], 4_000));
         assert_eq!(walk(9, 10, &all).unwrap(), [entry(1, 9, 10)]);
-        assert_eq!(walk(10, 11, &all).unwrap_err(), Damage::Format { index: 9, why: "it is stored twice" });
+        assert_eq!(walk(10, 11, &all).unwrap_err(), Damage::Format { index: 9, reason: "it is stored twice" });
     }
 
     #[test]
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_leftovers_and_mixtures_are_found() {
+    fn missing_stale_and_misplaced_values_are_detected() {
         let chunks = values(1, &[entry(3, 5, 300), entry(3, 6, 10), entry(3, 7, 300)], 202);
         let without = |at: usize| {
             let mut bad = chunks.clone();
@@ -288,9 +288,9 @@ mod tests {
             pending.take(&commit_meta, None, &Parts::new(1 << 20, 1_000)).0
         };
         let small: Vec<_> = (0..5).map(|index| entry(1, index, 50)).collect();
-        assert!(write(small.clone()).is_one());
-        assert!(!write((0..9).map(|index| entry(1, index, 50)).collect()).is_one());
-        assert!(!write(vec![entry(1, 0, 1_000)]).is_one());
+        assert!(write(small.clone()).is_single_insert());
+        assert!(!write((0..9).map(|index| entry(1, index, 50)).collect()).is_single_insert());
+        assert!(!write(vec![entry(1, 0, 1_000)]).is_single_insert());
         assert!(matches!(write(Vec::new()).changes.as_slice(), [(key, Some(_))] if key == keys::LAST));
     }
 }

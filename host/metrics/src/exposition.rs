@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn well_formed_lines_stay_as_they_are() {
+    fn well_formed_lines_round_trip() {
         let all = crate::Metrics::new().encode([("/a", [1; 7])].into_iter());
         let more = [r#"a:b{c="\"},d=\\",e=""} -1.5e3 17.5"#, r#"a_total 1 # {trace="x # y"} 1"#, r#"# HELP a "b" \n"#];
         for line in all.lines().filter(|line| *line != "# EOF").chain(more) {

@@ -11,7 +11,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::OfModule;
+use crate::ModuleLabel;
 use crate::exposition::{Content, Line};
 
 /// Limits on the gRPC methods of one module that get their own labels. On a route with parameters, clients choose the
@@ -29,7 +29,7 @@ pub struct GrpcMethod {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct GrpcEnded {
+struct HandledLabels {
     #[prometheus(flatten)]
     method: GrpcMethod,
     grpc_code: &'static str,
@@ -41,10 +41,10 @@ pub struct GrpcMetrics {
     /// The methods that have labels, by module.
     labelled: Arc<RwLock<HashMap<String, Methods>>>,
     started: Family<GrpcMethod, Counter>,
-    handled: Family<GrpcEnded, Counter>,
+    handled: Family<HandledLabels, Counter>,
     seconds: Family<GrpcMethod, Histogram, fn() -> Histogram>,
-    received: Family<OfModule, Counter>,
-    sent: Family<OfModule, Counter>,
+    received: Family<ModuleLabel, Counter>,
+    sent: Family<ModuleLabel, Counter>,
 }
 
 type Methods = HashMap<GrpcMethod, Arc<MethodMetrics>>;
@@ -55,7 +55,7 @@ pub struct MethodMetrics {
     labels: GrpcMethod,
     started: Counter,
     seconds: Histogram,
-    handled: Family<GrpcEnded, Counter>,
+    handled: Family<HandledLabels, Counter>,
     succeeded: OnceLock<Counter>,
 }
 
@@ -64,9 +64,9 @@ impl MethodMetrics {
         self.started.inc();
     }
 
-    pub fn end(&self, grpc_code: &'static str, took: Duration) {
-        self.seconds.observe(took.as_secs_f64());
-        let handled = || self.handled.get_or_create_owned(&GrpcEnded { method: self.labels.clone(), grpc_code });
+    pub fn end(&self, grpc_code: &'static str, elapsed: Duration) {
+        self.seconds.observe(elapsed.as_secs_f64());
+        let handled = || self.handled.get_or_create_owned(&HandledLabels { method: self.labels.clone(), grpc_code });
         if grpc_code == "OK" {
             self.succeeded.get_or_init(handled).inc()
         } else {
@@ -92,7 +92,7 @@ impl Default for GrpcMetrics {
 impl GrpcMetrics {
     /// The module's counters for bytes received and bytes sent.
     pub fn bytes(&self, module: &str) -> [Counter; 2] {
-        let module = OfModule { module: module.into() };
+        let module = ModuleLabel { module: module.into() };
         [&self.received, &self.sent].map(|family| family.get_or_create_owned(&module))
     }
 
@@ -128,13 +128,13 @@ impl GrpcMetrics {
     pub(crate) fn encode(&self, text: &mut String, modules: &BTreeSet<&str>) -> std::fmt::Result {
         let mut all = String::new();
         encode_registry(&mut all, &self.registry())?;
-        let is_shown = |line: &&str| match Line::parse(line.trim_end()).map(|line| line.content) {
+        let is_visible = |line: &&str| match Line::parse(line.trim_end()).map(|line| line.content) {
             Some(Content::Sample { labels, .. }) => {
                 labels.iter().any(|(name, path)| *name == "module" && modules.contains(path))
             }
             metadata => metadata.is_some(),
         };
-        text.extend(all.split_inclusive('\n').filter(is_shown));
+        text.extend(all.split_inclusive('\n').filter(is_visible));
         Ok(())
     }
 
@@ -164,7 +164,7 @@ mod tests {
     use crate::Metrics;
 
     #[test]
-    fn callers_see_the_calls_of_their_modules_under_a_bounded_number_of_names() {
+    fn grpc_metrics_are_filtered_by_module_with_bounded_cardinality() {
         let metrics = Metrics::new();
         let call = |module: &str, name: &str| {
             let (module, grpc_service, grpc_method) = (module.into(), "s".into(), name.into());

@@ -6,20 +6,20 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 /// A histogram with 20 buckets that double in size. The first ends at `MILLIONTHS` / 1,000,000.
 #[derive(Debug)]
-pub struct Doubling<const MILLIONTHS: u64>(Histogram);
+pub struct ExponentialHistogram<const MILLIONTHS: u64>(Histogram);
 
 /// Buckets from 10 µs to 5 s.
-pub type Latency = Doubling<10>;
+pub type Latency = ExponentialHistogram<10>;
 /// Buckets from 1 to 524,288.
-pub type Size = Doubling<1_000_000>;
+pub type Size = ExponentialHistogram<1_000_000>;
 
-impl<const MILLIONTHS: u64> Default for Doubling<MILLIONTHS> {
+impl<const MILLIONTHS: u64> Default for ExponentialHistogram<MILLIONTHS> {
     fn default() -> Self {
-        Doubling(Histogram::new(exponential_buckets(MILLIONTHS as f64 / 1e6, 2.0, 20)))
+        ExponentialHistogram(Histogram::new(exponential_buckets(MILLIONTHS as f64 / 1e6, 2.0, 20)))
     }
 }
 
-impl<const MILLIONTHS: u64> Deref for Doubling<MILLIONTHS> {
+impl<const MILLIONTHS: u64> Deref for ExponentialHistogram<MILLIONTHS> {
     type Target = Histogram;
 
     fn deref(&self) -> &Histogram {

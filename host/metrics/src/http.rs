@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use crate::GrpcMetrics;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Requests {
+struct RequestLabels {
     class: &'static str,
     status: &'static str,
 }
@@ -19,7 +19,7 @@ struct Requests {
 /// The metrics of the client port. Clones share their values.
 #[derive(Debug, Clone, Default)]
 pub struct HttpMetrics {
-    requests: Family<Requests, Counter>,
+    requests: Family<RequestLabels, Counter>,
     pub requests_in_flight: Gauge<u64, AtomicU64>,
     pub connections_accepted: Counter,
     pub connections_open: Gauge<u64, AtomicU64>,
@@ -33,7 +33,7 @@ impl HttpMetrics {
     /// `status`.
     pub fn requests(&self, class: &'static str, status: u16) -> Counter {
         let status = ["1xx", "2xx", "3xx", "4xx", "5xx"][usize::from(status / 100).clamp(1, 5) - 1];
-        self.requests.get_or_create_owned(&Requests { class, status })
+        self.requests.get_or_create_owned(&RequestLabels { class, status })
     }
 
     /// Registers all but `unread_replies_bytes`, which is listed with the node's other gauges, and `grpc`.

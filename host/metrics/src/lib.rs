@@ -29,7 +29,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 pub use grpc::{GrpcMethod, GrpcMetrics, MethodMetrics};
-pub use histogram::{Doubling, Latency, Size};
+pub use histogram::{ExponentialHistogram, Latency, Size};
 pub use http::HttpMetrics;
 pub use peers::PeerMetrics;
 pub use storage::{LogMetrics, SnapshotMetrics};
@@ -52,12 +52,12 @@ pub enum SealReason {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Sealed {
+struct SealedLabels {
     reason: SealReason,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfModule {
+struct ModuleLabel {
     module: String,
 }
 
@@ -66,7 +66,7 @@ pub struct Metrics {
     pub registry: Registry,
     pub http: HttpMetrics,
     pub peers: PeerMetrics,
-    sealed: Family<Sealed, Counter>,
+    sealed: Family<SealedLabels, Counter>,
     batch_commands: Counter,
     bulk_commands: Counter,
     batch_size: Size,
@@ -110,7 +110,7 @@ impl Metrics {
         use SealReason::{Bulk, Bytes, Delay, Idle, Ops, Overlap, Shutdown, Single};
         for reason in [Idle, Overlap, Ops, Bytes, Delay, Single, Shutdown, Bulk] {
             // Export each series from the start, so that zero can be told from missing data.
-            let _ = m.sealed.get_or_create(&Sealed { reason });
+            let _ = m.sealed.get_or_create(&SealedLabels { reason });
         }
         m.http.register(&mut registry);
         registry.register(
@@ -252,7 +252,7 @@ impl Metrics {
 }
 
 /// The name and description of each per-module gauge.
-const OF_MODULES: [(&str, &str); 7] = [
+const MODULE_GAUGES: [(&str, &str); 7] = [
     ("store_keys", "Number of keys in each module's store"),
     ("store_bytes", "Bytes of keys and values in each module's store"),
     ("store_quota_bytes", "Each module's store quota (store_bytes_max) in bytes, or 0 if it has none"),
@@ -267,22 +267,22 @@ const OF_MODULES: [(&str, &str); 7] = [
 
 impl Metrics {
     /// Encodes all metrics as OpenMetrics text. `modules` has the path of each module that the caller may see, and its
-    /// values in the order of `OF_MODULES`.
+    /// values in the order of `MODULE_GAUGES`.
     pub fn encode<'a>(&self, modules: impl Iterator<Item = (&'a str, [u64; 7])>) -> String {
         self.memory_bytes.set(memory::used_bytes());
         self.memory_limit_bytes.set(memory::limit_bytes());
-        let families: [Family<OfModule, Gauge<u64, AtomicU64>>; 7] = Default::default();
+        let families: [Family<ModuleLabel, Gauge<u64, AtomicU64>>; 7] = Default::default();
         let mut paths = BTreeSet::new();
         for (path, values) in modules {
             paths.insert(path);
-            let label = OfModule { module: path.into() };
+            let label = ModuleLabel { module: path.into() };
             for (family, value) in families.iter().zip(values) {
                 family.get_or_create(&label).set(value);
             }
         }
         // A new registry for each scrape, so that a removed module leaves no series behind.
         let mut registry = Registry::with_prefix("raftlet");
-        for ((name, help), family) in OF_MODULES.into_iter().zip(families) {
+        for ((name, help), family) in MODULE_GAUGES.into_iter().zip(families) {
             registry.register(name, help, family);
         }
         // The name that Prometheus client libraries use.
@@ -301,7 +301,7 @@ impl Metrics {
 
     /// Records a sealed batch.
     pub fn sealed(&self, reason: SealReason, commands: usize) {
-        self.sealed.get_or_create(&Sealed { reason }).inc();
+        self.sealed.get_or_create(&SealedLabels { reason }).inc();
         self.batch_commands.inc_by(commands as u64);
         self.batch_size.observe(commands as f64);
         if reason == SealReason::Bulk {

@@ -37,7 +37,7 @@ const SECTIONS: [(&str, &[&str]); 8] = [
 ];
 
 #[derive(Default)]
-struct Described<'t> {
+struct MetricInfo<'t> {
     help: &'t str,
     kind: &'t str,
     labels: Vec<&'t str>,
@@ -48,7 +48,7 @@ fn exported() -> String {
     let metrics = Metrics::new();
     metrics.http.requests("query", 200).inc();
     metrics.peers.bytes(2);
-    metrics.peers.answered(2, Duration::ZERO);
+    metrics.peers.round_trip(2, Duration::ZERO);
     let grpc = &metrics.http.grpc;
     let (module, grpc_service, grpc_method) = ("/".into(), "s".into(), "m".into());
     let method = grpc.method(GrpcMethod { module, grpc_service, grpc_method, grpc_type: "unary" });
@@ -66,8 +66,8 @@ fn exported() -> String {
     text
 }
 
-fn parse(text: &str) -> BTreeMap<&str, Described<'_>> {
-    let mut metrics = BTreeMap::<&str, Described<'_>>::new();
+fn parse(text: &str) -> BTreeMap<&str, MetricInfo<'_>> {
+    let mut metrics = BTreeMap::<&str, MetricInfo<'_>>::new();
     // The samples of a metric follow its metadata.
     let mut current = "";
     for Line { name, content } in text.lines().filter_map(Line::parse) {
@@ -92,7 +92,7 @@ fn the_reference_describes_every_metric() {
     let text = exported();
     let mut tables = SECTIONS
         .map(|(title, _)| format!("\n## {title}\n\n| Metric | Type | Labels | Description |\n|---|---|---|---|\n"));
-    for (name, Described { help, kind, labels }) in parse(&text) {
+    for (name, MetricInfo { help, kind, labels }) in parse(&text) {
         assert!(help.split(' ').count() >= 4, "{name} needs a description that makes sense alone, not {help:?}");
         let short = name.strip_prefix("raftlet_").unwrap_or(name);
         let section = SECTIONS.iter().position(|(_, prefixes)| prefixes.iter().any(|prefix| short.starts_with(prefix)));
@@ -117,7 +117,7 @@ fn the_reference_describes_every_metric() {
 #[test]
 fn both_names_count_failed_connections_to_a_peer() {
     let metrics = Metrics::new();
-    metrics.peers.unreached(2);
+    metrics.peers.unreachable(2);
     let text = metrics.encode(std::iter::empty());
     for name in ["unreachable", "unreached"] {
         assert!(text.contains(&format!("raftlet_peer_{name}_total{{node=\"2\"}} 1\n")), "{name}: {text}");

@@ -9,17 +9,17 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfNode {
+struct NodeLabel {
     node: u64,
 }
 
 /// The metrics of the connections to other nodes. Clones share their values.
 #[derive(Debug, Clone)]
 pub struct PeerMetrics {
-    received: Family<OfNode, Counter>,
-    sent: Family<OfNode, Counter>,
-    unreached: Family<OfNode, Counter>,
-    round_trip: Family<OfNode, Histogram, fn() -> Histogram>,
+    received: Family<NodeLabel, Counter>,
+    sent: Family<NodeLabel, Counter>,
+    unreachable: Family<NodeLabel, Counter>,
+    round_trip: Family<NodeLabel, Histogram, fn() -> Histogram>,
 }
 
 impl Default for PeerMetrics {
@@ -28,7 +28,7 @@ impl Default for PeerMetrics {
         PeerMetrics {
             received: Family::default(),
             sent: Family::default(),
-            unreached: Family::default(),
+            unreachable: Family::default(),
             round_trip: Family::new_with_constructor(seconds),
         }
     }
@@ -38,27 +38,27 @@ impl PeerMetrics {
     /// The counters for bytes received from the node and bytes sent to it.
     pub fn bytes(&self, node: u64) -> [Counter; 2] {
         // Create the series before the first failure, so that `rate()` counts that one too.
-        let _ = self.unreached.get_or_create(&OfNode { node });
-        [&self.received, &self.sent].map(|family| family.get_or_create_owned(&OfNode { node }))
+        let _ = self.unreachable.get_or_create(&NodeLabel { node });
+        [&self.received, &self.sent].map(|family| family.get_or_create_owned(&NodeLabel { node }))
     }
 
-    pub fn unreached(&self, node: u64) {
-        self.unreached.get_or_create(&OfNode { node }).inc();
+    pub fn unreachable(&self, node: u64) {
+        self.unreachable.get_or_create(&NodeLabel { node }).inc();
     }
 
     /// Records the round-trip time of a small request.
-    pub fn answered(&self, node: u64, took: Duration) {
-        self.round_trip.get_or_create(&OfNode { node }).observe(took.as_secs_f64());
+    pub fn round_trip(&self, node: u64, elapsed: Duration) {
+        self.round_trip.get_or_create(&NodeLabel { node }).observe(elapsed.as_secs_f64());
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register("peer_received_bytes", "Bytes received from each peer node", self.received.clone());
         registry.register("peer_sent_bytes", "Bytes sent to each peer node", self.sent.clone());
-        registry.register("peer_unreachable", "Failed attempts to connect to each peer node", self.unreached.clone());
+        registry.register("peer_unreachable", "Failed attempts to connect to each peer node", self.unreachable.clone());
         registry.register(
             "peer_unreached",
             "Failed attempts to connect to each peer node. The earlier name of raftlet_peer_unreachable",
-            self.unreached.clone(),
+            self.unreachable.clone(),
         );
         let round_trip = self.round_trip.clone();
         registry.register_with_unit(

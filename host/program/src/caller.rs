@@ -42,7 +42,7 @@ pub struct Scope(String);
 
 /// Suffix of a scope that covers a path and its subtree. It is the URL fragment delimiter, so it occurs neither in
 /// request paths nor in tokens created by 0.2.0 or earlier.
-const WHOLE: char = '#';
+const SUBTREE_SUFFIX: char = '#';
 /// Characters that no request path contains, or that would end the query parameter in which a scope is sent.
 const NOT_IN_PATHS: &str = "?#<>`&";
 
@@ -55,7 +55,7 @@ impl Access {
         }
     }
 
-    pub fn named(name: &str) -> Option<Access> {
+    pub fn from_name(name: &str) -> Option<Access> {
         [Access::Read, Access::Write, Access::Admin].into_iter().find(|access| access.name() == name)
     }
 }
@@ -63,28 +63,28 @@ impl Access {
 /// The scope of a path and its subtree. With a trailing `/`, only the subtree.
 impl From<&str> for Scope {
     fn from(path: &str) -> Self {
-        Scope(if path.ends_with('/') { path.into() } else { format!("{path}{WHOLE}") })
+        Scope(if path.ends_with('/') { path.into() } else { format!("{path}{SUBTREE_SUFFIX}") })
     }
 }
 
 impl Scope {
     /// The path as the operator wrote it.
     pub fn path(&self) -> &str {
-        self.0.strip_suffix(WHOLE).unwrap_or(&self.0)
+        self.0.strip_suffix(SUBTREE_SUFFIX).unwrap_or(&self.0)
     }
 
     /// Whether this is a plain prefix, as in tokens created by 0.2.0 or earlier: `/team-1` then also covers `/team-10`.
     pub fn is_prefix(&self) -> bool {
-        !self.0.ends_with(['/', WHOLE])
+        !self.0.ends_with(['/', SUBTREE_SUFFIX])
     }
 
     fn has(&self, path: &str) -> bool {
         let rest = path.strip_prefix(self.path());
-        rest.is_some_and(|rest| !self.0.ends_with(WHOLE) || rest.is_empty() || rest.starts_with('/'))
+        rest.is_some_and(|rest| !self.0.ends_with(SUBTREE_SUFFIX) || rest.is_empty() || rest.starts_with('/'))
     }
 
     /// Whether the scope is narrower than `/`.
-    pub fn is_part(&self) -> bool {
+    pub fn is_restricted(&self) -> bool {
         self.path() != "/"
     }
 
@@ -98,23 +98,25 @@ impl Scope {
 
     /// Whether the scope covers the whole module at this path.
     pub fn has_module(&self, module: &str) -> bool {
-        let own = self.module();
-        own == "/" || module.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        let scope_path = self.module();
+        scope_path == "/"
+            || module.strip_prefix(scope_path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
     /// Returns those of the given module paths that serve any part of the scope.
-    pub fn answered_by<'m>(&self, modules: impl Iterator<Item = &'m str> + Clone) -> Vec<&'m str> {
-        let own = self.module();
-        let has_own = |module: &str| {
-            module == "/" || own.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    pub fn serving_modules<'m>(&self, modules: impl Iterator<Item = &'m str> + Clone) -> Vec<&'m str> {
+        let scope_path = self.module();
+        let contains_scope = |module: &str| {
+            module == "/"
+                || scope_path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
-        let above = modules.clone().filter(|module| has_own(module)).max_by_key(|module| module.len());
+        let above = modules.clone().filter(|module| contains_scope(module)).max_by_key(|module| module.len());
         modules.filter(|module| self.has_module(module) || Some(*module) == above).collect()
     }
 
     /// Describes the scope for an error message.
     fn describe(&self) -> String {
-        match self.0.strip_suffix(WHOLE) {
+        match self.0.strip_suffix(SUBTREE_SUFFIX) {
             Some(path) => format!("{path} and the paths below it"),
             None => format!("paths that begin with {}", self.0),
         }
@@ -140,7 +142,7 @@ impl Caller {
                 "a token's path can't contain {other:?}; percent-encode it as in a URL, and leave out the query string"
             ));
         }
-        if leads_up(path) {
+        if has_dot_dot_segment(path) {
             return Err("a token's path can't contain a .. segment".into());
         }
         Ok(Caller { name: name.into(), access, path: path.into(), groups: BTreeSet::new() })
@@ -174,7 +176,9 @@ impl Caller {
         }
         let more = match allowed.has(path) {
             false => "",
-            true if allowed.path() != "/" && leads_up(path) => ", and a path with a .. segment could leave that scope",
+            true if allowed.path() != "/" && has_dot_dot_segment(path) => {
+                ", and a path with a .. segment could leave that scope"
+            }
             true => return Ok(()),
         };
         Err(format!("the token {name:?} is restricted to {}{more}", allowed.describe()))
@@ -182,51 +186,51 @@ impl Caller {
 }
 
 fn is_name(name: &str) -> bool {
-    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-._@".contains(&byte);
-    (1..=64).contains(&name.len()) && name.bytes().all(is_fit)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._@".contains(&byte);
+    (1..=64).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Whether the path has a `..` segment in any spelling (WHATWG, "double-dot URL path segment"). A module that parses
 /// the path as a URL would resolve it to another path.
-fn leads_up(path: &str) -> bool {
-    let is_up = |part: &str| matches!(&*part.to_ascii_lowercase().replace("%2e", "."), "..");
-    path.split(['/', '\\']).any(is_up)
+fn has_dot_dot_segment(path: &str) -> bool {
+    let is_dot_dot = |part: &str| matches!(&*part.to_ascii_lowercase().replace("%2e", "."), "..");
+    path.split(['/', '\\']).any(is_dot_dot)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn may(access: Access, path: &str, is_query: bool, asked: &str) -> bool {
+    fn is_authorized(access: Access, path: &str, is_query: bool, request_path: &str) -> bool {
         let caller = Caller { name: "ci".into(), access, path: path.into(), groups: BTreeSet::new() };
-        caller.check(is_query, asked).is_ok()
+        caller.check(is_query, request_path).is_ok()
     }
 
     #[test]
-    fn a_caller_stays_within_its_access_and_path() {
-        assert!(may(Access::Read, "/", true, "/kv/a"));
-        assert!(!may(Access::Read, "/", false, "/kv/a"));
-        assert!(may(Access::Write, "/kv/ci/", false, "/kv/ci/1"));
-        assert!(!may(Access::Write, "/kv/ci/", false, "/kv/ci"));
-        assert!(!may(Access::Write, "/kv/ci/", true, "/kv/other"));
-        assert!(!may(Access::Admin, "/kv/", true, "/"));
+    fn caller_is_limited_by_role_and_scope() {
+        assert!(is_authorized(Access::Read, "/", true, "/kv/a"));
+        assert!(!is_authorized(Access::Read, "/", false, "/kv/a"));
+        assert!(is_authorized(Access::Write, "/kv/ci/", false, "/kv/ci/1"));
+        assert!(!is_authorized(Access::Write, "/kv/ci/", false, "/kv/ci"));
+        assert!(!is_authorized(Access::Write, "/kv/ci/", true, "/kv/other"));
+        assert!(!is_authorized(Access::Admin, "/kv/", true, "/"));
         for up in ["..", "%2e%2E", ".%2e", "x/..", "..\\admin", "x\\..\\..\\admin"] {
-            let asked = format!("/kv/ci/{up}");
+            let request_path = format!("/kv/ci/{up}");
             for path in ["/kv/ci/", "/kv/ci"] {
-                assert!(!may(Access::Write, path, false, &asked), "{path} {up}");
+                assert!(!is_authorized(Access::Write, path, false, &request_path), "{path} {up}");
             }
-            assert!(may(Access::Write, "/", false, &asked), "{up}");
+            assert!(is_authorized(Access::Write, "/", false, &request_path), "{up}");
         }
-        assert!(may(Access::Write, "/kv/ci/", false, "/kv/ci/a..b/..."));
+        assert!(is_authorized(Access::Write, "/kv/ci/", false, "/kv/ci/a..b/..."));
         for access in [Access::Read, Access::Write, Access::Admin] {
-            assert_eq!(Access::named(access.name()), Some(access));
+            assert_eq!(Access::from_name(access.name()), Some(access));
         }
-        assert_eq!(Access::named("root"), None);
+        assert_eq!(Access::from_name("root"), None);
     }
 
     #[test]
-    fn a_path_means_whole_segments() {
-        for (asked, expected) in [
+    fn scope_matches_whole_path_segments() {
+        for (request_path, expected) in [
             ("/team-1", true),
             ("/team-1/", true),
             ("/team-1/a", true),
@@ -240,16 +244,16 @@ mod tests {
             ("//team-1", false),
             ("/", false),
         ] {
-            assert_eq!(may(Access::Read, "/team-1", true, asked), expected, "{asked}");
+            assert_eq!(is_authorized(Access::Read, "/team-1", true, request_path), expected, "{request_path}");
         }
-        assert!(may(Access::Read, "/", true, "//a"));
-        assert!(!may(Access::Read, "//", true, "/a"));
+        assert!(is_authorized(Access::Read, "/", true, "//a"));
+        assert!(!is_authorized(Access::Read, "//", true, "/a"));
     }
 
     #[test]
-    fn a_scope_knows_its_modules() {
+    fn scope_finds_contained_and_serving_modules() {
         let all = ["/", "/team-1", "/team-1/shop", "/team-10"];
-        for (path, inside, answering) in [
+        for (path, inside, serving) in [
             ("/", &all[..], &all[..]),
             ("/team-1", &all[1..3], &all[1..3]),
             ("/team-1/", &all[1..3], &all[1..3]),
@@ -258,43 +262,43 @@ mod tests {
         ] {
             let scope = Scope::from(path);
             assert_eq!(all.into_iter().filter(|module| scope.has_module(module)).collect::<Vec<_>>(), inside, "{path}");
-            assert_eq!(scope.answered_by(all.into_iter()), answering, "{path}");
+            assert_eq!(scope.serving_modules(all.into_iter()), serving, "{path}");
         }
     }
 
     /// What 0.2.0 has in the log, and how it decides.
     #[derive(Serialize, Deserialize)]
-    struct Released {
+    struct LegacyCaller {
         name: String,
         access: Access,
         path: String,
     }
 
     #[test]
-    fn older_nodes_and_tokens_agree_or_let_nobody_in() {
-        let released = |caller: &Caller| {
+    fn legacy_nodes_and_tokens_are_compatible_or_deny_access() {
+        let legacy = |caller: &Caller| {
             let bytes = postcard::to_allocvec(caller).unwrap();
-            postcard::from_bytes::<Released>(&bytes).unwrap()
+            postcard::from_bytes::<LegacyCaller>(&bytes).unwrap()
         };
         for (path, opens) in [("/team-1/", true), ("/", true), ("/team-1", false)] {
             let caller = Caller::new("ci", Access::Read, path).unwrap();
             assert_eq!((caller.path.path(), caller.path.is_prefix()), (path, false));
             assert!(caller.check(true, "/team-1/a").is_ok());
-            assert_eq!("/team-1/a".starts_with(&released(&caller).path), opens, "{path}");
+            assert_eq!("/team-1/a".starts_with(&legacy(&caller).path), opens, "{path}");
         }
-        let old = Released { name: "ci".into(), access: Access::Read, path: "/kv/user-".into() };
+        let old = LegacyCaller { name: "ci".into(), access: Access::Read, path: "/kv/user-".into() };
         let old: Caller = postcard::from_bytes(&postcard::to_allocvec(&old).unwrap()).unwrap();
         assert_eq!((old.path.path(), old.path.is_prefix()), ("/kv/user-", true));
         assert!(old.check(true, "/kv/user-7").is_ok() && old.check(true, "/kv/users").is_err());
     }
 
     #[test]
-    fn what_no_request_can_have_is_no_path() {
+    fn invalid_token_paths_and_names_are_rejected() {
         for path in
             ["", "kv/", "%2Fkv", "/a?b=1", "/a?", "/a#b", "/a#", "/a b", "/a\n", "/a&role=admin", "/a/../b", "/%2e./"]
         {
-            let refused = Caller::new("ci", Access::Read, path).expect_err(path);
-            assert!(refused.contains("a token's path"), "{path}: {refused}");
+            let error = Caller::new("ci", Access::Read, path).expect_err(path);
+            assert!(error.contains("a token's path"), "{path}: {error}");
         }
         for name in ["", "a b", "a&role=admin", "a/b", &"a".repeat(65)] {
             assert!(Caller::new(name, Access::Read, "/").unwrap_err().contains("name"), "{name}");
@@ -302,14 +306,14 @@ mod tests {
     }
 
     #[test]
-    fn a_groups_name_can_stand_in_a_list() {
+    fn invalid_or_too_many_groups_are_rejected() {
         let caller = Caller::new("ann", Access::Write, "/").unwrap();
-        let within = |groups: &[&str]| caller.clone().in_groups(groups.iter().copied().map(Into::into).collect());
-        assert_eq!(within(&["staff", "refunds"]).unwrap().groups.len(), 2);
+        let with_groups = |groups: &[&str]| caller.clone().in_groups(groups.iter().copied().map(Into::into).collect());
+        assert_eq!(with_groups(&["staff", "refunds"]).unwrap().groups.len(), 2);
         for group in ["", "a,b", "a b", "a&role=admin"] {
-            assert!(within(&["staff", group]).unwrap_err().contains("a group's name"), "{group}");
+            assert!(with_groups(&["staff", group]).unwrap_err().contains("a group's name"), "{group}");
         }
         let many: Vec<String> = (0..=GROUPS_MAX).map(|n| n.to_string()).collect();
-        assert!(within(&many.iter().map(String::as_str).collect::<Vec<_>>()).unwrap_err().contains("at most"));
+        assert!(with_groups(&many.iter().map(String::as_str).collect::<Vec<_>>()).unwrap_err().contains("at most"));
     }
 }

@@ -1,5 +1,5 @@
-//! The interface between modules and the rest of the host: what executes requests ([`Program`]), the store that it uses
-//! ([`CommandStore`]), and the possible results of a request ([`Answer`], [`Refusal`]). These types let the other
+//! The interface between modules and the rest of the host: what executes requests ([`CompiledModule`]), the store that it uses
+//! ([`CommandStore`]), and the possible results of a request ([`ModuleResponse`], [`RequestError`]). These types let the other
 //! crates avoid depending on each other. This crate does no I/O.
 
 mod caller;
@@ -17,19 +17,21 @@ mod store;
 
 pub use caller::{Access, Caller, Credential, Scope};
 pub use feature::Feature;
-pub use limits::{COUNTED, InvalidLimits, Limits, MEMORY_BYTES_CAP, SHARED};
+pub use limits::{COUNTED_ENGINE_SUFFIX, InvalidLimits, Limits, MEMORY_BYTES_CAP, SHARED_LIMITS};
 pub use outcome::{
-    Answer, BatchAnswer, BatchReplies, ChangeError, Changed, CommandReply, Failure, Followed, ModuleReplies,
-    ModuleReply, Outcome, Refusal, ReplyView, RequestId, RestoreProgress, Run,
+    BatchReplies, BatchResponse, ChangeError, Changed, CommandReply, Failure, ModuleReplies, ModuleReply,
+    ModuleResponse, Outcome, ReplyView, RequestError, RequestId, RestoreProgress, Run, SubscriptionResponse,
 };
 pub use program::{
-    Applied, Compiler, Context, Declared, Description, KeptBatch, LocalFault, Migrated, PREFIX, Program, QueryBounds,
-    STACK_BYTES, Settings, ValidBatch,
+    ApplyOutput, CompiledModule, Compiler, Context, DeclaredMetadata, Description, LocalFault, MigrationStepResult,
+    OwnedBatch, PREFIX, QueryBounds, STACK_BYTES, Settings, ValidBatch,
 };
-pub use read_set::{Observed, ReadSet, ReadSets, RecordedReads, Span};
+pub use read_set::{ReadSet, ReadSets, RecordedReads, RecordingStore, Span};
 pub use routes::{Route, Routes};
 pub use secret::{Randomness, Secret, Secrets};
-pub use step::{Cause, Finding, MaintenanceCall, Notice, Progress, RecordChange, StepContext, Stepped, Table};
+pub use step::{
+    Cause, Finding, LifecycleEvent, MaintenanceCall, Progress, RecordChange, StepContext, StepResult, Table,
+};
 pub use store::{CommandStore, KeyRange, Order, ReadStore, head};
 
 /// Batches with commands for several modules use the request queues whose keys are below this. Clients can make up far

@@ -42,12 +42,12 @@ pub struct Limits {
 }
 
 /// The suffix of engine identities that instrument modules to count their call depth.
-pub const COUNTED: &str = " counted";
-/// An instrumented module gets 1/`COUNTING` more fuel than its limits say. Counting usually costs a twelfth, and up to
+pub const COUNTED_ENGINE_SUFFIX: &str = " counted";
+/// An instrumented module gets 1/`COUNTING_FUEL_DIVISOR` more fuel than its limits say. Counting usually costs a twelfth, and up to
 /// half in a module that does little but call small functions.
-const COUNTING: u64 = 2;
+const COUNTING_FUEL_DIVISOR: u64 = 2;
 /// Limits that only the cluster's operators may raise, because all modules share the node's memory.
-pub const SHARED: [&str; 2] = ["reply_bytes_max", "memory_bytes_max"];
+pub const SHARED_LIMITS: [&str; 2] = ["reply_bytes_max", "memory_bytes_max"];
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it")]
 fn is_none(limit: &u64) -> bool {
@@ -102,10 +102,10 @@ impl Limits {
     /// passed with each run.
     pub fn of_engine(self, engine: &str) -> Limits {
         let limits = self.without_store();
-        if !engine.ends_with(COUNTED) {
+        if !engine.ends_with(COUNTED_ENGINE_SUFFIX) {
             return limits;
         }
-        let more = |fuel: u64| (fuel + fuel / COUNTING).min(FUEL_MAX);
+        let more = |fuel: u64| (fuel + fuel / COUNTING_FUEL_DIVISOR).min(FUEL_MAX);
         Limits {
             fuel_per_command: more(self.fuel_per_command),
             fuel_per_batch: more(self.fuel_per_batch),
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid_and_the_bounds_are_kept() {
+    fn defaults_are_valid_and_bounds_are_enforced() {
         let limits = Limits::default();
         assert_eq!(limits.validate(), Ok(()));
         assert_eq!(Limits { memory_bytes_max: MEMORY_BYTES_CAP, ..limits }.validate(), Ok(()));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn only_text_has_the_limit_of_the_store() {
+    fn store_quota_is_serialized_only_in_text_formats() {
         let limits = Limits { store_bytes_max: 7, ..Limits::default() };
         let bytes = postcard::to_allocvec(&limits).unwrap();
         assert_eq!(bytes, postcard::to_allocvec(&Limits::default()).unwrap());

@@ -1,5 +1,5 @@
-//! The result of a request: an [`Answer`] if it was executed, or a [`Refusal`], which says whether it may have taken
-//! effect. A client's batch request gets a [`BatchAnswer`]. Mapping these to HTTP statuses is left to `http/`.
+//! The result of a request: an [`ModuleResponse`] if it was executed, or a [`RequestError`], which says whether it may have taken
+//! effect. A client's batch request gets a [`BatchResponse`]. Mapping these to HTTP statuses is left to `http/`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use raftlet_machine::{ArchivedReplies, ArchivedReply, InvalidArchive, Replies, R
 
 /// The result of a request that was executed.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct ModuleResponse {
     /// Log index of the entry that was applied, or of the state that was read.
     pub index: u64,
     pub term: u64,
@@ -27,8 +27,8 @@ pub struct Answer {
 pub type Changed = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The result of a subscriber's query.
-pub struct Followed {
-    pub answer: Answer,
+pub struct SubscriptionResponse {
+    pub response: ModuleResponse,
     pub changed: Changed,
     /// One for each of [`ReadSets::parts`].
     pub parts: Vec<Changed>,
@@ -36,7 +36,7 @@ pub struct Followed {
 
 /// The result of a client's batch request.
 #[derive(Debug, Clone)]
-pub struct BatchAnswer {
+pub struct BatchResponse {
     /// Log index of the entry that was applied, or of the oldest state that was read.
     pub index: u64,
     pub term: u64,
@@ -220,11 +220,11 @@ pub enum ChangeError {
 impl ChangeError {
     /// Rewrites the message, and keeps the outcome.
     #[must_use]
-    pub fn reword(self, message: impl FnOnce(String) -> String) -> Self {
+    pub fn map_message(self, message: impl FnOnce(String) -> String) -> Self {
         match self {
             ChangeError::Outdated => self,
-            ChangeError::Rejected(why) => ChangeError::Rejected(message(why)),
-            ChangeError::Unknown(why) => ChangeError::Unknown(message(why)),
+            ChangeError::Rejected(reason) => ChangeError::Rejected(message(reason)),
+            ChangeError::Unknown(reason) => ChangeError::Unknown(message(reason)),
         }
     }
 
@@ -237,8 +237,8 @@ impl ChangeError {
 
 /// For checks that run before anything is proposed.
 impl From<String> for ChangeError {
-    fn from(why: String) -> Self {
-        ChangeError::Rejected(why)
+    fn from(reason: String) -> Self {
+        ChangeError::Rejected(reason)
     }
 }
 
@@ -253,7 +253,7 @@ pub enum Outcome {
 
 /// Why a request got no response from its module. Unlike a [`Failure`], this is local to one node and not replicated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RequestError {
     #[error("the request queue is full ({queued_bytes} of {limit_bytes} bytes); try again later")]
     Overloaded { queued_bytes: usize, limit_bytes: usize },
     #[error("no leader could be reached within {waited_ms} ms; a majority of the cluster may be down")]
@@ -267,7 +267,7 @@ pub enum Refusal {
     #[error(
         "the cluster is still bootstrapping: the first node is waiting for all nodes in --peers or --seeds to join"
     )]
-    Founding,
+    Bootstrapping,
     #[error("this node has just started and is still catching up; try again shortly, or use another node")]
     Starting,
     #[error("this node is shutting down")]
@@ -292,11 +292,11 @@ pub enum Refusal {
     Timeout { waited_ms: u64 },
 }
 
-impl Refusal {
+impl RequestError {
     /// Whether the refused command may have taken effect.
     pub fn outcome(&self) -> Outcome {
         match self {
-            Refusal::Timeout { .. } | Refusal::Replaced | Refusal::InDoubt => Outcome::Unknown,
+            RequestError::Timeout { .. } | RequestError::Replaced | RequestError::InDoubt => Outcome::Unknown,
             _ => Outcome::Rejected,
         }
     }
@@ -329,7 +329,7 @@ impl ModuleReplies {
 
 impl BatchReplies {
     /// The replies of a whole archive. Validates it.
-    pub fn whole(archive: Bytes) -> Result<Self, InvalidArchive> {
+    pub fn from_archive(archive: Bytes) -> Result<Self, InvalidArchive> {
         ModuleReplies::new(archive).map(BatchReplies::Whole)
     }
 
@@ -354,11 +354,11 @@ impl BatchReplies {
 
     /// Iterates over the responses without copying them.
     pub fn iter(&self) -> impl Iterator<Item = ReplyView<'_>> {
-        let (whole, each) = match self {
+        let (archived, each) = match self {
             BatchReplies::Whole(replies) => (replies.get(), &[][..]),
             BatchReplies::Each(replies) => (&[][..], &replies[..]),
         };
-        whole.iter().map(ReplyView::Module).chain(each.iter().map(CommandReply::view))
+        archived.iter().map(ReplyView::Module).chain(each.iter().map(CommandReply::view))
     }
 
     /// Splits the batch into one value per command or query.
@@ -398,7 +398,7 @@ impl ModuleReply {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Trap(what) => write!(f, "the module trapped: {what}"),
+            Failure::Trap(message) => write!(f, "the module trapped: {message}"),
             Failure::OutOfFuel => write!(f, "the command used up its fuel"),
             Failure::OutOfMemory => write!(f, "the module's memory limit was reached"),
             Failure::BatchBudget => write!(f, "the batch's fuel or time was used up before this request was run"),
@@ -420,12 +420,12 @@ impl fmt::Display for Failure {
                 "the client session has ended, belongs to another caller, or has already acknowledged this request; \
                  the request was not executed, but an earlier attempt may have been; start a new session"
             ),
-            Failure::IndexNotReady(why) => write!(f, "{why}; the request had no effect, so retry it shortly"),
+            Failure::IndexNotReady(reason) => write!(f, "{reason}; the request had no effect, so retry it shortly"),
             Failure::NoRoute => write!(f, "the module has no route for this method and path"),
             Failure::KeysFull => write!(f, "no more idempotency keys can be kept now"),
             Failure::StoreFull => write!(f, "the module's store is full (store_bytes_max)"),
             Failure::Skipped => write!(f, "the entry of this command was skipped by the operators"),
-            Failure::InvalidReply(why) => write!(f, "the module's reply breaks the contract: {why}"),
+            Failure::InvalidReply(reason) => write!(f, "the module's reply breaks the contract: {reason}"),
         }
     }
 }
@@ -435,13 +435,13 @@ impl CommandReply {
     pub fn original(&self) -> &CommandReply {
         match self {
             CommandReply::Replayed(first) => first.original(),
-            own => own,
+            other => other,
         }
     }
 
     /// The replies of a whole archive, in order. Validates it.
     pub fn split(archive: Bytes) -> Result<Vec<CommandReply>, InvalidArchive> {
-        BatchReplies::whole(archive).map(BatchReplies::into_each)
+        BatchReplies::from_archive(archive).map(BatchReplies::into_each)
     }
 
     pub fn view(&self) -> ReplyView<'_> {

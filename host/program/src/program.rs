@@ -11,8 +11,8 @@ use raftlet_machine::{ArchivedBatch, Batch, InvalidArchive};
 
 use crate::database::SqlJob;
 use crate::{
-    BatchReplies, CommandStore, Finding, Limits, MaintenanceCall, Notice, Progress, ReadStore, RecordChange, RequestId,
-    Routes, Secrets, StepContext, Stepped, Table,
+    BatchReplies, CommandStore, Finding, LifecycleEvent, Limits, MaintenanceCall, Progress, ReadStore, RecordChange,
+    RequestId, Routes, Secrets, StepContext, StepResult, Table,
 };
 
 /// Stack size of a running module, in bytes. A thread that calls a module needs this plus at least 1 MiB.
@@ -22,7 +22,7 @@ pub const STACK_BYTES: usize = 64 << 20;
 /// to one of the module's host names the value is empty, and the module doesn't receive the header.
 pub const PREFIX: &str = "x-forwarded-prefix";
 
-/// Compiles a module's bytes into a [`Program`].
+/// Compiles a module's bytes into a [`CompiledModule`].
 pub trait Compiler: Send + Sync + 'static {
     /// Identifies everything that can affect a module's results at this feature level. It is replicated with the
     /// module, so that a node with a different engine can warn about it.
@@ -37,7 +37,7 @@ pub trait Compiler: Send + Sync + 'static {
     ///
     /// # Errors
     /// The module can't run on this node.
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String>;
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String>;
 
     /// Starts compiling in the background. Returns true once `compile` would return immediately. `module` is only
     /// called if compilation hasn't started yet. A result that `compile` doesn't collect expires eventually.
@@ -64,19 +64,19 @@ pub trait Compiler: Send + Sync + 'static {
     }
 
     /// Reads what a module says about itself, without compiling it.
-    fn declared(&self, _module: &[u8]) -> Declared {
-        Declared::default()
+    fn declared(&self, _module: &[u8]) -> DeclaredMetadata {
+        DeclaredMetadata::default()
     }
 
     /// Validates a module before it is written to the log. Returns the feature level that it requires.
     fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
-        self.compile(module, limits).map(|program| program.level_min())
+        self.compile(module, limits).map(|compiled| compiled.level_min())
     }
 }
 
 /// The result of [`Compiler::declared`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Declared {
+pub struct DeclaredMetadata {
     /// The name and the schema, if the module has the custom section `raftlet:module`.
     pub identity: Option<(String, u32)>,
     /// A lower bound on the feature level that it requires.
@@ -86,7 +86,7 @@ pub struct Declared {
 }
 
 /// A module that is ready to run.
-pub trait Program: Send + Sync + 'static {
+pub trait CompiledModule: Send + Sync + 'static {
     /// BLAKE3 of the module's bytes.
     fn digest(&self) -> &[u8; 32];
     fn description(&self) -> &Description;
@@ -96,7 +96,7 @@ pub trait Program: Send + Sync + 'static {
         1
     }
     /// The same program with these settings.
-    fn with_settings(&self, settings: Settings) -> Arc<dyn Program>;
+    fn with_settings(&self, settings: Settings) -> Arc<dyn CompiledModule>;
 
     /// Runs the commands of a batch at the positions in `run` (ascending; empty means all). Returns one response for
     /// each, in that order.
@@ -112,7 +112,7 @@ pub trait Program: Send + Sync + 'static {
         batch: ValidBatch<'_>,
         run: &[u32],
         store: Box<dyn CommandStore>,
-    ) -> Result<Applied, LocalFault>;
+    ) -> Result<ApplyOutput, LocalFault>;
 
     /// Runs one step of the migration from another schema. The first step gets an empty cursor, and each later step the
     /// cursor that the previous one returned.
@@ -122,15 +122,15 @@ pub trait Program: Send + Sync + 'static {
         cursor: &[u8],
         context: &StepContext,
         store: Box<dyn CommandStore>,
-    ) -> Stepped<Option<Vec<u8>>>;
+    ) -> StepResult<Option<Vec<u8>>>;
 
     /// Only for a program with [`Description::has_maintenance`].
-    fn maintain(&self, _: MaintenanceCall<'_>, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Progress> {
+    fn maintain(&self, _: MaintenanceCall<'_>, _: &StepContext, _: Box<dyn CommandStore>) -> StepResult<Progress> {
         Err(LocalFault("the module has no maintenance".into()))
     }
 
     /// The function `check-written` of the same export.
-    fn check_written(&self, _keys: &[&[u8]], _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<u32> {
+    fn check_written(&self, _keys: &[&[u8]], _: &StepContext, _: Box<dyn CommandStore>) -> StepResult<u32> {
         Err(LocalFault("the module has no maintenance".into()))
     }
 
@@ -141,27 +141,27 @@ pub trait Program: Send + Sync + 'static {
         _force: bool,
         _: &StepContext,
         _: Box<dyn CommandStore>,
-    ) -> Stepped<Vec<(u32, String)>> {
+    ) -> StepResult<Vec<(u32, String)>> {
         Err(LocalFault("the module has no tables".into()))
     }
 
     /// Only for a program with [`Description::has_restore`].
-    fn before_restore(&self, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Vec<u8>> {
+    fn before_restore(&self, _: &StepContext, _: Box<dyn CommandStore>) -> StepResult<Vec<u8>> {
         Err(LocalFault("the module has no export `restore`".into()))
     }
 
     /// Only for a program that has the notice's export.
-    fn notify(&self, _: Notice<'_>, _: &Context, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<()> {
+    fn notify(&self, _: LifecycleEvent<'_>, _: &Context, _: &StepContext, _: Box<dyn CommandStore>) -> StepResult<()> {
         Err(LocalFault("the module takes no notices".into()))
     }
 
     /// Only for a program with [`Description::has_setup`].
-    fn check_settings(&self, _names: &[&str], _: &Context, _: Box<dyn CommandStore>) -> Stepped<Vec<Finding>> {
+    fn check_settings(&self, _names: &[&str], _: &Context, _: Box<dyn CommandStore>) -> StepResult<Vec<Finding>> {
         Err(LocalFault("the module has no export `setup`".into()))
     }
 
     /// Only for a program with [`Description::has_sql`]. After a failed statement too, the writes must be discarded.
-    fn run_sql(&self, _: SqlJob<'_>, _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Response> {
+    fn run_sql(&self, _: SqlJob<'_>, _: &StepContext, _: Box<dyn CommandStore>) -> StepResult<Response> {
         Err(LocalFault("the module doesn't use SQL".into()))
     }
 
@@ -182,8 +182,8 @@ pub trait Program: Send + Sync + 'static {
     ) -> Result<BatchReplies, LocalFault>;
 }
 
-/// The result of [`Program::apply`].
-pub struct Applied {
+/// The result of [`CompiledModule::apply`].
+pub struct ApplyOutput {
     pub replies: BatchReplies,
     /// The store, with the writes of the commands that didn't fail.
     pub store: Box<dyn CommandStore>,
@@ -193,7 +193,7 @@ pub struct Applied {
 pub type Settings = BTreeMap<String, String>;
 
 /// The cursor for the next migration step, None when the migration is complete, or the module's error.
-pub type Migrated = Result<Option<Vec<u8>>, String>;
+pub type MigrationStepResult = Result<Option<Vec<u8>>, String>;
 
 /// The result of a module's `describe` export.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -240,7 +240,7 @@ pub struct Context {
     pub store_bytes_max: u64,
     /// Not part of the contract's context: the module reads these through `settings.get`. None if the cluster has no
     /// secret yet.
-    pub own: Option<Secrets>,
+    pub secrets: Option<Secrets>,
     /// The cluster's feature level. Not part of the contract's context.
     pub level: u32,
 }
@@ -250,7 +250,7 @@ pub struct Context {
 pub struct QueryBounds {
     /// The id of the batch's first query.
     pub id: RequestId,
-    pub within: Duration,
+    pub timeout: Duration,
     /// Maximum total size of the responses to queries that run one by one. The remaining queries fail with
     /// [`Failure::BatchBudget`](crate::Failure::BatchBudget).
     pub reply_bytes_max: usize,
@@ -264,27 +264,27 @@ pub struct ValidBatch<'a> {
     bytes: &'a [u8],
     archived: &'a ArchivedBatch,
     /// If this is a part of a larger batch, the original position of each command.
-    places: Option<&'a [usize]>,
+    positions: Option<&'a [usize]>,
 }
 
 impl<'a> ValidBatch<'a> {
     /// # Errors
     /// The bytes are not a valid batch archive.
     pub fn new(bytes: &'a [u8]) -> Result<Self, InvalidArchive> {
-        Ok(ValidBatch { bytes, archived: Batch::access(bytes)?, places: None })
+        Ok(ValidBatch { bytes, archived: Batch::access(bytes)?, positions: None })
     }
 
-    /// Validates a part of a larger batch. `places` has the original position of each command.
+    /// Validates a part of a larger batch. `positions` has the original position of each command.
     ///
     /// # Errors
     /// The bytes are not a valid batch archive.
-    pub fn part(bytes: &'a [u8], places: &'a [usize]) -> Result<Self, InvalidArchive> {
-        Ok(ValidBatch { places: Some(places), ..ValidBatch::new(bytes)? })
+    pub fn part(bytes: &'a [u8], positions: &'a [usize]) -> Result<Self, InvalidArchive> {
+        Ok(ValidBatch { positions: Some(positions), ..ValidBatch::new(bytes)? })
     }
 
     /// Maps a position in this part to the position in the whole batch.
-    pub fn place(&self, position: usize) -> usize {
-        self.places.and_then(|places| places.get(position).copied()).unwrap_or(position)
+    pub fn original_position(&self, position: usize) -> usize {
+        self.positions.and_then(|positions| positions.get(position).copied()).unwrap_or(position)
     }
 
     /// The batch, read in place.
@@ -300,20 +300,20 @@ impl<'a> ValidBatch<'a> {
 
 /// A validated batch that owns its bytes. Cloning is cheap.
 #[derive(Clone)]
-pub struct KeptBatch(Bytes);
+pub struct OwnedBatch(Bytes);
 
-impl KeptBatch {
+impl OwnedBatch {
     /// # Errors
     /// The bytes are not a valid batch archive.
     pub fn new(bytes: Bytes) -> Result<Self, InvalidArchive> {
         Batch::access(&bytes)?;
-        Ok(KeptBatch(bytes))
+        Ok(OwnedBatch(bytes))
     }
 
     pub fn get(&self) -> ValidBatch<'_> {
         // SAFETY: `new` has validated the archive, and the bytes are immutable.
         let archived = unsafe { rkyv::access_unchecked::<ArchivedBatch>(&self.0) };
-        ValidBatch { bytes: &self.0, archived, places: None }
+        ValidBatch { bytes: &self.0, archived, positions: None }
     }
 }
 

@@ -34,7 +34,8 @@ impl ReadSets {
         let or_recorded = |declared: Option<&str>| {
             let declared = declared.and_then(ReadSet::parse);
             Arc::new(
-                declared.map_or_else(|| recorded.clone(), |own| ReadSet { module: recorded.module.clone(), ..own }),
+                declared
+                    .map_or_else(|| recorded.clone(), |parsed| ReadSet { module: recorded.module.clone(), ..parsed }),
             )
         };
         let parts = FeedPart::parse(reply.header(FOLLOW_PARTS).unwrap_or_default());
@@ -100,26 +101,26 @@ fn after(key: &[u8]) -> Vec<u8> {
 }
 
 /// A store wrapper that records the read set of each query in a batch.
-pub struct Observed<S> {
+pub struct RecordingStore<S> {
     store: S,
     recorded: RecordedReads,
 }
 
-/// The read sets that an [`Observed`] store has recorded so far.
+/// The read sets that an [`RecordingStore`] store has recorded so far.
 #[derive(Clone, Default)]
-pub struct RecordedReads(Arc<Mutex<Seen>>);
+pub struct RecordedReads(Arc<Mutex<Recording>>);
 
 #[derive(Default)]
-struct Seen {
+struct Recording {
     /// The position of the query that is running.
     position: u32,
     read_sets: BTreeMap<u32, ReadSet>,
 }
 
-impl<S: ReadStore> Observed<S> {
+impl<S: ReadStore> RecordingStore<S> {
     pub fn new(store: S) -> (Self, RecordedReads) {
         let recorded = RecordedReads::default();
-        (Observed { store, recorded: recorded.clone() }, recorded)
+        (RecordingStore { store, recorded: recorded.clone() }, recorded)
     }
 }
 
@@ -129,25 +130,31 @@ impl RecordedReads {
         self.lock().read_sets.remove(&position).unwrap_or_default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Seen> {
+    fn lock(&self) -> MutexGuard<'_, Recording> {
         self.0.lock().expect("no code panics under this lock")
     }
 
-    fn record(&self, what: impl FnOnce(&mut ReadSet)) {
-        let mut seen = self.lock();
-        let position = seen.position;
-        what(seen.read_sets.entry(position).or_default());
+    fn record(&self, update: impl FnOnce(&mut ReadSet)) {
+        let mut recording = self.lock();
+        let position = recording.position;
+        update(recording.read_sets.entry(position).or_default());
     }
 }
 
-impl<S: ReadStore> ReadStore for Observed<S> {
+impl<S: ReadStore> ReadStore for RecordingStore<S> {
     fn get(&self, key: &[u8]) -> Option<&[u8]> {
         self.recorded.record(|read_set| read_set.add(key));
         self.store.get(key)
     }
 
     fn scan<'a>(&'a self, range: KeyRange<'a>) -> Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a> {
-        Box::new(Scan { entries: self.store.scan(range), range, last: None, is_whole: false, recorded: &self.recorded })
+        Box::new(Scan {
+            entries: self.store.scan(range),
+            range,
+            last: None,
+            is_exhausted: false,
+            recorded: &self.recorded,
+        })
     }
 
     fn count(&self, range: KeyRange<'_>) -> u64 {
@@ -166,7 +173,7 @@ struct Scan<'a> {
     entries: Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a>,
     range: KeyRange<'a>,
     last: Option<&'a [u8]>,
-    is_whole: bool,
+    is_exhausted: bool,
     recorded: &'a RecordedReads,
 }
 
@@ -177,7 +184,7 @@ impl<'a> Iterator for Scan<'a> {
         let next = self.entries.next();
         match next {
             Some((key, _)) => self.last = Some(key),
-            None => self.is_whole = true,
+            None => self.is_exhausted = true,
         }
         next
     }
@@ -186,7 +193,7 @@ impl<'a> Iterator for Scan<'a> {
 impl Drop for Scan<'_> {
     fn drop(&mut self) {
         let (start, end) = (self.range.start.unwrap_or_default(), self.range.end);
-        let span = match (self.is_whole, self.last, self.range.order) {
+        let span = match (self.is_exhausted, self.last, self.range.order) {
             (true, ..) => Span { start: start.into(), end: end.map(Into::into) },
             (false, None, _) => return,
             (false, Some(last), Order::Ascending) => Span { start: start.into(), end: Some(after(last)) },
@@ -222,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_depends_on_what_was_visited_and_no_more() {
-        let (store, recorded) = Observed::new(Letters);
+    fn read_set_covers_exactly_visited_keys() {
+        let (store, recorded) = RecordingStore::new(Letters);
         let range = KeyRange { start: Some(b"a"), end: Some(b"x"), order: Order::Ascending };
         store.begin_query(3);
         store.get(b"z");
@@ -244,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_may_say_itself_what_it_changes_with() {
+    fn reply_header_overrides_recorded_read_set() {
         let read = ReadSet { module: "/a".into(), keys: [b"read".to_vec()].into(), spans: Vec::new() };
         let after = |value: &str| {
             let headers = vec![Header { name: CHANGES_WITH.into(), value: value.into() }];
@@ -264,7 +271,7 @@ mod tests {
 
     #[test]
     fn many_keys_become_a_range() {
-        let (store, recorded) = Observed::new(Letters);
+        let (store, recorded) = RecordingStore::new(Letters);
         for key in 0..5_000_u32 {
             store.get(&key.to_be_bytes());
         }

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_index_finds_what_a_scan_finds() {
+    fn route_index_matches_linear_scan() {
         let paths = |segments: &[&str]| -> Vec<String> {
             let pairs =
                 segments.iter().flat_map(|first| segments.iter().map(move |second| format!("/{first}/{second}")));

@@ -11,9 +11,9 @@ use crate::{CommandStore, Feature, KeyRange, Order, ReadStore};
 pub const RESERVED: [u8; 8] = [0xff; 8];
 /// A key prefix: [`RESERVED`], and one byte for the kind of record.
 type Kind = [u8; 9];
-/// Followed by a [`Place`] (time and number, 8 bytes each, big-endian). The value is a [`ScheduledRequest`].
+/// Followed by a [`ScheduleKey`] (time and number, 8 bytes each, big-endian). The value is a [`ScheduledRequest`].
 const DUE: Kind = kind(1);
-/// Followed by a request's name. The value is its [`Place`].
+/// Followed by a request's name. The value is its [`ScheduleKey`].
 const NAMES: Kind = kind(2);
 /// Like `DUE`, for failed requests. The value is a [`Failed`].
 const FAILED: Kind = kind(3);
@@ -41,27 +41,27 @@ pub struct ScheduledRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failed {
-    pub later: ScheduledRequest,
+    pub scheduled: ScheduledRequest,
     /// The reason, shown to operators.
-    pub why: String,
+    pub reason: String,
 }
 
 /// A request's position in the schedule: its due time, in milliseconds since the Unix epoch, and its sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place {
+pub struct ScheduleKey {
     pub time_ms: u64,
     pub number: u64,
 }
 
-impl Place {
+impl ScheduleKey {
     fn key(self, kind: Kind) -> Vec<u8> {
         [&kind[..], &self.time_ms.to_be_bytes(), &self.number.to_be_bytes()].concat()
     }
 
-    fn of(bytes: &[u8]) -> Option<Place> {
+    fn of(bytes: &[u8]) -> Option<ScheduleKey> {
         let (time_ms, number) = bytes.split_at_checked(8)?;
         let read = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
-        Some(Place { time_ms: read(time_ms)?, number: read(number)? })
+        Some(ScheduleKey { time_ms: read(time_ms)?, number: read(number)? })
     }
 }
 
@@ -88,65 +88,65 @@ fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> T {
     postcard::from_bytes(bytes).expect("only this file writes after the module's keys")
 }
 
-fn named(name: &str) -> Vec<u8> {
+fn name_key(name: &str) -> Vec<u8> {
     [&NAMES[..], name.as_bytes()].concat()
 }
 
 /// Schedules a request, replacing any with the same name.
-pub fn put(store: &mut dyn CommandStore, time_ms: u64, later: &ScheduledRequest) {
-    delete(store, &later.name);
-    let place = new_place(store, time_ms);
-    put_at(store, place, later);
+pub fn put(store: &mut dyn CommandStore, time_ms: u64, scheduled: &ScheduledRequest) {
+    delete(store, &scheduled.name);
+    let schedule_key = next_schedule_key(store, time_ms);
+    put_at(store, schedule_key, scheduled);
 }
 
 /// Stores a request that has failed elsewhere, unless it is there already.
 pub fn put_failed(store: &mut dyn CommandStore, time_ms: u64, failed: &Failed) {
-    let [start, end] = [0, u64::MAX].map(|number| Place { time_ms, number }.key(FAILED));
+    let [start, end] = [0, u64::MAX].map(|number| ScheduleKey { time_ms, number }.key(FAILED));
     let range = KeyRange { start: Some(&start), end: Some(&end), order: Order::Ascending };
-    if !store.scan(range).any(|(_, other)| decode::<Failed>(other).later == failed.later) {
-        let place = new_place(store, time_ms);
-        fail(store, place, failed);
+    if !store.scan(range).any(|(_, other)| decode::<Failed>(other).scheduled == failed.scheduled) {
+        let schedule_key = next_schedule_key(store, time_ms);
+        fail(store, schedule_key, failed);
     }
 }
 
-fn new_place(store: &mut dyn CommandStore, time_ms: u64) -> Place {
+fn next_schedule_key(store: &mut dyn CommandStore, time_ms: u64) -> ScheduleKey {
     let number = store.get(&NEXT).map_or(0, |next| u64::from_be_bytes(next.try_into().expect("8 bytes")));
     store.set(&NEXT, &(number + 1).to_be_bytes());
-    Place { time_ms, number }
+    ScheduleKey { time_ms, number }
 }
 
 /// Whether a request with this name is scheduled.
 pub fn contains(store: &dyn CommandStore, name: &str) -> bool {
-    store.get(&named(name)).is_some()
+    store.get(&name_key(name)).is_some()
 }
 
 /// Schedules a request at an exact position, for example to put it back where it was.
-pub fn put_at(store: &mut dyn CommandStore, place: Place, later: &ScheduledRequest) {
-    store.set(&place.key(DUE), &encode(later));
-    store.set(&named(&later.name), &encode(&place));
+pub fn put_at(store: &mut dyn CommandStore, schedule_key: ScheduleKey, scheduled: &ScheduledRequest) {
+    store.set(&schedule_key.key(DUE), &encode(scheduled));
+    store.set(&name_key(&scheduled.name), &encode(&schedule_key));
 }
 
 /// Cancels a request. Returns true if it existed.
 pub fn delete(store: &mut dyn CommandStore, name: &str) -> bool {
-    let name = named(name);
-    let Some(place) = store.get(&name).map(decode::<Place>) else { return false };
-    store.delete(&place.key(DUE));
+    let name = name_key(name);
+    let Some(schedule_key) = store.get(&name).map(decode::<ScheduleKey>) else { return false };
+    store.delete(&schedule_key.key(DUE));
     store.delete(&name)
 }
 
-fn scan<'a, S: ReadStore + ?Sized>(store: &'a S, kind: &'a Kind) -> impl Iterator<Item = (Place, &'a [u8])> + 'a {
+fn scan<'a, S: ReadStore + ?Sized>(store: &'a S, kind: &'a Kind) -> impl Iterator<Item = (ScheduleKey, &'a [u8])> + 'a {
     let range = KeyRange { start: Some(kind), end: None, order: Order::Ascending };
     let entries = store.scan(range).take_while(move |(key, _)| key.starts_with(kind));
-    entries.filter_map(|(key, value)| Some((Place::of(&key[kind.len()..])?, value)))
+    entries.filter_map(|(key, value)| Some((ScheduleKey::of(&key[kind.len()..])?, value)))
 }
 
 /// Whether all records in the reserved range are well-formed. Used to validate a backup.
-pub fn is_sound<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
+pub fn is_valid<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
     fn read<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
         postcard::from_bytes(bytes).ok()
     }
-    let is_request = |later: ScheduledRequest| {
-        let batch = raftlet_machine::Batch::access(&later.batch).ok()?;
+    let is_request = |scheduled: ScheduledRequest| {
+        let batch = raftlet_machine::Batch::access(&scheduled.batch).ok()?;
         let [request] = batch.commands.as_slice() else { return None };
         let request = request.to_request();
         (!request.method.is_query() && request.path.starts_with('/')).then_some(())
@@ -154,10 +154,12 @@ pub fn is_sound<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
     let range = KeyRange { start: Some(&RESERVED), end: None, order: Order::Ascending };
     store.scan(range).all(|(key, value)| {
         let Some((kind, rest)) = key.split_first_chunk::<9>() else { return false };
-        let is_right = match *kind {
-            DUE => Place::of(rest).and_then(|_| read(value)).and_then(is_request),
-            FAILED => Place::of(rest).and_then(|_| read(value)).and_then(|failed: Failed| is_request(failed.later)),
-            NAMES => read::<Place>(value).map(drop),
+        let checked = match *kind {
+            DUE => ScheduleKey::of(rest).and_then(|_| read(value)).and_then(is_request),
+            FAILED => {
+                ScheduleKey::of(rest).and_then(|_| read(value)).and_then(|failed: Failed| is_request(failed.scheduled))
+            }
+            NAMES => read::<ScheduleKey>(value).map(drop),
             NEXT => (rest.is_empty() && value.len() == 8).then_some(()),
             MAINTENANCE => (rest.is_empty() && Feature::Maintenance.is_enabled_at(level)).then_some(()),
             TRACKING => Feature::Maintenance.is_enabled_at(level).then_some(()),
@@ -166,44 +168,45 @@ pub fn is_sound<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
             }
             _ => None,
         };
-        is_right.is_some()
+        checked.is_some()
     })
 }
 
 /// The position of the earliest request.
-pub fn next<S: ReadStore + ?Sized>(store: &S) -> Option<Place> {
-    scan(store, &DUE).next().map(|(place, _)| place)
+pub fn next<S: ReadStore + ?Sized>(store: &S) -> Option<ScheduleKey> {
+    scan(store, &DUE).next().map(|(schedule_key, _)| schedule_key)
 }
 
 /// All scheduled requests, by due time.
-pub fn pending<S: ReadStore + ?Sized>(store: &S) -> impl Iterator<Item = (Place, ScheduledRequest)> + '_ {
-    scan(store, &DUE).map(|(place, later)| (place, decode(later)))
+pub fn pending<S: ReadStore + ?Sized>(store: &S) -> impl Iterator<Item = (ScheduleKey, ScheduledRequest)> + '_ {
+    scan(store, &DUE).map(|(schedule_key, scheduled)| (schedule_key, decode(scheduled)))
 }
 
 /// All failed requests.
-pub fn failed<S: ReadStore + ?Sized>(store: &S) -> impl Iterator<Item = (Place, Failed)> + '_ {
-    scan(store, &FAILED).map(|(place, failed)| (place, decode(failed)))
+pub fn failed<S: ReadStore + ?Sized>(store: &S) -> impl Iterator<Item = (ScheduleKey, Failed)> + '_ {
+    scan(store, &FAILED).map(|(schedule_key, failed)| (schedule_key, decode(failed)))
 }
 
 /// Removes and returns up to `count` requests that are due.
-pub fn take(store: &mut dyn CommandStore, now_ms: u64, count: usize) -> Vec<(Place, ScheduledRequest)> {
-    let due: Vec<_> = pending(&*store).take_while(|(place, _)| place.time_ms <= now_ms).take(count).collect();
-    for (place, later) in &due {
-        store.delete(&place.key(DUE));
-        store.delete(&named(&later.name));
+pub fn take(store: &mut dyn CommandStore, now_ms: u64, count: usize) -> Vec<(ScheduleKey, ScheduledRequest)> {
+    let due: Vec<_> =
+        pending(&*store).take_while(|(schedule_key, _)| schedule_key.time_ms <= now_ms).take(count).collect();
+    for (schedule_key, scheduled) in &due {
+        store.delete(&schedule_key.key(DUE));
+        store.delete(&name_key(&scheduled.name));
     }
     due
 }
 
 /// Stores a failed request.
-pub fn fail(store: &mut dyn CommandStore, place: Place, failed: &Failed) {
-    store.set(&place.key(FAILED), &encode(failed));
+pub fn fail(store: &mut dyn CommandStore, schedule_key: ScheduleKey, failed: &Failed) {
+    store.set(&schedule_key.key(FAILED), &encode(failed));
 }
 
 /// Removes and returns a failed request.
-pub fn take_failed(store: &mut dyn CommandStore, place: Place) -> Option<ScheduledRequest> {
-    let key = place.key(FAILED);
+pub fn take_failed(store: &mut dyn CommandStore, schedule_key: ScheduleKey) -> Option<ScheduledRequest> {
+    let key = schedule_key.key(FAILED);
     let failed: Failed = store.get(&key).map(decode)?;
     store.delete(&key);
-    Some(failed.later)
+    Some(failed.scheduled)
 }

@@ -34,7 +34,7 @@ pub enum Randomness {
 
 impl Secret {
     /// Generates a secret with the operating system's random number generator.
-    pub fn draw() -> Secret {
+    pub fn generate() -> Secret {
         let mut key = [0; 32];
         getrandom::fill(&mut key).expect("the kernel's random generator answers");
         Secret(key)
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_name_has_a_secret_of_its_own() {
+    fn derived_secrets_are_distinct_per_name() {
         let secret = Secret([7; 32]);
         let lists: [&[&[u8]]; 6] = [&[], &[b""], &[b"a"], &[b"ab"], &[b"a", b"b"], &[b"b", b"a"]];
         let all = lists.map(|names| secret.derive(names).0);

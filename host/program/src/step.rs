@@ -10,14 +10,14 @@ use crate::{CommandStore, LocalFault, Secrets};
 pub struct StepContext {
     /// For the export `clock`. None below feature level 4.
     pub time_ms: Option<u64>,
-    pub own: Option<Secrets>,
+    pub secrets: Option<Secrets>,
     /// Only this node makes the call, so it waits for an instance as a query does. Only for SQL.
     pub is_local: bool,
 }
 
 /// The outer error is a local failure, after which the node must stop. The inner one is the module's: it is the same on
 /// all nodes, and the call's writes must be discarded.
-pub type Stepped<T> = Result<(Result<T, String>, Box<dyn CommandStore>), LocalFault>;
+pub type StepResult<T> = Result<(Result<T, String>, Box<dyn CommandStore>), LocalFault>;
 
 /// Why maintenance starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct RecordChange {
 
 /// What a module is told about its life cycle.
 #[derive(Debug, Clone, Copy)]
-pub enum Notice<'a> {
+pub enum LifecycleEvent<'a> {
     /// The function `create` of the export `setup`.
     Created,
     /// The function `after-restore` of the export `restore`.

@@ -18,16 +18,16 @@ use raftlet_config::RaftTiming;
 use raftlet_entry::NodeId;
 
 /// After this many election timeouts without a quorum or a leader, it is more than an ordinary leader change.
-const ABSENT_ELECTIONS: u32 = 3;
+const OUTAGE_ELECTION_TIMEOUTS: u32 = 3;
 
 pub struct Contact {
     timing: RaftTiming,
-    heard: Mutex<Heard>,
+    last_contact: Mutex<LastContact>,
     /// False while this node is the leader and has no contact with a quorum. Appends wait until it is true.
     quorum: watch::Sender<bool>,
 }
 
-struct Heard {
+struct LastContact {
     peers: BTreeMap<NodeId, Instant>,
     /// When this node last accepted an append or, as the leader, had a quorum. Initially its start time.
     leader: Instant,
@@ -37,17 +37,17 @@ struct Heard {
 
 impl Contact {
     pub fn new(timing: RaftTiming) -> Arc<Contact> {
-        let heard = Heard { peers: BTreeMap::new(), leader: Instant::now(), quorum: None };
-        Arc::new(Contact { timing, heard: Mutex::new(heard), quorum: watch::Sender::new(true) })
+        let last_contact = LastContact { peers: BTreeMap::new(), leader: Instant::now(), quorum: None };
+        Arc::new(Contact { timing, last_contact: Mutex::new(last_contact), quorum: watch::Sender::new(true) })
     }
 
     /// Records a response from a peer.
-    pub fn heard(&self, peer: NodeId) {
+    pub fn record(&self, peer: NodeId) {
         self.lock().peers.insert(peer, Instant::now());
     }
 
     /// Records that this node accepted an append from a leader.
-    pub fn led(&self) {
+    pub fn record_append(&self) {
         self.lock().leader = Instant::now();
     }
 
@@ -59,14 +59,15 @@ impl Contact {
 
     /// Returns a reason if this node has been without a leader or a quorum for several election timeouts. It can then
     /// serve neither writes nor linearizable reads.
-    pub fn absence(&self) -> Option<String> {
-        let heard = self.lock();
-        let (since, text) = match heard.quorum {
+    pub fn outage(&self) -> Option<String> {
+        let last_contact = self.lock();
+        let (since, text) = match last_contact.quorum {
             Some(quorum) => (quorum, "this node is the leader, but has not heard from a quorum"),
-            None => (heard.leader, "this node has not heard from a leader"),
+            None => (last_contact.leader, "this node has not heard from a leader"),
         };
-        let silent = since.elapsed();
-        (silent >= self.timing.election_max * ABSENT_ELECTIONS).then(|| format!("{text} for {} s", silent.as_secs()))
+        let elapsed = since.elapsed();
+        (elapsed >= self.timing.election_max * OUTAGE_ELECTION_TIMEOUTS)
+            .then(|| format!("{text} for {} s", elapsed.as_secs()))
     }
 
     /// Checks for a quorum at every heartbeat while this node is the leader. Without one no appends are sent, so it
@@ -79,8 +80,8 @@ impl Contact {
     ) {
         let mut dials = JoinSet::new();
         loop {
-            let leads = leader.borrow_and_update().is_some_and(|leader| leader.here);
-            if !leads {
+            let is_leader = leader.borrow_and_update().is_some_and(|leader| leader.local);
+            if !is_leader {
                 dials.shutdown().await;
                 self.lock().quorum = None;
                 self.quorum.send_replace(true);
@@ -91,20 +92,20 @@ impl Contact {
             }
             let (me, members) = (*raft.node_id(), raft.server_metrics());
             let membership = members.borrow_watched().membership_config.membership().clone();
-            let hears = {
+            let has_quorum = {
                 let now = Instant::now();
-                let mut heard = self.lock();
-                let newest = quorum_heard(membership.get_joint_config(), |id| {
-                    if *id == me { Some(now) } else { heard.peers.get(id).copied() }
+                let mut record = self.lock();
+                let newest = last_quorum_contact(membership.get_joint_config(), |id| {
+                    if *id == me { Some(now) } else { record.peers.get(id).copied() }
                 });
                 // Winning the election counts as contact with a quorum.
-                let quorum = heard.quorum.unwrap_or(now).max(newest.unwrap_or(heard.leader));
-                heard.quorum = Some(quorum);
-                heard.leader = quorum;
+                let quorum = record.quorum.unwrap_or(now).max(newest.unwrap_or(record.leader));
+                record.quorum = Some(quorum);
+                record.leader = quorum;
                 now - quorum < self.timing.election_max
             };
-            let heard_before = self.quorum.send_replace(hears);
-            match (heard_before, hears) {
+            let had_quorum = self.quorum.send_replace(has_quorum);
+            match (had_quorum, has_quorum) {
                 (true, false) => tracing::warn!(
                     "this leader has lost contact with a quorum; it sends no heartbeats until contact is restored"
                 ),
@@ -112,13 +113,13 @@ impl Contact {
                 _ => {}
             }
             while dials.try_join_next().is_some() {}
-            if !hears && dials.is_empty() {
+            if !has_quorum && dials.is_empty() {
                 for (id, member) in membership.nodes().filter(|(id, _)| **id != me) {
                     let (id, member) = (*id, member.clone());
                     let (contact, peers) = (self.clone(), peers.clone());
                     dials.spawn(async move {
                         if peers.dial(id, Some(&member)).await.is_ok() {
-                            contact.heard(id);
+                            contact.record(id);
                         }
                     });
                 }
@@ -130,15 +131,18 @@ impl Contact {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Heard> {
-        self.heard.lock().expect("no code panics under this lock")
+    fn lock(&self) -> std::sync::MutexGuard<'_, LastContact> {
+        self.last_contact.lock().expect("no code panics under this lock")
     }
 }
 
 /// The latest time since which a majority of each voter set has responded, or `None` if one never has.
-fn quorum_heard(configs: &[BTreeSet<NodeId>], heard: impl Fn(&NodeId) -> Option<Instant>) -> Option<Instant> {
+fn last_quorum_contact(
+    configs: &[BTreeSet<NodeId>],
+    last_contact: impl Fn(&NodeId) -> Option<Instant>,
+) -> Option<Instant> {
     let majority = |voters: &BTreeSet<NodeId>| {
-        let mut times: Vec<Option<Instant>> = voters.iter().map(&heard).collect();
+        let mut times: Vec<Option<Instant>> = voters.iter().map(&last_contact).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
         times.get(voters.len() / 2).copied().flatten()
     };
@@ -152,16 +156,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_was_heard_when_the_last_of_a_majority_was() {
+    fn quorum_contact_is_oldest_response_of_majority() {
         let start = Instant::now();
         let at = |s| Some(start + Duration::from_secs(s));
         let five = [BTreeSet::from([1, 2, 3, 4, 5])];
         let times = BTreeMap::from([(1, at(9)), (2, at(8)), (3, at(3)), (4, at(1))]);
-        let heard = |id: &NodeId| times.get(id).copied().flatten();
-        assert_eq!(quorum_heard(&five, heard), at(3));
-        assert_eq!(quorum_heard(&[BTreeSet::from([1])], heard), at(9));
+        let last_contact = |id: &NodeId| times.get(id).copied().flatten();
+        assert_eq!(last_quorum_contact(&five, last_contact), at(3));
+        assert_eq!(last_quorum_contact(&[BTreeSet::from([1])], last_contact), at(9));
         // A joint configuration needs a majority of both sets.
-        assert_eq!(quorum_heard(&[BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])], heard), at(1));
-        assert_eq!(quorum_heard(&[BTreeSet::from([1, 6, 7])], heard), None);
+        assert_eq!(last_quorum_contact(&[BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])], last_contact), at(1));
+        assert_eq!(last_quorum_contact(&[BTreeSet::from([1, 6, 7])], last_contact), None);
     }
 }

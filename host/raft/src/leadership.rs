@@ -17,9 +17,9 @@ use raftlet_entry::NodeId;
 /// How long to wait for the successor's election, which takes two disk syncs and a round trip.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// A voter that hasn't responded for this long (five default heartbeats) may be down.
-const ALIVE_WITHIN: Duration = Duration::from_secs(1);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between transfer attempts of a leader that is low on disk space.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Transfers leadership to the most suitable voter.
 #[derive(Clone)]
@@ -28,23 +28,23 @@ pub(crate) struct Leadership {
     pub leader: watch::Receiver<Option<Leader>>,
     disks: Arc<Disks>,
     /// Nodes that are in quarantine, in doubt, or stopped at a poison entry.
-    unfit: Arc<Mutex<BTreeSet<NodeId>>>,
+    ineligible: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl Leadership {
     pub(crate) fn new(raft: Raft, leader: watch::Receiver<Option<Leader>>, disks: Arc<Disks>) -> Self {
-        Leadership { raft, leader, disks, unfit: Arc::default() }
+        Leadership { raft, leader, disks, ineligible: Arc::default() }
     }
 
     /// The nodes that must not become the leader, according to the last audit.
-    pub(crate) fn unfit(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.unfit.lock().expect("no code panics under this lock")
+    pub(crate) fn ineligible(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.ineligible.lock().expect("no code panics under this lock")
     }
 
     /// If this node is the leader, transfers leadership to the most up-to-date voter that is reachable, healthy and has
     /// disk space. Does nothing if there is no such voter.
     pub(crate) async fn transfer_leadership(&self) {
-        if !self.leader.borrow().is_some_and(|l| l.here) {
+        if !self.leader.borrow().is_some_and(|l| l.local) {
             return;
         }
         let Some(successor) = self.successor() else {
@@ -54,7 +54,7 @@ impl Leadership {
         tracing::info!("transferring leadership to node {successor}");
         if self.raft.trigger().transfer_leader(successor).await.is_ok() {
             let mut changed = self.leader.clone();
-            let other = changed.wait_for(|l| l.is_some_and(|l| !l.here));
+            let other = changed.wait_for(|l| l.is_some_and(|l| !l.local));
             let _ = tokio::time::timeout(TRANSFER_TIMEOUT, other).await;
         }
     }
@@ -63,14 +63,15 @@ impl Leadership {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
         let membership = m.membership_config.membership();
-        let unfit = self.unfit();
+        let ineligible = self.ineligible();
         // After a transfer to a dead node, the cluster has no leader until the next election.
-        let heard = |id: &NodeId| {
-            let last = m.heartbeat.as_ref().and_then(|heard| heard.get(id)).and_then(Option::as_ref);
-            last.is_some_and(|at| at.elapsed() < ALIVE_WITHIN)
+        let responded = |id: &NodeId| {
+            let last = m.heartbeat.as_ref().and_then(|responded| responded.get(id)).and_then(Option::as_ref);
+            last.is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT)
         };
-        let fits = |id: &NodeId| *id != m.id && self.disks.has_room(*id) && !unfit.contains(id) && heard(id);
-        let voters: Vec<NodeId> = membership.voter_ids().filter(fits).collect();
+        let is_eligible =
+            |id: &NodeId| *id != m.id && self.disks.has_space(*id) && !ineligible.contains(id) && responded(id);
+        let voters: Vec<NodeId> = membership.voter_ids().filter(is_eligible).collect();
         let matched = m.replication.iter().flatten().filter(|(id, _)| voters.contains(id));
         matched.max_by_key(|(_, matching)| **matching).map(|(id, _)| *id)
     }
@@ -79,9 +80,9 @@ impl Leadership {
     /// until it is aborted.
     pub(crate) async fn transfer_when_disk_is_low(self) {
         loop {
-            self.disks.space.lack().await;
+            self.disks.space.wait_for_shortage().await;
             self.transfer_leadership().await;
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -34,9 +34,9 @@ use entries::clock::Clocks;
 use entries::disks::Disks;
 use leadership::Leadership;
 use members::{change, newcomer};
-use network::ask::Calls;
-use network::message::{Call, PeerReply};
-use network::{Links, Peers, Served};
+use network::ask::RpcClient;
+use network::message::{Call, PeerResponse};
+use network::{Links, Peers, ServerContext};
 use raftlet_config::{ChecksConfig, RaftTiming};
 use raftlet_disk::Space;
 use raftlet_entry::{BatchId, Member, NodeId, TypeConfig};
@@ -46,7 +46,7 @@ use raftlet_state::{Activation, Gate, Loader, StateMachine, View};
 use snapshots::compaction::Compaction;
 use snapshots::due::SnapshotHistory;
 use snapshots::install::Installer;
-use snapshots::serving::Serving;
+use snapshots::serving::SnapshotServer;
 use snapshots::suspended::SuspendedApply;
 
 pub use audit::progress::AppliedByQuorum;
@@ -57,13 +57,13 @@ pub use entries::proposals::{Proposals, StateSummary, Stopped};
 pub use entries::proposed::{InFlightProposals, Proposed, Resolution};
 pub use entries::rounds::was_never_logged;
 pub use members::bootstrap::Bootstrap;
-pub use members::change::{Listed, MemberChange, Members, NotChanged};
+pub use members::change::{Listed, MemberChange, MemberChangeError, Members};
 pub use members::identity::{self, Identity};
 pub use members::invitation::Invitation;
 pub use members::{joining, secret, seed};
 pub use network::{Build, REMOVED};
 pub use snapshots::compaction::reconcile;
-pub use snapshots::due::Due;
+pub use snapshots::due::SnapshotThreshold;
 pub use snapshots::reload;
 
 /// The openraft traits that a durable log must implement.
@@ -86,7 +86,7 @@ pub struct Leader {
     pub node: NodeId,
     pub term: u64,
     /// Whether this node is the leader.
-    pub here: bool,
+    pub local: bool,
 }
 
 /// A running Raft node.
@@ -97,10 +97,10 @@ pub struct Consensus {
     leadership: Leadership,
     disks: Arc<Disks>,
     pub contact: Arc<Contact>,
-    calls: Calls,
+    rpc: RpcClient,
     pub members: Arc<Members>,
     /// This node's snapshots and their bandwidth limit, which backups use too.
-    pub serving: Arc<Serving>,
+    pub serving: Arc<SnapshotServer>,
     installer: Arc<Installer>,
     raft: Raft,
     peers: Arc<Peers>,
@@ -130,7 +130,7 @@ pub struct Parts<L> {
     pub view: View,
     pub snapshots: Arc<Snapshots>,
     /// The log growth at which a snapshot is due.
-    pub due: Due,
+    pub due: SnapshotThreshold,
     pub metrics: Arc<Metrics>,
     pub listener: TcpListener,
     pub in_flight: Arc<InFlightProposals>,
@@ -182,7 +182,7 @@ impl Consensus {
             ..
         } = parts;
         let view = parts.view.clone();
-        let serving = Serving::new(
+        let serving = SnapshotServer::new(
             parts.snapshots.clone(),
             view,
             parts.loader.clone(),
@@ -244,7 +244,7 @@ impl Consensus {
         tasks.spawn(watch_leader(raft.clone(), leader_changed));
         tasks.spawn(contact.clone().watch(raft.clone(), peers.clone(), leader.clone()));
         let (set_bootstrapping, bootstrapping) =
-            watch::channel(bootstrap.as_ref().is_some_and(Bootstrap::holds_writes));
+            watch::channel(bootstrap.as_ref().is_some_and(Bootstrap::blocks_writes));
         let members_dir = dir.clone();
         let proposals = Proposals::new(
             raft.clone(),
@@ -263,7 +263,7 @@ impl Consensus {
             identity.node,
             dir,
             gate.clone(),
-            Calls::new(peers.clone()),
+            RpcClient::new(peers.clone()),
             leadership.clone(),
             metrics.clone(),
         );
@@ -279,11 +279,11 @@ impl Consensus {
             members_dir.clone(),
         );
         tasks.spawn(members.clone().converge());
-        tasks.spawn(change::remember(raft.clone(), members_dir));
+        tasks.spawn(change::save_members(raft.clone(), members_dir));
         if let Some(address) = parts.advertised {
             tasks.spawn(members.clone().announce(address));
         }
-        let served = Served {
+        let context = ServerContext {
             peers: peers.clone(),
             raft: raft.clone(),
             proposals: proposals.clone(),
@@ -297,7 +297,7 @@ impl Consensus {
         };
         tasks.spawn(newcomer::report_why_not_joined(peers.clone()));
         tasks.spawn(newcomer::probe_members(peers.clone(), contact.clone(), raft.clone()));
-        tasks.spawn(network::serve(listener, Arc::new(served)));
+        tasks.spawn(network::serve(listener, Arc::new(context)));
         let compaction = Compaction {
             raft: raft.clone(),
             snapshots: parts.snapshots,
@@ -330,7 +330,7 @@ impl Consensus {
             leadership,
             disks,
             contact,
-            calls: Calls::new(peers.clone()),
+            rpc: RpcClient::new(peers.clone()),
             members,
             serving,
             installer,
@@ -375,13 +375,13 @@ impl Consensus {
     }
 
     /// Describes the progress of the snapshot that this node is fetching from the leader, if any.
-    pub fn fetching(&self) -> Option<String> {
+    pub fn snapshot_progress(&self) -> Option<String> {
         self.installer.progress()
     }
 
     /// The version that a node reported in its last handshake.
     pub fn build_of(&self, node: NodeId) -> Option<Build> {
-        if node == *self.raft.node_id() { Some(Build::ours()) } else { self.peers.builds.of(node) }
+        if node == *self.raft.node_id() { Some(Build::local()) } else { self.peers.builds.of(node) }
     }
 
     /// The client URL that a node reported in its last handshake, if any.
@@ -397,9 +397,9 @@ impl Consensus {
 
     /// The other members that are low on disk space. Only the leader knows; other nodes return `None`.
     pub fn low_on_disk(&self) -> Option<Vec<NodeId>> {
-        let is_leader = self.leader.borrow().is_some_and(|leader| leader.here);
+        let is_leader = self.leader.borrow().is_some_and(|leader| leader.local);
         let members = self.members.list().into_iter().map(|member| member.id);
-        is_leader.then(|| members.filter(|id| !self.disks.has_room(*id)).collect())
+        is_leader.then(|| members.filter(|id| !self.disks.has_space(*id)).collect())
     }
 
     /// Connects to all other members and returns their current versions, or why a member is unreachable.
@@ -412,15 +412,15 @@ impl Consensus {
     /// Asks the other voters to compile the module that the entry `id` will activate. Returns those that have compiled
     /// it, those that are still compiling, and those that are unreachable.
     pub async fn prepare(&self, id: BatchId, activation: &Activation) -> (Vec<NodeId>, Vec<NodeId>, Vec<NodeId>) {
-        let (mut ready, mut busy, mut away) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut ready, mut busy, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
         for node in self.other_voters() {
-            match self.calls.call(node, Call::Prepare { id, activation: activation.clone() }).await {
-                Ok(PeerReply::Done) => ready.push(node),
+            match self.rpc.call(node, Call::Prepare { id, activation: activation.clone() }).await {
+                Ok(PeerResponse::Done) => ready.push(node),
                 Ok(_) => busy.push(node),
-                Err(_) => away.push(node),
+                Err(_) => unreachable.push(node),
             }
         }
-        (ready, busy, away)
+        (ready, busy, unreachable)
     }
 
     /// The other voters.
@@ -441,8 +441,8 @@ impl Consensus {
     /// Asks another node for its [`Consensus::settled`]. Returns 0 if it is slow to respond, and None if it is down or has
     /// suspended apply.
     pub async fn settled_on(&self, node: NodeId) -> Option<u64> {
-        match self.calls.call(node, Call::Audit { at: Vec::new() }).await {
-            Ok(PeerReply::Report(report)) if !report.quarantined && !report.held && report.doubt.is_none() => {
+        match self.rpc.call(node, Call::Audit { indices: Vec::new() }).await {
+            Ok(PeerResponse::Report(report)) if !report.quarantined && !report.held && report.mismatch.is_none() => {
                 report.applied
             }
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Some(0),
@@ -451,8 +451,8 @@ impl Consensus {
     }
 
     /// A human-readable reason why this node hasn't joined a cluster, or hasn't finished bootstrapping one.
-    pub fn waits_for(&self) -> String {
-        self.peers.waits.borrow().clone()
+    pub fn join_status(&self) -> String {
+        self.peers.join_status.borrow().clone()
     }
 
     /// Resolves with a reason when the node must exit: openraft has stopped, the node was removed, or its data
@@ -462,7 +462,7 @@ impl Consensus {
         let metrics = self.raft.metrics();
         // The full metrics change with every entry. The server metrics change rarely, but they do on a stop.
         let mut server_metrics = self.raft.server_metrics();
-        let mut misplaced = self.peers.misplaced.subscribe();
+        let mut exit_reason = self.peers.exit_reason.subscribe();
         async move {
             let stopped = async {
                 loop {
@@ -477,14 +477,14 @@ impl Consensus {
                     }
                 }
             };
-            let misplaced = async {
-                let text = misplaced.wait_for(Option::is_some).await.ok().and_then(|text| text.clone());
+            let exit_reason = async {
+                let text = exit_reason.wait_for(Option::is_some).await.ok().and_then(|text| text.clone());
                 match text {
                     Some(text) => text,
                     None => std::future::pending().await,
                 }
             };
-            tokio::select! { why = stopped => why, why = misplaced => why }
+            tokio::select! { reason = stopped => reason, reason = exit_reason => reason }
         }
     }
 
@@ -511,12 +511,12 @@ async fn watch_leader(raft: Raft, changed: watch::Sender<Option<Leader>>) {
     loop {
         let leader = {
             let m = metrics.borrow_watched();
-            let here = m.state.is_leader();
+            let local = m.state.is_leader();
             // A committed vote means that a quorum elected that node in that term.
             let elected = m.vote.is_committed().then_some((m.vote.leader_id.voted_for, m.vote.leader_id.term));
             elected
-                .filter(|(node, _)| (*node == m.id) == here && m.current_leader == Some(*node))
-                .map(|(node, term)| Leader { node, term, here })
+                .filter(|(node, _)| (*node == m.id) == local && m.current_leader == Some(*node))
+                .map(|(node, term)| Leader { node, term, local })
         };
         changed.send_if_modified(|known| {
             let modified = *known != leader;

@@ -8,7 +8,7 @@ use std::path::Path;
 use age::x25519::Recipient;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile};
 
-const BEGIN: &[u8] = b"age-encryption.org/";
+const MAGIC: &[u8] = b"age-encryption.org/";
 /// Read or written at once.
 const BUFFER_BYTES: usize = 256 << 10;
 /// Parsing a header takes quadratic time. One recipient needs about a hundred bytes.
@@ -27,13 +27,13 @@ pub fn recipient(text: &str) -> Result<Recipient, String> {
     if text.starts_with(POST_QUANTUM[0]) {
         return Err(format!("post-quantum keys (age1pq1...) aren't supported, only X25519 ones: {KEYGEN}"));
     }
-    text.parse().map_err(|why| format!("{why}; give an X25519 public key, age1...: {KEYGEN}"))
+    text.parse().map_err(|reason| format!("{reason}; give an X25519 public key, age1...: {KEYGEN}"))
 }
 
 pub fn is_encrypted(file: &Path) -> io::Result<bool> {
-    let mut begin = Vec::new();
-    File::open(file)?.take(BEGIN.len() as u64).read_to_end(&mut begin)?;
-    Ok(begin == BEGIN)
+    let mut start = Vec::new();
+    File::open(file)?.take(MAGIC.len() as u64).read_to_end(&mut start)?;
+    Ok(start == MAGIC)
 }
 
 /// Checks that the header is within the limits on size and recipients.
@@ -86,8 +86,8 @@ pub fn decrypt(from: &Path, to: &File, identity: &Path) -> Result<(), String> {
     check_header(&source)?;
     source.rewind().map_err(|e| e.to_string())?;
     let decryptor = Decryptor::new_buffered(BufReader::with_capacity(BUFFER_BYTES, source));
-    let opened = decryptor.and_then(|d| d.decrypt(identities.iter().map(|identity| &**identity)));
-    let mut plain = opened.map_err(|e| match e {
+    let decrypted = decryptor.and_then(|d| d.decrypt(identities.iter().map(|identity| &**identity)));
+    let mut plain = decrypted.map_err(|e| match e {
         DecryptError::NoMatchingKeys => {
             format!("the backup was not encrypted for the key in {}; check --identity", identity.display())
         }
@@ -103,16 +103,16 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn only_a_recipient_opens_it_and_only_the_whole() {
+    fn decryption_requires_recipient_key_and_complete_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
-        let (ours, other) = (age::x25519::Identity::generate(), age::x25519::Identity::generate());
-        for (name, identity) in [("ours", &ours), ("other", &other)] {
+        let (recipient_key, other) = (age::x25519::Identity::generate(), age::x25519::Identity::generate());
+        for (name, identity) in [("ours", &recipient_key), ("other", &other)] {
             fs::write(file(name), age::secrecy::ExposeSecret::expose_secret(&identity.to_string())).unwrap();
         }
         let plain: Vec<u8> = (0..200_000_u32).map(|n| (n % 251) as u8).collect();
         fs::write(file("plain"), &plain).unwrap();
-        encrypt(&file("plain"), &File::create(file("sealed")).unwrap(), &[ours.to_public()]).unwrap();
+        encrypt(&file("plain"), &File::create(file("sealed")).unwrap(), &[recipient_key.to_public()]).unwrap();
         assert!(is_encrypted(&file("sealed")).unwrap() && !is_encrypted(&file("plain")).unwrap());
 
         let open = |sealed: &str, identity: &str| {
@@ -120,8 +120,8 @@ mod tests {
             Ok::<_, String>(fs::read(file("opened")).unwrap())
         };
         assert_eq!(open("sealed", "ours"), Ok(plain));
-        let refused = open("sealed", "other").unwrap_err();
-        assert!(refused.contains("not encrypted for the key"), "{refused}");
+        let error = open("sealed", "other").unwrap_err();
+        assert!(error.contains("not encrypted for the key"), "{error}");
         let sealed = fs::read(file("sealed")).unwrap();
         fs::write(file("cut"), &sealed[..sealed.len() - 1]).unwrap();
         assert!(open("cut", "ours").is_err());
@@ -132,26 +132,27 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_another_kind_are_named() {
-        let said = recipient(&format!("age1pq1{}", "q".repeat(1951))).unwrap_err();
-        assert!(said.contains("post-quantum") && said.contains("age-keygen -pq=false"), "{said}");
+    fn unsupported_key_types_are_reported() {
+        let error = recipient(&format!("age1pq1{}", "q".repeat(1951))).unwrap_err();
+        assert!(error.contains("post-quantum") && error.contains("age-keygen -pq=false"), "{error}");
         assert!(recipient("age1x").unwrap_err().contains("age-keygen -pq=false"));
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         fs::write(&key, "# public key: age1pq1qqqq\nAGE-SECRET-KEY-PQ-1QQQQ\n").unwrap();
-        let said = decrypt(&key, &File::create(dir.path().join("out")).unwrap(), &key).unwrap_err();
-        assert!(said.contains("post-quantum") && said.contains("age -d"), "{said}");
+        let error = decrypt(&key, &File::create(dir.path().join("out")).unwrap(), &key).unwrap_err();
+        assert!(error.contains("post-quantum") && error.contains("age -d"), "{error}");
     }
 
     #[test]
-    fn a_header_has_an_end_and_so_many_recipients() {
+    fn header_size_and_recipient_count_are_limited() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
-        let ours = age::x25519::Identity::generate();
-        fs::write(file("key"), age::secrecy::ExposeSecret::expose_secret(&ours.to_string())).unwrap();
+        let recipient_key = age::x25519::Identity::generate();
+        fs::write(file("key"), age::secrecy::ExposeSecret::expose_secret(&recipient_key.to_string())).unwrap();
         fs::write(file("plain"), "plain").unwrap();
         let open = |sealed: &str| decrypt(&file(sealed), &File::create(file("opened")).unwrap(), &file("key"));
-        encrypt(&file("plain"), &File::create(file("most")).unwrap(), &vec![ours.to_public(); RECIPIENTS_MAX]).unwrap();
+        encrypt(&file("plain"), &File::create(file("most")).unwrap(), &vec![recipient_key.to_public(); RECIPIENTS_MAX])
+            .unwrap();
         assert_eq!(open("most"), Ok(()));
         assert_eq!(fs::read(file("opened")).unwrap(), b"plain");
 
@@ -164,8 +165,8 @@ mod tests {
             (recipient.into(), "end within"),
         ] {
             fs::write(file("other"), format!("age-encryption.org/v1\n{header}")).unwrap();
-            let refused = open("other").unwrap_err();
-            assert!(refused.contains(word), "{refused}");
+            let error = open("other").unwrap_err();
+            assert!(error.contains(word), "{error}");
         }
     }
 }

@@ -15,50 +15,50 @@ use raftlet_client::http::{Connection, Request};
 /// The idle timeout.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much of an error response's body is read.
-const REFUSAL_BYTES_MAX: usize = 64 << 10;
+const ERROR_BYTES_MAX: usize = 64 << 10;
 
 pub enum Failure {
     /// The response has a status other than 2xx.
-    Refused { status: StatusCode, headers: HeaderMap, body: Bytes },
+    Rejected { status: StatusCode, headers: HeaderMap, body: Bytes },
     /// No complete response was received.
     Broken(String),
 }
 
-/// Passes the response headers to `head` and each chunk of the body to `take`. `within` is the timeout for the headers.
+/// Passes the response headers to `on_head` and each chunk of the body to `on_chunk`. `head_timeout` is the timeout for the headers.
 pub async fn exchange(
     url: &Url,
     request: Request,
-    within: Duration,
-    head: impl FnOnce(&Response<Incoming>),
-    mut take: impl FnMut(&[u8]) -> Result<(), String>,
+    head_timeout: Duration,
+    on_head: impl FnOnce(&Response<Incoming>),
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), Failure> {
-    let silent = |_| format!("no data received for {IDLE_TIMEOUT:?}");
+    let idle_error = |_| format!("no data received for {IDLE_TIMEOUT:?}");
     let mut connection = Connection::connect(url, IDLE_TIMEOUT).await.map_err(Failure::Broken)?;
-    let (answered, answer) = tokio::sync::oneshot::channel();
+    let (head_tx, head_rx) = tokio::sync::oneshot::channel();
     let read = async move |mut response: Response<Incoming>| {
-        let _ = answered.send(());
+        let _ = head_tx.send(());
         if !response.status().is_success() {
-            let body = timeout(IDLE_TIMEOUT, Limited::new(response.body_mut(), REFUSAL_BYTES_MAX).collect()).await;
+            let body = timeout(IDLE_TIMEOUT, Limited::new(response.body_mut(), ERROR_BYTES_MAX).collect()).await;
             let body = body.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
-            return Ok(Err(Failure::Refused { status: response.status(), headers: response.headers().clone(), body }));
+            return Ok(Err(Failure::Rejected { status: response.status(), headers: response.headers().clone(), body }));
         }
-        head(&response);
-        while let Some(frame) = timeout(IDLE_TIMEOUT, response.frame()).await.map_err(silent)? {
+        on_head(&response);
+        while let Some(frame) = timeout(IDLE_TIMEOUT, response.frame()).await.map_err(idle_error)? {
             let frame = frame.map_err(|e| format!("the response was interrupted: {e}"))?;
             if let Some(data) = frame.data_ref() {
-                take(data)?;
+                on_chunk(data)?;
             }
         }
         Ok(Ok(()))
     };
-    let late = async {
-        match timeout(within, answer).await {
+    let timed_out = async {
+        match timeout(head_timeout, head_rx).await {
             Ok(_) => std::future::pending().await,
-            Err(_) => format!("no response within {within:?}"),
+            Err(_) => format!("no response within {head_timeout:?}"),
         }
     };
     tokio::select! {
-        done = connection.exchange_with(request, read) => done.map_err(|broken| Failure::Broken(broken.detail))?,
-        why = late => Err(Failure::Broken(why)),
+        result = connection.exchange_with(request, read) => result.map_err(|broken| Failure::Broken(broken.detail))?,
+        reason = timed_out => Err(Failure::Broken(reason)),
     }
 }

@@ -13,7 +13,7 @@ use raftlet_state::snapshot::Header;
 use crate::restore::{family, restores};
 
 /// The file extensions of plain and encrypted backups.
-const ENDINGS: [&str; 2] = [".snapshot", ".snapshot.age"];
+const EXTENSIONS: [&str; 2] = [".snapshot", ".snapshot.age"];
 
 /// The position of a state in the history of a cluster and its restores. Backups are ordered by this, because clocks
 /// can be wrong.
@@ -80,9 +80,9 @@ impl Name {
 
 /// The newest backup of each of several clusters, from which the user has to choose.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Unrelated(pub Vec<Name>);
+pub struct UnrelatedClusters(pub Vec<Name>);
 
-impl fmt::Display for Unrelated {
+impl fmt::Display for UnrelatedClusters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for name in &self.0 {
             let Name { cluster, position, .. } = name;
@@ -99,30 +99,30 @@ impl fmt::Display for Unrelated {
 
 /// The newest backup of `cluster`. Without one, the newest of all, provided that each cluster was restored from the
 /// previous one and replaced it.
-pub fn newest(names: impl IntoIterator<Item = Name>, cluster: Option<u64>) -> Result<Option<Name>, Unrelated> {
+pub fn newest(names: impl IntoIterator<Item = Name>, cluster: Option<u64>) -> Result<Option<Name>, UnrelatedClusters> {
     let mut clusters: BTreeMap<u64, Vec<Name>> = BTreeMap::new();
     for name in names.into_iter().filter(|name| cluster.is_none_or(|cluster| name.cluster == cluster)) {
         clusters.entry(name.cluster).or_default().push(name);
     }
     let Some(newest) = clusters.values().flatten().max().cloned() else { return Ok(None) };
-    let began = clusters[&newest.cluster].iter().map(|name| &name.time).min();
+    let first_time = clusters[&newest.cluster].iter().map(|name| &name.time).min();
     // Clusters with the same number of restores are siblings. A cluster that kept saving backups was copied, not
     // replaced.
     let is_before = |other: &Name| {
         family(other.cluster) == family(newest.cluster)
             && other.position.restores < newest.position.restores
-            && Some(&other.time) <= began
+            && Some(&other.time) <= first_time
     };
     if clusters.values().flatten().all(|other| other.cluster == newest.cluster || is_before(other)) {
         return Ok(Some(newest));
     }
-    Err(Unrelated(clusters.into_values().filter_map(|names| names.into_iter().max()).collect()))
+    Err(UnrelatedClusters(clusters.into_values().filter_map(|names| names.into_iter().max()).collect()))
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ending = ENDINGS[usize::from(self.is_encrypted)];
-        write!(f, "{}-{}-{:016x}{ending}", self.time, self.position, self.cluster)
+        let extension = EXTENSIONS[usize::from(self.is_encrypted)];
+        write!(f, "{}-{}-{:016x}{extension}", self.time, self.position, self.cluster)
     }
 }
 
@@ -134,7 +134,7 @@ impl FromStr for Name {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Name, InvalidName> {
-        let (is_encrypted, stem) = match (text.strip_suffix(ENDINGS[1]), text.strip_suffix(ENDINGS[0])) {
+        let (is_encrypted, stem) = match (text.strip_suffix(EXTENSIONS[1]), text.strip_suffix(EXTENSIONS[0])) {
             (Some(stem), _) => (true, stem),
             (None, Some(stem)) => (false, stem),
             (None, None) => return Err(InvalidName),
@@ -157,7 +157,7 @@ impl FromStr for Name {
 /// Whether the path has the extension of a backup file, as opposed to a directory.
 pub fn is_file(path: &Path) -> bool {
     let path = path.to_string_lossy();
-    ENDINGS.iter().any(|ending| path.ends_with(ending))
+    EXTENSIONS.iter().any(|extension| path.ends_with(extension))
 }
 
 #[cfg(test)]
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn only_own_names_are_understood() {
+    fn only_canonical_names_are_parsed() {
         let old = name(1_798_002_899, [0, 0, 1234], 0xabc);
         assert_eq!(old.to_string(), "20261223T051459Z-1234-0000000000000abc.snapshot", "as 0.2.0 has named it");
         let new = name(1_798_002_899, [0, 2, 1234], 0xabc);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_says_which_is_newest_and_not_the_clock() {
+    fn newest_is_chosen_by_log_position_not_time() {
         let newest = |names: &[&Name]| newest(names.iter().copied().cloned(), None).map(|name| name.unwrap());
         let (good, clock_ahead) = (name(2_000, [0, 2, 20], 1), name(9_000, [0, 2, 10], 1));
         assert_eq!(newest(&[&good, &clock_ahead]), Ok(good.clone()));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn only_clusters_of_one_history_are_compared() {
+    fn only_related_clusters_are_compared() {
         let other_of = |cluster: u64| crate::restore::restored_id(cluster);
         let first = name(1_000, [0, 9, 900], 7 << 40);
         let restored = name(2_000, [1, 3, 500], other_of(first.cluster));
@@ -221,11 +221,13 @@ mod tests {
         assert_eq!(all(&[&first, &restored], None), Ok(Some(restored.clone())));
         let copy = name(3_000, [1, 3, 600], other_of(first.cluster));
         let empty = name(4_000, [0, 1, 3], 8 << 40);
-        let first_goes_on = name(5_000, [0, 9, 950], first.cluster);
-        assert!(all(&[&first, &restored, &first_goes_on], None).is_err(), "it was copied, and not replaced");
+        let first_continued = name(5_000, [0, 9, 950], first.cluster);
+        assert!(all(&[&first, &restored, &first_continued], None).is_err(), "it was copied, and not replaced");
         for other in [&copy, &empty] {
-            let Err(Unrelated(told)) = all(&[&first, &restored, other], None) else { panic!("it was compared") };
-            assert_eq!(told.len(), 3);
+            let Err(UnrelatedClusters(clusters)) = all(&[&first, &restored, other], None) else {
+                panic!("it was compared")
+            };
+            assert_eq!(clusters.len(), 3);
             assert_eq!(all(&[&first, &restored, other], Some(other.cluster)), Ok(Some(other.clone())));
         }
         assert_eq!(all(&[], None), Ok(None));

@@ -31,7 +31,7 @@ const PARTS_MAX: u64 = 10_000;
 /// Bounds a listing, at a thousand names per page.
 const PAGES_MAX: usize = 10_000;
 /// The variables whose values go into a signature.
-const SIGNED: [&str; 5] =
+const SIGNED_VARIABLES: [&str; 5] =
     ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"];
 const CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
 
@@ -45,24 +45,25 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// `place` is an `s3://` URL, and `variable` looks up an environment variable.
-    pub fn new(place: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Prefix, String> {
-        let place = place.strip_prefix(SCHEME).unwrap_or(place);
-        let (name, directory) = place.split_once('/').unwrap_or((place, ""));
+    /// `location` is an `s3://` URL, and `variable` looks up an environment variable.
+    pub fn new(location: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Prefix, String> {
+        let location = location.strip_prefix(SCHEME).unwrap_or(location);
+        let (name, directory) = location.split_once('/').unwrap_or((location, ""));
         if name.is_empty() {
             return Err("the URL has no bucket; expected s3://BUCKET/PREFIX".into());
         }
         let directory = directory.trim_end_matches('/');
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        for name in SIGNED {
+        for name in SIGNED_VARIABLES {
             if !variable(name).is_none_or(|value| signature::is_signable(&value)) {
                 return Err(format!(
                     "the environment variable {name} contains an invalid character, perhaps a line break"
                 ));
             }
         }
-        let needed = |name: &str| variable(name).ok_or_else(|| format!("the environment variable {name} must be set"));
-        let (key, secret) = (needed("AWS_ACCESS_KEY_ID")?, needed("AWS_SECRET_ACCESS_KEY")?);
+        let required =
+            |name: &str| variable(name).ok_or_else(|| format!("the environment variable {name} must be set"));
+        let (key, secret) = (required("AWS_ACCESS_KEY_ID")?, required("AWS_SECRET_ACCESS_KEY")?);
         let credentials = match variable("AWS_SESSION_TOKEN") {
             Some(token) => Credentials::new_with_token(key, secret, token),
             None => Credentials::new(key, secret),
@@ -105,7 +106,7 @@ impl Prefix {
         let mut list = ListObjectsV2::new(&self.bucket, None);
         list.with_prefix(self.prefix.as_str());
         list.with_max_keys(1);
-        match request::once(&self.store, &list, &Bytes::new(), &[]).await {
+        match request::send_once(&self.store, &list, &Bytes::new(), &[]).await {
             Err(failure) if !failure.is_denied() => Err(failure.text),
             _ => Ok(()),
         }
@@ -121,8 +122,8 @@ impl Prefix {
             if let Some(next) = tokens.last() {
                 list.with_continuation_token(next);
             }
-            let (_, answer) = send(&self.store, &list, Bytes::new(), &[]).await.map_err(|f| f.text)?;
-            let page = ListObjectsV2::parse_response(&answer).map_err(invalid_response)?;
+            let (_, response) = send(&self.store, &list, Bytes::new(), &[]).await.map_err(|f| f.text)?;
+            let page = ListObjectsV2::parse_response(&response).map_err(invalid_response)?;
             let names = page.contents.into_iter().filter_map(|object| {
                 Some((object.key.strip_prefix(&self.prefix)?.to_owned(), object.size.unwrap_or_default()))
             });
@@ -138,37 +139,38 @@ impl Prefix {
 
     /// Uploads a file atomically: after a failure, the object is absent or unchanged.
     pub async fn put(&mut self, name: &str, file: &File) -> Result<(), String> {
-        let done = self.upload(name, file).await;
-        if done.is_ok() {
+        let result = self.upload(name, file).await;
+        if result.is_ok() {
             self.unfinished.pop();
         }
         self.abort_uploads().await;
-        done.map_err(|failure| failure.text)
+        result.map_err(|failure| failure.text)
     }
 
     async fn upload(&mut self, name: &str, file: &File) -> Result<(), Failure> {
         let Prefix { bucket, store, unfinished, .. } = self;
         let key = format!("{}{name}", self.prefix);
-        let bytes = file.metadata().map_err(|e| Failure::here(e.to_string()))?.len();
+        let bytes = file.metadata().map_err(|e| Failure::local(e.to_string()))?.len();
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
 
         let create = bucket.create_multipart_upload(None, &key);
-        let (_, answer) = send(store, &create, Bytes::new(), &[]).await?;
-        let created = CreateMultipartUpload::parse_response(&answer).map_err(|e| Failure::here(invalid_response(e)))?;
+        let (_, response) = send(store, &create, Bytes::new(), &[]).await?;
+        let created =
+            CreateMultipartUpload::parse_response(&response).map_err(|e| Failure::local(invalid_response(e)))?;
         let id = created.upload_id();
         unfinished.push((key.clone(), id.to_owned()));
 
         let mut tags = Vec::new();
         for number in 1..=bytes.div_ceil(part_bytes).max(1) {
             let mut part = Vec::with_capacity(part_bytes.min(bytes) as usize);
-            file.take(part_bytes).read_to_end(&mut part).map_err(|e| Failure::here(e.to_string()))?;
+            file.take(part_bytes).read_to_end(&mut part).map_err(|e| Failure::local(e.to_string()))?;
             let digest = BASE64_STANDARD.encode(Md5::digest(&part));
             let digest = (CONTENT_MD5, HeaderValue::from_str(&digest).expect("base64"));
             let number = u16::try_from(number).expect("there are at most PARTS_MAX");
             let action = bucket.upload_part(None, &key, number, id);
             let (headers, _) = send(store, &action, part.into(), &[digest]).await?;
             let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok());
-            tags.push(tag.ok_or_else(|| Failure::here(invalid_response("an uploaded part has no ETag")))?.to_owned());
+            tags.push(tag.ok_or_else(|| Failure::local(invalid_response("an uploaded part has no ETag")))?.to_owned());
         }
 
         let tags = || tags.iter().map(String::as_str);
@@ -177,7 +179,7 @@ impl Prefix {
         match send(store, &complete, list.into(), &[]).await {
             // An earlier attempt succeeded, but its response was lost.
             Err(failure) if failure.is_missing() && self.has(name, bytes).await => Ok(()),
-            done => done.map(drop),
+            result => result.map(drop),
         }
     }
 
@@ -186,8 +188,8 @@ impl Prefix {
         let key = format!("{}{name}", self.prefix);
         let mut list = ListObjectsV2::new(&self.bucket, None);
         list.with_prefix(key.as_str());
-        let Ok((_, answer)) = send(&self.store, &list, Bytes::new(), &[]).await else { return false };
-        let found = ListObjectsV2::parse_response(&answer).map(|page| page.contents).unwrap_or_default();
+        let Ok((_, response)) = send(&self.store, &list, Bytes::new(), &[]).await else { return false };
+        let found = ListObjectsV2::parse_response(&response).map(|page| page.contents).unwrap_or_default();
         found.iter().any(|object| object.key == key && object.size == Some(bytes))
     }
 
@@ -197,7 +199,7 @@ impl Prefix {
         let mut at = 0;
         while let Some((key, id)) = self.unfinished.get(at) {
             let abort = self.bucket.abort_multipart_upload(None, key, id);
-            match request::once(&self.store, &abort, &Bytes::new(), &[]).await {
+            match request::send_once(&self.store, &abort, &Bytes::new(), &[]).await {
                 Err(failure) if !failure.is_missing() => at += 1,
                 _ => drop(self.unfinished.remove(at)),
             }
@@ -208,7 +210,7 @@ impl Prefix {
     pub async fn get(&self, name: &str, mut to: &File) -> Result<(), String> {
         let key = format!("{}{name}", self.prefix);
         let get = self.bucket.get_object(None, &key);
-        let take = |piece: &[u8]| to.write_all(piece).map_err(|e| format!("can't write the local copy: {e}"));
+        let take = |chunk: &[u8]| to.write_all(chunk).map_err(|e| format!("can't write the local copy: {e}"));
         read(&self.store, &get, take).await.map_err(|failure| failure.text)
     }
 
@@ -220,8 +222,8 @@ impl Prefix {
     }
 }
 
-fn invalid_response(why: impl std::fmt::Display) -> String {
-    format!("the endpoint returned an invalid S3 response: {why}")
+fn invalid_response(reason: impl std::fmt::Display) -> String {
+    format!("the endpoint returned an invalid S3 response: {reason}")
 }
 
 /// The URL for the bucket's requests. `authorities` is a CA file to trust instead of the system's CAs.

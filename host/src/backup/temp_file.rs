@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use tempfile::TempPath;
 
-const ENDING: &str = ".partial";
+const SUFFIX: &str = ".partial";
 /// The number of random characters before the suffix.
 const RANDOM_CHARS: usize = 6;
 
@@ -38,9 +38,9 @@ impl TempFile {
     pub fn named(directory: &Path, name: &OsStr) -> io::Result<TempFile> {
         delete_stale(directory, name);
         loop {
-            let made =
-                tempfile::Builder::new().prefix(name).suffix(ENDING).rand_bytes(RANDOM_CHARS).tempfile_in(directory)?;
-            let (file, path) = made.into_parts();
+            let temp_file =
+                tempfile::Builder::new().prefix(name).suffix(SUFFIX).rand_bytes(RANDOM_CHARS).tempfile_in(directory)?;
+            let (file, path) = temp_file.into_parts();
             // The lock marks the file as in use. On file systems without locks, stale files are never deleted.
             let _ = file.lock();
             // Another process may have deleted it as stale before it was locked.
@@ -64,9 +64,9 @@ impl TempFile {
 
     /// Renames the file durably. `replace` allows overwriting an existing file.
     pub fn finish(self, path: &Path, replace: bool) -> io::Result<()> {
-        let made = self.path.ok_or_else(|| io::Error::other("an anonymous file can't be renamed"))?;
+        let temp_file = self.path.ok_or_else(|| io::Error::other("an anonymous file can't be renamed"))?;
         self.file.sync_all()?;
-        if replace { made.persist(path) } else { made.persist_noclobber(path) }.map_err(|e| e.error)?;
+        if replace { temp_file.persist(path) } else { temp_file.persist_noclobber(path) }.map_err(|e| e.error)?;
         let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(directory)?.sync_all()
     }
@@ -74,12 +74,12 @@ impl TempFile {
 
 /// Deletes the unlocked temporary files of killed processes. Errors are ignored.
 fn delete_stale(directory: &Path, name: &OsStr) {
-    let is_ours = |path: &Path| {
-        let middle = path.file_name()?.to_str()?.strip_prefix(name.to_str()?)?.strip_suffix(ENDING)?;
+    let is_temp_file = |path: &Path| {
+        let middle = path.file_name()?.to_str()?.strip_prefix(name.to_str()?)?.strip_suffix(SUFFIX)?;
         (middle.len() == RANDOM_CHARS && fs::symlink_metadata(path).ok()?.is_file()).then_some(())
     };
     for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        if is_ours(&path).is_none() {
+        if is_temp_file(&path).is_none() {
             continue;
         }
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_backup_deletes_what_a_killed_one_has_left() {
+    fn next_backup_deletes_stale_temp_files() {
         let dir = tempfile::tempdir().unwrap();
         let others = ["backup.partial", "backupabc123.snapshot", "backupabcd123.partial", "otherabc123.partial"];
         for name in others.iter().chain(&["backupabc123.partial"]) {
@@ -118,11 +118,11 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_no_name_has_none() {
+    fn anonymous_file_has_no_directory_entry() {
         let dir = tempfile::tempdir().unwrap();
-        let made = TempFile::anonymous(dir.path()).unwrap();
-        io::Write::write_all(&mut made.file(), b"secret").unwrap();
+        let temp_file = TempFile::anonymous(dir.path()).unwrap();
+        io::Write::write_all(&mut temp_file.file(), b"secret").unwrap();
         assert!(names(dir.path()).is_empty());
-        assert_eq!(fs::read(made.path()).unwrap(), b"secret");
+        assert_eq!(fs::read(temp_file.path()).unwrap(), b"secret");
     }
 }

@@ -7,15 +7,15 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use raftlet_bench::{LoadArgs, measure};
 use raftlet_client::Url;
-use raftlet_config::Founding;
+use raftlet_config::BootstrapOptions;
 
 use super::cluster::dir::ClusterDir;
 use super::cluster::launcher::{Cluster, Plan, START_TIMEOUT};
 use super::cluster::ports;
 use super::local::AccessArgs;
-use super::out::complain;
-use super::signals::EndSignals;
-use super::sources::Shared;
+use super::out::eprint_line;
+use super::signals::ShutdownSignals;
+use super::sources::SharedSettings;
 
 /// Nodes of the temporary cluster.
 const NODES: u64 = 3;
@@ -38,7 +38,7 @@ pub struct BenchArgs {
     access: AccessArgs,
     /// Settings of the temporary cluster.
     #[command(flatten)]
-    settings: Shared,
+    settings: SharedSettings,
 }
 
 pub async fn run(BenchArgs { load: args, access, settings }: BenchArgs) -> anyhow::Result<()> {
@@ -46,34 +46,34 @@ pub async fn run(BenchArgs { load: args, access, settings }: BenchArgs) -> anyho
     settings.settings.validate()?;
     let limit = settings.settings.limits.body_bytes_max;
     if args.value_bytes > limit {
-        complain(format_args!("note: values of {} bytes exceed --body-bytes-max ({limit})", args.value_bytes));
+        eprint_line(format_args!("note: values of {} bytes exceed --body-bytes-max ({limit})", args.value_bytes));
     }
-    let mut signals = EndSignals::new()?;
+    let mut signals = ShutdownSignals::new()?;
     if !args.url.is_empty() {
         let urls = args.url.iter().map(|url| access.to(url)).collect::<anyhow::Result<Vec<Url>>>()?;
         return tokio::select! {
-            done = measure(&args, &urls) => done,
+            result = measure(&args, &urls) => result,
             signal = signals.next() => bail!("benchmark interrupted by {signal}"),
         };
     }
     let home = temporary_home()?;
     let mut cluster = launch(home.path(), settings)?;
-    let done = tokio::select! {
-        done = start_and_measure(&mut cluster, &args) => done,
+    let result = tokio::select! {
+        result = start_and_measure(&mut cluster, &args) => result,
         signal = signals.next() => Err(anyhow::anyhow!("benchmark interrupted by {signal}")),
     };
     cluster.stop(signals.another()).await;
     // Dropping would also remove it, but would hide an error.
     let path = home.path().to_path_buf();
     home.close().with_context(|| format!("can't remove {}", path.display()))?;
-    done
+    result
 }
 
 async fn start_and_measure(cluster: &mut Cluster, args: &LoadArgs) -> anyhow::Result<()> {
     cluster.wait_until_ready(START_TIMEOUT).await.context("the temporary cluster did not start")?;
     let urls = cluster.nodes().urls.clone();
     tokio::select! {
-        done = measure(args, &urls) => done,
+        result = measure(args, &urls) => result,
         event = cluster.next_event() => bail!("{}", cluster.explain(event.as_ref())),
     }
 }
@@ -86,14 +86,14 @@ fn temporary_home() -> anyhow::Result<tempfile::TempDir> {
     home.or_else(|_| new(&default)).with_context(|| format!("can't create a directory in {}", default.display()))
 }
 
-fn launch(home: &Path, settings: Shared) -> anyhow::Result<Cluster> {
+fn launch(temp_dir: &Path, settings: SharedSettings) -> anyhow::Result<Cluster> {
     Ok(Cluster::launch(Plan {
         executable: std::env::current_exe().context("can't find the raftlet executable")?,
-        cluster_dir: ClusterDir::new(home),
+        cluster_dir: ClusterDir::new(temp_dir),
         ports: ports::find_free(NODES)?,
         bootstrap: true,
         module: None,
-        founding: Founding::default(),
+        bootstrap_options: BootstrapOptions::default(),
         settings,
         restart: false,
         gone: BTreeSet::new(),

@@ -14,10 +14,10 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::on_this_thread;
-use super::out::{complain, counted, say, say_lines, table};
+use super::out::{counted, eprint_line, print_line, print_lines, table};
 use super::outcome::partial;
 
 /// The size of one request. A single line may be twice as large.
@@ -150,7 +150,7 @@ struct Page {
 
 impl DataCommand {
     pub fn run(self) -> anyhow::Result<()> {
-        on_this_thread(async {
+        block_on(async {
             match self {
                 DataCommand::List(args) => args.run().await,
                 DataCommand::Get(args) => args.run().await,
@@ -172,7 +172,7 @@ impl Target {
         format!("/_/data{route}?{}", query.join("&"))
     }
 
-    async fn ask(&self, method: Method, parameters: &Parameters<'_>, body: Bytes) -> anyhow::Result<Bytes> {
+    async fn request(&self, method: Method, parameters: &Parameters<'_>, body: Bytes) -> anyhow::Result<Bytes> {
         let (status, body) = self.node.exchange(method, &self.uri("", parameters), Default::default(), body).await?;
         if status == 200 {
             return Ok(body);
@@ -181,15 +181,15 @@ impl Target {
         if let (409, Ok(problem)) = (status, serde_json::from_slice::<Value>(&body)) {
             bail!("{}", problem["detail"].as_str().unwrap_or_default());
         }
-        self.explained(Err(self.node.rejection(status, &body).await)).await
+        self.with_hints(Err(self.node.rejection(status, &body).await)).await
     }
 
-    async fn explained<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+    async fn with_hints<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
         self.node.with_valid_names(Name::Module(&self.at), result).await
     }
 
     async fn page(&self, parameters: &Parameters<'_>) -> anyhow::Result<Page> {
-        Ok(serde_json::from_slice(&self.ask(Method::GET, parameters, Bytes::new()).await?)?)
+        Ok(serde_json::from_slice(&self.request(Method::GET, parameters, Bytes::new()).await?)?)
     }
 }
 
@@ -231,15 +231,15 @@ impl ListArgs {
             }
         }
         if !self.json {
-            say_lines(table(["table", "key", "value"], rows));
+            print_lines(table(["table", "key", "value"], rows));
         }
         if after.is_some() {
-            complain(format_args!("these are the first {} entries; `--limit 0` lists all", self.limit));
+            eprint_line(format_args!("these are the first {} entries; `--limit 0` lists all", self.limit));
         }
         if let Some(tables) = tables.filter(|tables| !tables.is_empty() && !self.json) {
             let tables: Vec<_> =
                 tables.iter().map(|(name, count)| format!("{name} ({})", counted(*count, "record"))).collect();
-            complain(format_args!("tables: {}", tables.join(", ")));
+            eprint_line(format_args!("tables: {}", tables.join(", ")));
         }
         Ok(())
     }
@@ -268,37 +268,37 @@ impl ExportArgs {
                 result => result.map(drop),
             };
         };
-        let cannot = || format!("can't write {}", file.display());
+        let write_error = || format!("can't write {}", file.display());
         // Renaming would replace a device or a pipe.
         if fs::metadata(file).is_ok_and(|existing| !existing.is_file()) {
-            return self.write_to(&mut fs::File::create(file).with_context(cannot)?).await.map(drop);
+            return self.write_to(&mut fs::File::create(file).with_context(write_error)?).await.map(drop);
         }
         let mut partial =
-            tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(""))).with_context(cannot)?;
+            tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(""))).with_context(write_error)?;
         let lines = self.write_to(&mut partial).await?;
-        partial.as_file().sync_all().with_context(cannot)?;
-        partial.persist(file).with_context(cannot)?;
-        say(format_args!("exported {} to {}", counted(lines - 2, "item"), file.display()));
+        partial.as_file().sync_all().with_context(write_error)?;
+        partial.persist(file).with_context(write_error)?;
+        print_line(format_args!("exported {} to {}", counted(lines - 2, "item"), file.display()));
         Ok(())
     }
 
     /// Returns the number of lines.
     async fn write_to(&self, out: &mut impl Write) -> anyhow::Result<u64> {
         let (mut lines, mut tail) = (0, Vec::new());
-        let write = |piece: &[u8]| {
-            lines += piece.iter().filter(|byte| **byte == b'\n').count() as u64;
-            tail.extend(&piece[piece.len().saturating_sub(LAST_LINE.len() + 1)..]);
+        let write = |chunk: &[u8]| {
+            lines += chunk.iter().filter(|byte| **byte == b'\n').count() as u64;
+            tail.extend(&chunk[chunk.len().saturating_sub(LAST_LINE.len() + 1)..]);
             tail.drain(..tail.len().saturating_sub(LAST_LINE.len() + 1));
-            out.write_all(piece).context("can't write the export")
+            out.write_all(chunk).context("can't write the export")
         };
         let uri = self.target.uri("/export", &[("table", self.table.as_deref())]);
-        self.target.explained(self.target.node.download(&uri, write).await).await?;
+        self.target.with_hints(self.target.node.download(&uri, write).await).await?;
         ensure!(
             tail.strip_prefix(b"\n") == Some(LAST_LINE),
             "the export is incomplete, because the node has ended it early"
         );
         if self.table.is_none() && super::sql::has_database(&self.target.node, &self.target.at).await {
-            complain(
+            eprint_line(
                 "warning: this export doesn't include the module's SQL database; use `raftlet sql export` for that",
             );
         }
@@ -325,7 +325,7 @@ impl ImportArgs {
             changes += self.send(part, true).await?;
         }
         if self.dry_run {
-            say(format_args!("dry run, nothing was changed; {} would be imported", counted(changes, "item")));
+            print_line(format_args!("dry run, nothing was changed; {} would be imported", counted(changes, "item")));
             return Ok(());
         }
         changes = 0;
@@ -335,7 +335,7 @@ impl ImportArgs {
                 _ => partial(&error, format_args!("all lines before line {first_line} were imported")),
             })?;
         }
-        say(format_args!("imported {} at {}", counted(changes, "item"), self.target.at));
+        print_line(format_args!("imported {} at {}", counted(changes, "item"), self.target.at));
         Ok(())
     }
 
@@ -343,8 +343,9 @@ impl ImportArgs {
         let first_line = first_line.to_string();
         let options = [("table", self.table.as_deref()), ("force", flag(self.force)), ("dry_run", flag(is_dry_run))];
         let parameters = [&options[..], &[("first_line", Some(&first_line))]].concat();
-        let done: Value = serde_json::from_slice(&self.target.ask(Method::POST, &parameters, lines.clone()).await?)?;
-        done["changes"].as_u64().context("the node's response has no number of changes")
+        let response: Value =
+            serde_json::from_slice(&self.target.request(Method::POST, &parameters, lines.clone()).await?)?;
+        response["changes"].as_u64().context("the node's response has no number of changes")
     }
 }
 
@@ -384,11 +385,11 @@ impl DeleteArgs {
         let of_table = self.table.as_ref().map(|table| format!(" from {table}")).unwrap_or_default();
         for (position, key) in self.keys.iter().enumerate() {
             let parameters = [("table", self.table.as_deref()), ("key", Some(key))];
-            self.target.ask(Method::DELETE, &parameters, Bytes::new()).await.map_err(|error| match position {
+            self.target.request(Method::DELETE, &parameters, Bytes::new()).await.map_err(|error| match position {
                 0 => error,
                 _ => partial(&error, format_args!("the keys before {key} were deleted")),
             })?;
-            say(format_args!("deleted {key}{of_table}"));
+            print_line(format_args!("deleted {key}{of_table}"));
         }
         Ok(())
     }

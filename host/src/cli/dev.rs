@@ -11,8 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use hyper::{HeaderMap, Method};
-use raftlet_config::Founding;
-use raftlet_guest::native::{FUNCTIONS, end_with_parent};
+use raftlet_config::BootstrapOptions;
+use raftlet_guest::native::{FUNCTIONS, exit_with_parent};
 use raftlet_http::ModuleStatus;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -21,12 +21,12 @@ use tokio::time::sleep;
 
 use self::js::JsBuilder;
 use super::cluster::dir::ClusterDir;
-use super::cluster::ports::First;
+use super::cluster::ports::BasePorts;
 use super::local::{AccessArgs, AdminArgs};
 use super::module::logs;
 use super::module::settings::{SettingsArgs, header, to_child};
-use super::out::{complain, complain_lines, say};
-use super::signals::EndSignals;
+use super::out::{eprint_line, eprint_lines, print_line};
+use super::signals::ShutdownSignals;
 
 const TARGET: &str = "wasm32-unknown-unknown";
 const DATA: &str = ".raftlet-dev";
@@ -51,7 +51,7 @@ pub struct DevArgs {
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub project: PathBuf,
     #[command(flatten)]
-    pub ports: First,
+    pub ports: BasePorts,
     /// Delete the data of earlier runs before starting
     #[arg(long)]
     pub fresh: bool,
@@ -71,13 +71,14 @@ pub async fn run(args: DevArgs) -> anyhow::Result<()> {
             project.display()
         );
     }
-    let founding = Founding { settings: settings.read()?, is_public };
+    let bootstrap_options = BootstrapOptions { settings: settings.read()?, is_public };
     // Reject settings that cannot be deployed before starting a cluster.
-    header(&founding.settings)?;
-    let mut signals = EndSignals::new()?;
+    header(&bootstrap_options.settings)?;
+    let mut signals = ShutdownSignals::new()?;
     let data = data(&project, fresh)?;
     let js = is_js.then(JsBuilder::default);
-    let mut dev = Dev { project, js, ports, data, founding, cluster: None, routes: Vec::new(), read: Vec::new() };
+    let mut dev =
+        Dev { project, js, ports, data, bootstrap_options, cluster: None, routes: Vec::new(), read: Vec::new() };
     tokio::select! {
         ended = dev.work() => return ended,
         _ = signals.next() => {}
@@ -98,15 +99,15 @@ fn data(project: &Path, fresh: bool) -> anyhow::Result<PathBuf> {
     for before in LEGACY_DATA.map(|dir| project.join(dir)) {
         if before.exists() && !data.exists() {
             // Fails while a cluster is running there.
-            let _held = ClusterDir::new(&before).lock()?;
+            let _lock = ClusterDir::new(&before).lock()?;
             fs::rename(&before, &data).with_context(|| format!("cannot move {}", before.display()))?;
         }
     }
     if fresh && data.exists() {
         fs::remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
     }
-    let made = fs::create_dir_all(&data).and_then(|()| fs::write(data.join(".gitignore"), "*\n"));
-    made.with_context(|| format!("cannot write to {}", data.display()))?;
+    let created = fs::create_dir_all(&data).and_then(|()| fs::write(data.join(".gitignore"), "*\n"));
+    created.with_context(|| format!("cannot write to {}", data.display()))?;
     Ok(data)
 }
 
@@ -114,11 +115,11 @@ struct Dev {
     project: PathBuf,
     /// None for a Rust project.
     js: Option<JsBuilder>,
-    ports: First,
+    ports: BasePorts,
     data: PathBuf,
     /// Settings that the next deployment must apply. They are sent even after a bootstrap that included them, because that
     /// may have resumed an interrupted bootstrap with other settings.
-    founding: Founding,
+    bootstrap_options: BootstrapOptions,
     cluster: Option<Child>,
     /// The example commands that were printed last.
     routes: Vec<String>,
@@ -129,26 +130,26 @@ struct Dev {
 impl Dev {
     /// Builds, deploys and waits for changes, in a loop. Returns only on an error.
     async fn work(&mut self) -> anyhow::Result<()> {
-        say("Building the module; the first build can take a few minutes");
+        print_line("Building the module; the first build can take a few minutes");
         loop {
             // The first build has no save time to report.
-            let (seen, saved) = (self.newest(), self.cluster.as_ref().map(|_| Instant::now()));
+            let (last_modified, saved) = (self.newest(), self.cluster.as_ref().map(|_| Instant::now()));
             let built = match &mut self.js {
                 Some(js) => js.build(&self.project).await?,
                 None => self.build().await?,
             };
             match built {
-                None if self.cluster.is_none() => complain("The build failed. Waiting for changes"),
-                None => complain("The build failed; the previous version keeps running. Waiting for changes"),
+                None if self.cluster.is_none() => eprint_line("The build failed. Waiting for changes"),
+                None => eprint_line("The build failed; the previous version keeps running. Waiting for changes"),
                 Some(module) => {
                     if self.cluster.is_none() {
                         self.start(&module).await?;
                     }
-                    if let Err(why) = self.deploy(&module, saved).await {
-                        let why = format!("{why:#}");
-                        complain_lines(&why);
-                        if why.contains("the migration ") {
-                            complain(
+                    if let Err(error) = self.deploy(&module, saved).await {
+                        let error = format!("{error:#}");
+                        eprint_lines(&error);
+                        if error.contains("the migration ") {
+                            eprint_line(
                                 "To delete the data and apply all migrations again, restart with `raftlet dev --fresh`",
                             );
                         }
@@ -158,7 +159,7 @@ impl Dev {
             if let Some(js) = &mut self.js {
                 js.prepare().await;
             }
-            while self.newest() == seen {
+            while self.newest() == last_modified {
                 self.check_node()?;
                 sleep(POLL_INTERVAL).await;
             }
@@ -186,24 +187,24 @@ impl Dev {
         let module = module.context(
             "the build produced no .wasm file; add crate-type = [\"cdylib\", \"rlib\"] to [lib] in Cargo.toml",
         )?;
-        self.read = read_for(&module);
+        self.read = dependency_files(&module);
         Ok(Some(module))
     }
 
     /// Deploys the module, and prints its routes if they changed.
     async fn deploy(&mut self, module: &Path, saved: Option<Instant>) -> anyhow::Result<()> {
         let bytes = fs::read(module).with_context(|| format!("cannot read {}", module.display()))?;
-        let Founding { settings, is_public } = &self.founding;
+        let BootstrapOptions { settings, is_public } = &self.bootstrap_options;
         let public = is_public.map_or_else(String::new, |public| format!("&public={public}"));
         let headers = if settings.is_empty() { HeaderMap::new() } else { header(settings)? };
-        let response = self.node().ask(Method::POST, &format!("/_/modules?at=/{public}"), headers, bytes).await?;
-        self.founding = Founding::default();
+        let response = self.node().request(Method::POST, &format!("/_/modules?at=/{public}"), headers, bytes).await?;
+        self.bootstrap_options = BootstrapOptions::default();
         let module: ModuleStatus = serde_json::from_value(response["module"].clone())?;
         let after = saved.map_or_else(String::new, |saved| format!(", {:.1?} after you saved", saved.elapsed()));
-        say(format_args!("{} is running at http://localhost:{}{after}", module.name, self.ports.client));
+        print_line(format_args!("{} is running at http://localhost:{}{after}", module.name, self.ports.client));
         let routes: Vec<String> = module.routes.iter().map(|route| self.command(&route.method, &route.path)).collect();
         if routes != self.routes {
-            routes.iter().for_each(|command| say(format_args!("  {command}")));
+            routes.iter().for_each(|command| print_line(format_args!("  {command}")));
             self.routes = routes;
         }
         Ok(())
@@ -224,21 +225,21 @@ impl Dev {
     /// Starts the cluster and waits until it responds. There is no timeout: the node first compiles the module, which can take
     /// minutes for a JavaScript module on a slow machine.
     async fn start(&mut self, module: &Path) -> anyhow::Result<()> {
-        say("Starting a single-node cluster");
+        print_line("Starting a single-node cluster");
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["cluster", "start", "--nodes=1", "--dir"]).arg(&self.data).args(self.ports.flags());
         command.stdin(Stdio::null());
         if !self.is_bootstrapped()? {
-            let (flags, stdin) = to_child(&self.founding)?;
+            let (flags, stdin) = to_child(&self.bootstrap_options)?;
             command.arg("--module").arg(module).args(flags).stdin(stdin);
         }
         command.env(FUNCTIONS, self.data.join("functions")).stdout(Stdio::null());
         // SAFETY: between fork and exec, the closure only makes a system call.
-        unsafe { command.pre_exec(|| end_with_parent(Signal::TERM)) };
+        unsafe { command.pre_exec(|| exit_with_parent(Signal::TERM)) };
         self.cluster = Some(command.spawn().context("cannot start the node")?);
         // The admin API responds earlier than the module does.
         while !self.is_bootstrapped()?
-            || self.node().ask(Method::GET, "/_/modules", HeaderMap::new(), Vec::new()).await.is_err()
+            || self.node().request(Method::GET, "/_/modules", HeaderMap::new(), Vec::new()).await.is_err()
         {
             self.check_node()?;
             sleep(POLL_INTERVAL).await;
@@ -255,7 +256,7 @@ impl Dev {
     }
 
     fn is_bootstrapped(&self) -> anyhow::Result<bool> {
-        Ok(ClusterDir::new(&self.data).record()?.is_some_and(|record| record.founded))
+        Ok(ClusterDir::new(&self.data).manifest()?.is_some_and(|manifest| manifest.founded))
     }
 
     /// Fails if the launcher has exited, which means that the node will not be restarted.
@@ -264,8 +265,8 @@ impl Dev {
             && let Some(status) = cluster.try_wait()?
         {
             let log = Some(self.data.join("node-1/log")).filter(|log| log.exists());
-            let where_to_look = log.map_or_else(String::new, |log| format!("; see its log in {}", log.display()));
-            bail!("the node exited ({status}){where_to_look}");
+            let hint = log.map_or_else(String::new, |log| format!("; see its log in {}", log.display()));
+            bail!("the node exited ({status}){hint}");
         }
         Ok(())
     }
@@ -282,7 +283,7 @@ impl Dev {
 }
 
 /// The files in cargo's dep-info file for the module. They can be of any type, and belong to other crates of the workspace.
-fn read_for(module: &Path) -> Vec<PathBuf> {
+fn dependency_files(module: &Path) -> Vec<PathBuf> {
     let list = fs::read_to_string(module.with_extension("d")).unwrap_or_default();
     let files = list.lines().filter_map(|line| line.split_once(": ")).flat_map(|(_, files)| {
         // Spaces in file names are escaped with a backslash.

@@ -17,12 +17,12 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use prost::Message as _;
 use raftlet_etcd::messages::{Change, Import, Step};
-use raftlet_etcd::snapshot::{Found, Snapshot};
+use raftlet_etcd::snapshot::{Snapshot, SnapshotSummary};
 use tokio::sync::mpsc;
 
+use super::block_on;
 use super::local::AdminArgs;
-use super::on_this_thread;
-use super::out::{counted, say};
+use super::out::{counted, print_line};
 use check::CheckArgs;
 use mirror::MirrorArgs;
 use target::Target;
@@ -75,16 +75,16 @@ pub struct CancelArgs {
 impl EtcdCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
-            EtcdCommand::Check(args) => on_this_thread(args.run()),
-            EtcdCommand::Import(args) => on_this_thread(args.run()),
-            EtcdCommand::Mirror(args) => on_this_thread(args.run()),
-            EtcdCommand::Cancel(CancelArgs { module }) => on_this_thread(async {
+            EtcdCommand::Check(args) => block_on(args.run()),
+            EtcdCommand::Import(args) => block_on(args.run()),
+            EtcdCommand::Mirror(args) => block_on(args.run()),
+            EtcdCommand::Cancel(CancelArgs { module }) => block_on(async {
                 let at = module.at.clone();
-                let taken = Target::new(module).take(&Import::of(Step::GiveUp)).await?;
+                let progress = Target::new(module).take(&Import::of(Step::GiveUp)).await?;
                 // An empty etcd is at revision 1.
-                match taken.revision {
-                    ..=1 => say(format_args!("The module at {at} is empty and open to clients.")),
-                    _ => say(format_args!("No import is in progress at {at}; the module keeps its data.")),
+                match progress.revision {
+                    ..=1 => print_line(format_args!("The module at {at} is empty and open to clients.")),
+                    _ => print_line(format_args!("No import is in progress at {at}; the module keeps its data.")),
                 }
                 Ok(())
             }),
@@ -98,11 +98,11 @@ impl ImportArgs {
         let mut target = Target::new(self.module);
         let started = Instant::now();
         let snapshot = open(&self.file).await.with_context(|| format!("can't import {}", self.file.display()))?;
-        let found = snapshot.found;
+        let summary = snapshot.summary;
         check::check_module(&mut target).await?;
-        check::check_data(&found, &target).await?;
+        check::check_data(&summary, &target).await?;
         if self.dry_run {
-            say(format_args!("The module at {at} can import {}. Nothing was changed.", shown(&found)));
+            print_line(format_args!("The module at {at} can import {}. Nothing was changed.", summarize(&summary)));
             return Ok(());
         }
         let imported = async {
@@ -110,17 +110,17 @@ impl ImportArgs {
             target.take(&Import::of(Step::Open)).await
         };
         let imported = imported.await;
-        target.with_way_out(imported)?;
+        target.with_recovery_hint(imported)?;
         let seconds = started.elapsed().as_secs_f64();
-        say(format_args!(
+        print_line(format_args!(
             "Imported into the module at {at} in {seconds:.1} s: {}. It is open to clients.",
-            shown(&found)
+            summarize(&summary)
         ));
         Ok(())
     }
 }
 
-fn shown(Found { changes, revision, leases, users, .. }: &Found) -> String {
+fn summarize(SnapshotSummary { changes, revision, leases, users, .. }: &SnapshotSummary) -> String {
     let (changes, leases, users) =
         (counted(*changes, "key change"), counted(*leases, "lease"), counted(*users, "user"));
     format!("revision {revision}, {changes}, {leases}, {users}")
@@ -139,17 +139,17 @@ async fn open(file: &Path) -> anyhow::Result<Snapshot> {
 
 /// Imports a snapshot of the cluster with the ID `source`, and leaves the module closed to clients.
 async fn copy(snapshot: Snapshot, source: u64, target: &mut Target) -> anyhow::Result<()> {
-    let found = snapshot.found;
+    let summary = snapshot.summary;
     // Send the compaction revision first: the history may have gaps up to it.
-    target.take(&Import { compacted: found.compacted, source, ..Import::of(Step::Begin) }).await?;
-    let (sender, mut pieces) = mpsc::channel(2);
+    target.take(&Import { compacted: summary.compacted, source, ..Import::of(Step::Begin) }).await?;
+    let (sender, mut chunks) = mpsc::channel(2);
     let reading = tokio::task::spawn_blocking(move || read(&snapshot, &sender));
     let (mut sent, mut reported) = (0, Instant::now());
-    while let Some(piece) = pieces.recv().await {
-        target.take(&piece).await?;
-        sent += piece.changes.len() as u64;
+    while let Some(chunk) = chunks.recv().await {
+        target.take(&chunk).await?;
+        sent += chunk.changes.len() as u64;
         if reported.elapsed() > PROGRESS_INTERVAL {
-            say(format_args!("{} % of {} changes", sent * 100 / found.changes.max(1), found.changes));
+            print_line(format_args!("{} % of {} changes", sent * 100 / summary.changes.max(1), summary.changes));
             reported = Instant::now();
         }
     }
@@ -157,19 +157,19 @@ async fn copy(snapshot: Snapshot, source: u64, target: &mut Target) -> anyhow::R
 }
 
 /// Sends leases first, because keys refer to them, then the history, and last what has no revision (users, alarms).
-fn read(snapshot: &Snapshot, pieces: &mpsc::Sender<Import>) -> anyhow::Result<()> {
+fn read(snapshot: &Snapshot, chunks: &mpsc::Sender<Import>) -> anyhow::Result<()> {
     for leases in snapshot.leases()?.chunks(REQUEST_CHANGES) {
-        pieces.blocking_send(Import { leases: leases.to_vec(), ..Import::default() })?;
+        chunks.blocking_send(Import { leases: leases.to_vec(), ..Import::default() })?;
     }
-    let mut piece = ImportBatch::default();
+    let mut chunk = ImportBatch::default();
     snapshot.changes(&mut |change| {
-        if let Some(full) = piece.add(change) {
-            pieces.blocking_send(full)?;
+        if let Some(full) = chunk.add(change) {
+            chunks.blocking_send(full)?;
         }
         Ok(())
     })?;
-    pieces.blocking_send(piece.take())?;
-    Ok(pieces.blocking_send(snapshot.rest()?)?)
+    chunks.blocking_send(chunk.take())?;
+    Ok(chunks.blocking_send(snapshot.final_request()?)?)
 }
 
 /// Collects changes for the next import request.

@@ -9,7 +9,7 @@ use clap::Args;
 use super::cluster::start::DIR;
 use super::local;
 use super::node_status::status;
-use super::out::say;
+use super::out::print_line;
 use raftlet_http::Status;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,12 +29,12 @@ pub struct HealthArgs {
 impl HealthArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let node = local::any(&self.dir, None).await?;
-        say(judge(&status(&node, TIMEOUT).await?)?);
+        print_line(check_health(&status(&node, TIMEOUT).await?)?);
         Ok(())
     }
 }
 
-fn judge(status: &Status) -> anyhow::Result<String> {
+fn check_health(status: &Status) -> anyhow::Result<String> {
     let Some(unready) = &status.unready else { return Ok("the node is ready".into()) };
     let reason = &unready.reason;
     // The node has never served requests, or must not serve them.
@@ -51,14 +51,14 @@ mod tests {
     use raftlet_http::{HoldStatus, UnreadyStatus};
 
     #[test]
-    fn a_node_that_misses_others_works() {
+    fn node_without_quorum_is_healthy() {
         let ready = tests::status(1, Some(1), 7);
         let unready = Some(UnreadyStatus { reason: "no leader is known".into(), since_ms: 1 });
         let alone = Status { unready, ..ready.clone() };
-        assert!(judge(&ready).is_ok() && judge(&alone).unwrap().contains("no leader"));
+        assert!(check_health(&ready).is_ok() && check_health(&alone).unwrap().contains("no leader"));
         let hold = Some(HoldStatus { reason: "entry".into(), index: 1, skip: None, detail: String::new() });
-        for sick in [Status { modules: Vec::new(), ..alone.clone() }, Status { hold, ..alone.clone() }] {
-            assert!(judge(&sick).unwrap_err().to_string().contains("no leader"));
+        for unhealthy in [Status { modules: Vec::new(), ..alone.clone() }, Status { hold, ..alone.clone() }] {
+            assert!(check_health(&unhealthy).unwrap_err().to_string().contains("no leader"));
         }
     }
 }

@@ -44,8 +44,8 @@ pub enum Name<'a> {
 
 impl AdminArgs {
     /// Sends a request without a body. If it is rejected and `name` doesn't exist, the error lists the valid names.
-    pub async fn ask_about(&self, name: Name<'_>, method: Method, target: &str) -> anyhow::Result<Value> {
-        let result = self.ask(method, target, HeaderMap::new(), Vec::new()).await;
+    pub async fn request_with_hints(&self, name: Name<'_>, method: Method, target: &str) -> anyhow::Result<Value> {
+        let result = self.request(method, target, HeaderMap::new(), Vec::new()).await;
         self.with_valid_names(name, result).await
     }
 
@@ -65,7 +65,7 @@ impl AdminArgs {
 
     /// Returns `None` if `name` exists or the names can't be listed.
     async fn valid_names(&self, name: Name<'_>) -> Option<String> {
-        let get = async |target: &str| self.ask(Method::GET, target, HeaderMap::new(), Vec::new()).await.ok();
+        let get = async |target: &str| self.request(Method::GET, target, HeaderMap::new(), Vec::new()).await.ok();
         if let Name::Module(at) | Name::FailedRequest { at, .. } = name {
             let modules: Vec<ModuleStatus> = serde_json::from_value(get("/_/modules").await?).ok()?;
             if modules.iter().all(|module| module.path != at) {
@@ -87,7 +87,7 @@ impl AdminArgs {
 
     /// The status of the module at this path, if there is one and the caller can list it.
     pub async fn module_at(&self, at: &str) -> Option<ModuleStatus> {
-        let modules = self.ask(Method::GET, "/_/modules", HeaderMap::new(), Vec::new());
+        let modules = self.request(Method::GET, "/_/modules", HeaderMap::new(), Vec::new());
         let modules = tokio::time::timeout(HINT_TIMEOUT, modules).await.ok()?.ok()?;
         serde_json::from_value::<Vec<ModuleStatus>>(modules).ok()?.into_iter().find(|module| module.path == at)
     }
@@ -117,14 +117,14 @@ impl AdminArgs {
     }
 
     /// The error for a connection that failed or doesn't lead to the admin API.
-    pub fn unreachable(&self, why: impl Display) -> anyhow::Error {
-        let why = why.to_string();
+    pub fn unreachable(&self, reason: impl Display) -> anyhow::Error {
+        let reason = reason.to_string();
         // rustls's errors for a certificate of another CA, with the same name or a different one.
-        let is_other_ca = ["BadSignature", "UnknownIssuer"].iter().any(|error| why.contains(error));
+        let is_other_ca = ["BadSignature", "UnknownIssuer"].iter().any(|error| reason.contains(error));
         match &self.admin {
-            Some(_) if is_other_ca => anyhow!("{why}\n{CHECK_CA}"),
-            Some(_) => anyhow!("{why}\n{CHECK_ADMIN}"),
-            None => anyhow!("{why}"),
+            Some(_) if is_other_ca => anyhow!("{reason}\n{CHECK_CA}"),
+            Some(_) => anyhow!("{reason}\n{CHECK_ADMIN}"),
+            None => anyhow!("{reason}"),
         }
     }
 }

@@ -10,7 +10,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Whether standard error is connected to the journal. systemd sets `JOURNAL_STREAM` to its device and inode.
-pub fn is_read() -> bool {
+pub fn is_connected() -> bool {
     let Some(named) = std::env::var_os("JOURNAL_STREAM") else { return false };
     std::fs::metadata("/dev/stderr").is_ok_and(|stderr| *named == *format!("{}:{}", stderr.dev(), stderr.ino()))
 }

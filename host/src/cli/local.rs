@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::{HeaderMap, Method, Request};
 use raftlet_client::http::Connection;
 use raftlet_client::{Access, Url};
-use raftlet_http::{Authority, TOKEN_PREFIX};
+use raftlet_http::{CertificateAuthority, TOKEN_PREFIX};
 use raftlet_raft::secret;
 use serde_json::Value;
 
@@ -23,14 +23,14 @@ use super::node_status::status;
 use super::outcome::Change;
 use crate::node::Listening;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of an error response is read.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 /// Long enough for all nodes to compile their modules.
-const DONE_WITHIN: Duration = Duration::from_secs(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// A deployment or restore is rehearsed first, which takes longer the more data the module has.
-const MODULE_CHANGED_WITHIN: Duration = Duration::from_secs(3_600);
+const MODULE_CHANGE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Selects the node whose admin API a command uses.
 #[derive(Args, Debug)]
@@ -79,16 +79,25 @@ impl AdminArgs {
         }
         let nodes = running(&self.dir).await;
         let Some(admin) = nodes.iter().find_map(|node| node.admin.clone()) else {
-            bail!("{}, or pass a node's admin address with --admin HOST:PORT", nothing(&self.dir, nodes.len()));
+            bail!(
+                "{}, or pass a node's admin address with --admin HOST:PORT",
+                not_found_message(&self.dir, nodes.len())
+            );
         };
         Ok(admin)
     }
 
     /// Sends a request to the admin API and returns the JSON response.
-    pub async fn ask(&self, method: Method, target: &str, headers: HeaderMap, body: Vec<u8>) -> anyhow::Result<Value> {
+    pub async fn request(
+        &self,
+        method: Method,
+        target: &str,
+        headers: HeaderMap,
+        body: Vec<u8>,
+    ) -> anyhow::Result<Value> {
         let (status, body) = self.exchange(method, target, headers, body.into()).await?;
         match (status, serde_json::from_slice::<Value>(&body)) {
-            (200, Ok(said)) => Ok(said),
+            (200, Ok(response)) => Ok(response),
             _ => Err(self.rejection(status, &body).await),
         }
     }
@@ -105,28 +114,33 @@ impl AdminArgs {
             bail!("names, paths and numbers can't contain spaces or special characters: {target:?}");
         }
         let changes_module = method != Method::GET && target.starts_with("/_/module");
-        let within = if changes_module { MODULE_CHANGED_WITHIN } else { DONE_WITHIN };
+        let timeout = if changes_module { MODULE_CHANGE_TIMEOUT } else { REQUEST_TIMEOUT };
         let (change, (admin, mut connection)) = (Change::of(&method, target), self.connect().await?);
         let mut request = Request::builder().method(method).uri(target).body(body.into())?;
         request.headers_mut().extend(headers);
-        let answer = tokio::time::timeout(within, connection.exchange(request)).await;
-        let answer = answer.map_err(|_| change.unknown(format_args!("{admin} did not respond within {within:?}")))?;
-        let answer =
-            answer.map_err(|error| change.unknown(self.unreachable(format_args!("{admin}: {}", error.detail))))?;
-        change.check_response(answer.status, &answer.body)?;
-        Ok((answer.status, answer.body))
+        let response = tokio::time::timeout(timeout, connection.exchange(request)).await;
+        let response =
+            response.map_err(|_| change.unknown(format_args!("{admin} did not respond within {timeout:?}")))?;
+        let response =
+            response.map_err(|error| change.unknown(self.unreachable(format_args!("{admin}: {}", error.detail))))?;
+        change.check_response(response.status, &response.body)?;
+        Ok((response.status, response.body))
     }
 
-    /// Sends a GET to the admin API, and passes the response's body to `take` as it arrives.
-    pub async fn download(&self, target: &str, take: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        self.stream(Request::get(target).body(Full::default())?, take).await
+    /// Sends a GET to the admin API, and passes the response's body to `on_chunk` as it arrives.
+    pub async fn download(
+        &self,
+        target: &str,
+        on_chunk: impl FnMut(&[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        self.stream(Request::get(target).body(Full::default())?, on_chunk).await
     }
 
     /// Like [`AdminArgs::download`], for any request.
     pub async fn stream(
         &self,
         request: Request<Full<Bytes>>,
-        mut take: impl FnMut(&[u8]) -> anyhow::Result<()>,
+        mut on_chunk: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let (admin, mut connection) = self.connect().await?;
         let change = Change::of(request.method(), &request.uri().to_string());
@@ -138,7 +152,7 @@ impl AdminArgs {
             }
             while let Some(frame) = response.frame().await {
                 let frame = frame.map_err(|e| format!("the response was interrupted: {e}"))?;
-                if let Err(error) = take(&frame.into_data().unwrap_or_default()) {
+                if let Err(error) = on_chunk(&frame.into_data().unwrap_or_default()) {
                     return Ok(Err(error));
                 }
             }
@@ -156,7 +170,8 @@ impl AdminArgs {
 
     async fn connect(&self) -> anyhow::Result<(Url, Connection)> {
         let admin = self.url().await?;
-        let connection = Connection::connect(&admin, CONNECTED_WITHIN).await.map_err(|why| self.unreachable(why))?;
+        let connection =
+            Connection::connect(&admin, CONNECT_TIMEOUT).await.map_err(|reason| self.unreachable(reason))?;
         Ok((admin, connection))
     }
 }
@@ -164,7 +179,7 @@ impl AdminArgs {
 /// The client URL of any running node in `dir`. `ca` is trusted in addition, for connections to the other members.
 pub async fn any(dir: &Path, ca: Option<&Path>) -> anyhow::Result<Url> {
     let Some(node) = running(dir).await.into_iter().next() else {
-        bail!("{}, or pass a node's client URL with --url", nothing(dir, 0))
+        bail!("{}, or pass a node's client URL with --url", not_found_message(dir, 0))
     };
     let Some(ca) = ca else { return Ok(node.clients) };
     let access = node.clients.access().clone().authorities(Some(&authorities(ca)?))?;
@@ -175,7 +190,7 @@ fn authorities(file: &Path) -> anyhow::Result<Vec<u8>> {
     fs::read(file).with_context(|| format!("can't read {}", file.display()))
 }
 
-fn nothing(dir: &Path, running: usize) -> String {
+fn not_found_message(dir: &Path, running: usize) -> String {
     let dir = dir.display();
     match running {
         0 => format!("no node is running in {dir}; pass the --dir that it was started with, or use --admin"),
@@ -184,36 +199,37 @@ fn nothing(dir: &Path, running: usize) -> String {
 }
 
 /// A node that runs on this machine.
-struct Local {
+struct LocalNode {
     clients: Url,
     admin: Option<Url>,
 }
 
 /// Derives an operator token and the trusted certificates from the cluster key in a node's data directory.
-fn access(directory: &Path, note: &Listening) -> Option<Access> {
+fn access(directory: &Path, record: &Listening) -> Option<Access> {
     let keys = secret::read(directory).ok()??;
     let access = Access::default().token(&secret::operator_token(keys.in_use(), TOKEN_PREFIX)).ok()?;
     // After a key rotation, a node keeps presenting its old certificate for a while.
-    let authorities: String = keys.all().filter_map(|key| Some(Authority::of(key).ok()?.pem().to_owned())).collect();
+    let authorities: String =
+        keys.all().filter_map(|key| Some(CertificateAuthority::of(key).ok()?.pem().to_owned())).collect();
     let access = access.authorities(Some(authorities.as_bytes())).ok()?;
-    let own = note.certificates();
-    if own.is_empty() {
+    let pinned = record.certificates();
+    if pinned.is_empty() {
         return Some(access);
     }
     // The other nodes' certificates may come from a CA that the system trusts.
-    access.certificates(own.as_bytes()).ok()?.authorities(None).ok()
+    access.certificates(pinned.as_bytes()).ok()?.authorities(None).ok()
 }
 
-async fn running(dir: &Path) -> Vec<Local> {
+async fn running(dir: &Path) -> Vec<LocalNode> {
     let mut directories = vec![dir.to_owned()];
     let mut nodes: Vec<PathBuf> = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     nodes.sort();
     directories.extend(nodes);
     let mut found = Vec::new();
     for directory in directories {
-        let Some(note) = Listening::read(&directory) else { continue };
-        let access = access(&directory, &note).unwrap_or_default();
-        let Listening { address, tls, boot_id, .. } = note;
+        let Some(record) = Listening::read(&directory) else { continue };
+        let access = access(&directory, &record).unwrap_or_default();
+        let Listening { address, tls, boot_id, .. } = record;
         let url = |mut address: SocketAddr, tls: bool| {
             if address.ip().is_unspecified() {
                 address.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -222,10 +238,10 @@ async fn running(dir: &Path) -> Vec<Local> {
             if tls { url.https() } else { url }
         };
         let clients = url(address, tls[0]);
-        let Ok(status) = status(&clients, ANSWER_WITHIN).await else { continue };
+        let Ok(status) = status(&clients, STATUS_TIMEOUT).await else { continue };
         if status.boot_id == boot_id {
             let admin = status.admin_address.and_then(|admin| admin.parse().ok()).map(|admin| url(admin, tls[1]));
-            found.push(Local { clients, admin });
+            found.push(LocalNode { clients, admin });
         }
     }
     found

@@ -9,10 +9,10 @@ use openraft::EntryPayload;
 use raftlet_machine::{ArchivedRequest, Batch, Method};
 use serde_json::{Value, json};
 
-use super::out::{counted, say, time};
+use super::out::{counted, print_line, time};
 use raftlet_entry::{Entry, Kind, LogId, Upgrade};
-use raftlet_log::{Found, Place, Report, inspect};
-use raftlet_state::{Activation, DataOrder, RestoreOrder, Step, TrackOrder};
+use raftlet_log::{EntryLayout, LogItem, Report, inspect};
+use raftlet_state::{Activation, DataChangePayload, RestorePayload, Step, TrackWritesPayload};
 
 /// Opening the log may make sled write a snapshot of its own into the directory.
 const INSPECT: &str = "The node must be stopped. Nothing is repaired, but opening a log may write to its directory: to preserve it exactly, inspect a copy.\n\nExample:\n  raftlet log inspect --dir /var/lib/raftlet --from 4711 --to 4711 --commands";
@@ -65,16 +65,16 @@ impl LogCommand {
                 let mut left = limit;
                 let range = from..to.map_or(u64::MAX, |to| to.saturating_add(1));
                 inspect(&log_dir(&dir)?, range, |found| match found {
-                    Found::Damage(damage) => say(json!({ "damage": damage.to_string() })),
-                    Found::Entry { entry, bytes, place } if left > 0 => {
+                    LogItem::Damage(damage) => print_line(json!({ "damage": damage.to_string() })),
+                    LogItem::Entry { entry, bytes, layout } if left > 0 => {
                         left -= 1;
-                        say(describe(&entry, bytes, place, commands));
+                        print_line(describe(&entry, bytes, layout, commands));
                     }
-                    Found::Entry { .. } => {}
+                    LogItem::Entry { .. } => {}
                 })?
             }
         };
-        say(summary(&report));
+        print_line(summary(&report));
         if report.damage.is_empty() {
             return Ok(());
         }
@@ -91,26 +91,26 @@ fn log_dir(dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Describes an entry: its kind, the header of a proposal, and the commands of a batch.
-fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value {
-    let mut about = json!({ "index": entry.log_id.index, "term": entry.log_id.leader_id.term, "bytes": bytes });
-    match place {
-        Place::Group(entries) => about["group_of_entries"] = json!(entries),
-        Place::Chunks(chunks) => about["pieces"] = json!(chunks),
+fn describe(entry: &Entry, bytes: usize, layout: EntryLayout, commands: bool) -> Value {
+    let mut object = json!({ "index": entry.log_id.index, "term": entry.log_id.leader_id.term, "bytes": bytes });
+    match layout {
+        EntryLayout::Group(entries) => object["group_of_entries"] = json!(entries),
+        EntryLayout::Chunks(chunks) => object["pieces"] = json!(chunks),
     }
     let proposal = match &entry.payload {
         EntryPayload::Blank => {
-            about["kind"] = json!("blank");
-            return about;
+            object["kind"] = json!("blank");
+            return object;
         }
         EntryPayload::Membership(members) => {
-            about["kind"] = json!("membership");
-            about["voters"] = members.voter_ids().collect();
-            return about;
+            object["kind"] = json!("membership");
+            object["voters"] = members.voter_ids().collect();
+            return object;
         }
         EntryPayload::Normal(proposal) => proposal,
     };
     let header = &proposal.header;
-    about["kind"] = json!(match header.kind {
+    object["kind"] = json!(match header.kind {
         Kind::Batch => "batch",
         Kind::ModuleChunk => "module-piece",
         Kind::ActivateModule => "activation",
@@ -126,36 +126,38 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
         Kind::TrackWrites => "tracking",
         Kind::Recovery => "recovery",
     });
-    about["batch"] = json!(header.id.to_string());
-    about["time"] = json!(time(header.time_ms));
+    object["batch"] = json!(header.id.to_string());
+    object["time"] = json!(time(header.time_ms));
     if header.kind == Kind::Batch {
         match Batch::access(&proposal.bytes) {
             Ok(batch) if commands => {
                 let command = |c: &ArchivedRequest| json!({ "method": Method::from(c.method).name(), "path": c.path.as_str(), "body_bytes": c.body.len() });
-                about["commands"] = batch.commands.iter().map(command).collect();
+                object["commands"] = batch.commands.iter().map(command).collect();
             }
-            Ok(batch) => about["commands"] = json!(batch.commands.len()),
-            Err(e) => about["unreadable"] = json!(e.to_string()),
+            Ok(batch) => object["commands"] = json!(batch.commands.len()),
+            Err(e) => object["unreadable"] = json!(e.to_string()),
         }
     }
     match header.kind {
         Kind::ActivateModule | Kind::CreateFromBackup => match Activation::read(&proposal.bytes) {
             Ok(activation) => {
                 let digest: String = activation.digest.iter().map(|byte| format!("{byte:02x}")).collect();
-                about["module"] = json!({ "path": activation.path, "digest": digest, "limits": activation.limits });
+                object["module"] = json!({ "path": activation.path, "digest": digest, "limits": activation.limits });
             }
-            Err(e) => about["unreadable"] = json!(e),
+            Err(e) => object["unreadable"] = json!(e),
         },
-        Kind::MigrateModule => about["module"] = json!({ "path": Step::read(&proposal.bytes).map(|step| step.path) }),
-        Kind::RemoveModule => about["module"] = json!({ "path": String::from_utf8_lossy(&proposal.bytes) }),
+        Kind::MigrateModule => object["module"] = json!({ "path": Step::read(&proposal.bytes).map(|step| step.path) }),
+        Kind::RemoveModule => object["module"] = json!({ "path": String::from_utf8_lossy(&proposal.bytes) }),
         Kind::RestoreModule => {
-            about["module"] = json!({ "path": RestoreOrder::read(&proposal.bytes).map(|order| order.path) });
+            object["module"] = json!({ "path": RestorePayload::read(&proposal.bytes).map(|order| order.path) });
         }
-        Kind::ChangeData => about["module"] = json!({ "path": DataOrder::head(&proposal.bytes).map(|head| head.0) }),
+        Kind::ChangeData => {
+            object["module"] = json!({ "path": DataChangePayload::head(&proposal.bytes).map(|head| head.0) })
+        }
         Kind::TrackWrites => {
-            about["module"] = json!({ "path": TrackOrder::read(&proposal.bytes).map(|order| order.path) })
+            object["module"] = json!({ "path": TrackWritesPayload::read(&proposal.bytes).map(|order| order.path) })
         }
-        Kind::Upgrade => about["level"] = json!(Upgrade::read(&proposal.bytes).map(|upgrade| upgrade.level)),
+        Kind::Upgrade => object["level"] = json!(Upgrade::read(&proposal.bytes).map(|upgrade| upgrade.level)),
         Kind::Batch
         | Kind::ModuleChunk
         | Kind::Checkpoint
@@ -164,7 +166,7 @@ fn describe(entry: &Entry, bytes: usize, place: Place, commands: bool) -> Value 
         | Kind::ChangeSchedule
         | Kind::Recovery => {}
     }
-    about
+    object
 }
 
 fn summary(report: &Report) -> Value {

@@ -9,12 +9,12 @@ use hyper::{HeaderMap, Method};
 use raftlet_raft::{Listed, seed};
 use serde_json::{Value, json};
 
+use super::block_on;
 use super::hints::{Name, Rejected};
 use super::local::AdminArgs;
-use super::on_this_thread;
-use super::out::{complain, say, say_lines, table};
+use super::out::{eprint_line, print_line, print_lines, table};
 
-const ELECTED_WITHIN: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Create an invitation (a single-use join token) and print the command that adds a node with it
@@ -70,7 +70,7 @@ pub struct ListArgs {
 }
 
 #[derive(Args, Debug)]
-pub struct OneArgs {
+pub struct NodeIdArgs {
     /// ID of the node, as shown by `raftlet node list`
     pub id: u64,
     #[command(flatten)]
@@ -93,7 +93,7 @@ impl TransferArgs {
     pub fn run(self) -> anyhow::Result<()> {
         let target =
             format!("/_/nodes/transfer-leadership{}", self.id.map(|id| format!("?to={id}")).unwrap_or_default());
-        match on_this_thread(self.node.ask(Method::POST, &target, HeaderMap::new(), Vec::new())) {
+        match block_on(self.node.request(Method::POST, &target, HeaderMap::new(), Vec::new())) {
             Err(error) if matches!(error.downcast_ref(), Some(Rejected { status: 405, .. })) => bail!(
                 "this node runs a release before 0.4.0, which lacks this command; a leader also hands over when it is \
                  stopped with SIGTERM"
@@ -116,8 +116,8 @@ pub struct RekeyArgs {
 
 impl RekeyArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        on_this_thread(self.node.ask(Method::POST, "/_/nodes/rekey", HeaderMap::new(), Vec::new()))?;
-        say("the cluster key has been rotated; the old key is no longer accepted");
+        block_on(self.node.request(Method::POST, "/_/nodes/rekey", HeaderMap::new(), Vec::new()))?;
+        print_line("the cluster key has been rotated; the old key is no longer accepted");
         Ok(())
     }
 }
@@ -126,12 +126,12 @@ impl InviteArgs {
     pub fn run(self) -> anyhow::Result<()> {
         if let Some(invitation) = &self.revoke {
             let target = format!("/_/nodes/invite/{invitation}");
-            on_this_thread(self.node.ask(Method::DELETE, &target, HeaderMap::new(), Vec::new()))?;
-            say("the invitation has been revoked");
+            block_on(self.node.request(Method::DELETE, &target, HeaderMap::new(), Vec::new()))?;
+            print_line("the invitation has been revoked");
             return Ok(());
         }
         let learner = if self.learner { "&learner=true" } else { "" };
-        on_this_thread(async {
+        block_on(async {
             let Some(address) = &self.send else {
                 return invite(&self.node, self.expires_in, learner).await.map(|text| explain(&text, self.expires_in));
             };
@@ -148,7 +148,7 @@ impl InviteArgs {
 
 impl ReplaceArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        on_this_thread(async {
+        block_on(async {
             let query = |id: u64| format!("&replace={id}");
             if self.send {
                 let old = find(members(&self.node).await?, &self.id)?;
@@ -165,7 +165,7 @@ impl ReplaceArgs {
 }
 
 async fn members(node: &AdminArgs) -> anyhow::Result<Vec<Listed>> {
-    Ok(serde_json::from_value(node.ask(Method::GET, "/_/nodes", HeaderMap::new(), Vec::new()).await?)?)
+    Ok(serde_json::from_value(node.request(Method::GET, "/_/nodes", HeaderMap::new(), Vec::new()).await?)?)
 }
 
 /// The member with this ID, peer address or host name. Of several at one address, the first is the one to replace.
@@ -184,7 +184,7 @@ fn find(members: Vec<Listed>, name: &str) -> anyhow::Result<Listed> {
 }
 
 /// Invites the empty node at this peer address, and waits until it has its role.
-async fn send(node: &AdminArgs, address: &str, expires_in: Duration, more: &str) -> anyhow::Result<()> {
+async fn send(node: &AdminArgs, address: &str, expires_in: Duration, extra_query: &str) -> anyhow::Result<()> {
     let is_empty = seed::is_empty(address).await;
     ensure!(
         is_empty.with_context(|| format!(
@@ -194,12 +194,12 @@ async fn send(node: &AdminArgs, address: &str, expires_in: Duration, more: &str)
     );
     // The leader may be the node that has just lost its data.
     let has_leader = |members: &[Listed]| members.iter().any(|member| member.behind.is_some());
-    let before = wait_for(node, ELECTED_WITHIN, has_leader).await.context(
+    let before = wait_for(node, ELECTION_TIMEOUT, has_leader).await.context(
         "the cluster has no leader, so it can't admit a node; nothing has changed\n\
          start the nodes that are down, or, if most have lost their data, use `raftlet node recover`",
     )?;
-    seed::send(address, &invite(node, expires_in, more).await?).await?;
-    say(format_args!("The node at {address} has the invitation. Waiting until it has caught up."));
+    seed::send(address, &invite(node, expires_in, extra_query).await?).await?;
+    print_line(format_args!("The node at {address} has the invitation. Waiting until it has caught up."));
     let is_new = |member: &Listed| member.address == address && before.iter().all(|old| old.id != member.id);
     let is_done = |members: &[Listed]| {
         let has_role = |member: &Listed| member.replaces.is_none() && (member.is_voter() || member.state == "learner");
@@ -217,7 +217,7 @@ fn was_joining(members: &[Listed], id: u64) -> bool {
 }
 
 /// Polls the members until they meet a condition. Returns None after the timeout.
-async fn wait_for(node: &AdminArgs, within: Duration, condition: impl Fn(&[Listed]) -> bool) -> Option<Vec<Listed>> {
+async fn wait_for(node: &AdminArgs, timeout: Duration, condition: impl Fn(&[Listed]) -> bool) -> Option<Vec<Listed>> {
     let poll = async {
         loop {
             match members(node).await {
@@ -226,18 +226,18 @@ async fn wait_for(node: &AdminArgs, within: Duration, condition: impl Fn(&[Liste
             }
         }
     };
-    tokio::time::timeout(within, poll).await.ok()
+    tokio::time::timeout(timeout, poll).await.ok()
 }
 
-async fn invite(node: &AdminArgs, expires_in: Duration, more: &str) -> anyhow::Result<String> {
-    let target = format!("/_/nodes/invite?expires_in={}{more}", expires_in.as_secs());
-    let said = node.ask(Method::POST, &target, HeaderMap::new(), Vec::new()).await?;
-    said["invitation"].as_str().map(Into::into).context("the response contains no invitation")
+async fn invite(node: &AdminArgs, expires_in: Duration, extra_query: &str) -> anyhow::Result<String> {
+    let target = format!("/_/nodes/invite?expires_in={}{extra_query}", expires_in.as_secs());
+    let response = node.request(Method::POST, &target, HeaderMap::new(), Vec::new()).await?;
+    response["invitation"].as_str().map(Into::into).context("the response contains no invitation")
 }
 
 fn explain(invitation: &str, expires_in: Duration) {
-    say(format_args!("Run this on the new machine within {}:", humantime::format_duration(expires_in)));
-    say(format_args!(
+    print_line(format_args!("Run this on the new machine within {}:", humantime::format_duration(expires_in)));
+    print_line(format_args!(
         "  raftlet node start --dir DIR --listen IP:8080 --peer-listen IP:9080 --admin-listen 127.0.0.1:7080 --join \
          {invitation}"
     ));
@@ -245,19 +245,19 @@ fn explain(invitation: &str, expires_in: Duration) {
 
 impl ListArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        let nodes = on_this_thread(self.node.ask(Method::GET, "/_/nodes", HeaderMap::new(), Vec::new()))?;
+        let nodes = block_on(self.node.request(Method::GET, "/_/nodes", HeaderMap::new(), Vec::new()))?;
         if self.json {
-            say(nodes);
+            print_line(nodes);
             return Ok(());
         }
         show(nodes)
     }
 }
 
-impl OneArgs {
-    pub fn run(self, method: Method, what: &str) -> anyhow::Result<()> {
-        let target = format!("/_/nodes/{}{what}", self.id);
-        show(on_this_thread(self.node.ask_about(Name::Node(self.id), method, &target))?)
+impl NodeIdArgs {
+    pub fn run(self, method: Method, suffix: &str) -> anyhow::Result<()> {
+        let target = format!("/_/nodes/{}{suffix}", self.id);
+        show(block_on(self.node.request_with_hints(Name::Node(self.id), method, &target))?)
     }
 }
 
@@ -272,10 +272,10 @@ fn show(nodes: Value) -> anyhow::Result<()> {
         let behind = node.behind.map_or_else(|| "-".into(), |entries| entries.to_string());
         [node.id.to_string(), node.address.clone(), state, behind]
     };
-    say_lines(table(["node", "peer address", "state", "entries behind"], nodes.iter().map(row)));
+    print_lines(table(["node", "peer address", "state", "entries behind"], nodes.iter().map(row)));
     // Only the leader knows how far the members are.
     if nodes.iter().all(|node| node.behind.is_none()) {
-        complain("warning: no leader responded, so this list may be outdated; run `raftlet cluster status`");
+        eprint_line("warning: no leader responded, so this list may be outdated; run `raftlet cluster status`");
     }
     Ok(())
 }

@@ -107,8 +107,9 @@ pub fn main() -> ExitCode {
     let Err(error) = cli.and_then(|cli| cli.command.run()) else { return ExitCode::SUCCESS };
     if let Some(usage) = error.downcast_ref::<clap::Error>() {
         if usage.kind() == ErrorKind::DisplayVersion {
-            let engine = Engine::new().map_or_else(|why| why.to_string(), |engine| engine.identity(LEVEL).to_owned());
-            out::say_lines(version::text(&engine));
+            let engine =
+                Engine::new().map_or_else(|error| error.to_string(), |engine| engine.identity(LEVEL).to_owned());
+            out::print_lines(version::text(&engine));
             return ExitCode::SUCCESS;
         }
         // `--help` also arrives here. A closed pipe is not an error.
@@ -117,7 +118,7 @@ pub fn main() -> ExitCode {
     }
     // `{:#}` prints the chain of causes. Library errors include their cause in the message and have no source, so none
     // is printed twice.
-    out::complain_lines(format_args!("error: {error:#}"));
+    out::eprint_lines(format_args!("error: {error:#}"));
     if error.is::<ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
 }
 
@@ -126,8 +127,8 @@ impl Command {
         match self {
             Command::Cluster(command) => command.run(),
             Command::Node(command) => command.run(),
-            Command::Dev(args) => on_this_thread(dev::run(args)),
-            Command::Bench(args) => on_this_thread(bench::run(*args)),
+            Command::Dev(args) => block_on(dev::run(args)),
+            Command::Bench(args) => block_on(bench::run(*args)),
             Command::Module(command) => command.run(),
             Command::Data(command) => command.run(),
             Command::Sql(args) => args.run(),
@@ -144,7 +145,7 @@ impl Command {
 
 /// Runs a future on the main thread, as every command but `node start` does. Launchers require that (see
 /// `cluster/launcher.rs`), and it leaves the other cores to the cluster during a benchmark.
-fn on_this_thread<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("can't start the runtime")?.block_on(work)
 }
@@ -159,8 +160,8 @@ mod tests {
     }
 
     #[test]
-    fn what_the_documents_promise_is_understood() {
-        let understood = [
+    fn documented_command_lines_parse() {
+        let valid = [
             "raftlet cluster start",
             "raftlet cluster start --nodes 3 --dir ./raftlet-data --port 8080 --module m.wasm --no-restart",
             "raftlet cluster start --batching off --batch-max-ops 1 --batch-max-bytes 64KiB --batch-max-delay 0s",
@@ -210,7 +211,7 @@ mod tests {
             "raftlet etcd follow http://10.0.0.1:2379 --switch",
             "raftlet snapshot restore monday.snapshot --dir d --id 1 --address 10.0.0.1:9080",
         ];
-        for line in understood {
+        for line in valid {
             Cli::try_parse_from(line.split(' ')).map(drop).unwrap_or_else(|e| panic!("{line}: {e}"));
         }
     }
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_told_once() {
+    fn error_cause_is_printed_once() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
@@ -252,15 +253,15 @@ mod tests {
         let mut errors: Vec<_> =
             fails.map(|line| Cli::try_parse_from(line.split(' ')).unwrap().command.run().expect_err(&line)).into();
         std::fs::create_dir(dir.path().join("lock")).unwrap();
-        errors.push(raftlet_log::SledLog::hold(dir.path()).map(drop).expect_err("a directory is no lock").into());
+        errors.push(raftlet_log::SledLog::lock_dir(dir.path()).map(drop).expect_err("a directory is no lock").into());
         for error in errors {
-            let told = format!("{error:#}");
-            assert_eq!(told.matches("(os error").count(), 1, "{told}");
+            let message = format!("{error:#}");
+            assert_eq!(message.matches("(os error").count(), 1, "{message}");
         }
     }
 
     #[test]
-    fn what_is_wrong_is_usage() {
+    fn invalid_arguments_are_usage_errors() {
         for line in ["raftlet --nope", "raftlet cluster start --nodes many", "raftlet bench --clients 0", "raftlet x"] {
             let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
             assert_eq!(error.exit_code(), 2, "{line}");

@@ -22,11 +22,11 @@ use raftlet_http::ModuleStatus;
 use raftlet_http::module_client::{Language, source};
 use serde_json::Value;
 
+use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
 use super::new::NewArgs;
-use super::on_this_thread;
-use super::out::{say, say_lines, table};
+use super::out::{print_line, print_lines, table};
 use super::script::TestArgs;
 use crate::node::is_line_of;
 use raftlet_entry::LEVEL;
@@ -191,24 +191,24 @@ impl ModuleCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
             ModuleCommand::New(args) => args.run(),
-            ModuleCommand::Test(args) => on_this_thread(args.run()),
+            ModuleCommand::Test(args) => block_on(args.run()),
             ModuleCommand::Check(args) => args.run(),
             ModuleCommand::Client(args) => args.run(),
-            ModuleCommand::Deploy(args) => on_this_thread(args.run()),
+            ModuleCommand::Deploy(args) => block_on(args.run()),
             ModuleCommand::Rollback(RollbackArgs { at, node }) => {
                 let target = format!("/_/modules/rollback?at={at}");
-                print_change(&on_this_thread(node.ask_about(Name::Module(&at), Method::POST, &target))?)
+                print_change(&block_on(node.request_with_hints(Name::Module(&at), Method::POST, &target))?)
             }
-            ModuleCommand::Restore(args) => print_change(&on_this_thread(args.run())?),
+            ModuleCommand::Restore(args) => print_change(&block_on(args.run())?),
             ModuleCommand::Remove(RemoveArgs { at, revoke_tokens, node }) => {
-                let target = format!("/_/modules?at={at}{}", revoking(revoke_tokens));
-                print_change(&on_this_thread(node.ask_about(Name::Module(&at), Method::DELETE, &target))?)
+                let target = format!("/_/modules?at={at}{}", revoke_tokens_parameter(revoke_tokens));
+                print_change(&block_on(node.request_with_hints(Name::Module(&at), Method::DELETE, &target))?)
             }
-            ModuleCommand::Logs(LogsArgs { at, follow, node }) => on_this_thread(logs(&node, at.as_deref(), follow)),
+            ModuleCommand::Logs(LogsArgs { at, follow, node }) => block_on(logs(&node, at.as_deref(), follow)),
             ModuleCommand::List(ListArgs { json, node }) => {
-                let modules = on_this_thread(ask(&node, Method::GET, ""))?;
+                let modules = block_on(request(&node, Method::GET, ""))?;
                 if json {
-                    say(modules);
+                    print_line(modules);
                     return Ok(());
                 }
                 list(&serde_json::from_value::<Vec<ModuleStatus>>(modules)?);
@@ -239,7 +239,7 @@ impl DeployArgs {
             module = read_module_file(file)?.into_owned();
             ensure!(!module.is_empty(), "{} is empty", file.display());
             let is_source =
-                file.extension().is_some_and(|ending| ["js", "mjs", "rs", "ts"].iter().any(|e| ending == *e));
+                file.extension().is_some_and(|extension| ["js", "mjs", "rs", "ts"].iter().any(|e| extension == *e));
             ensure!(!is_source, "{} is source code; build the project, and pass its .wasm file", file.display());
         }
         let mut query = vec![format!("at={at}")];
@@ -248,18 +248,18 @@ impl DeployArgs {
         query.extend(public.map(|public| format!("public={public}")));
         query.extend(limits.iter().map(|(name, value)| format!("{name}={value}")));
         query.extend(dry_run.then(|| "dry_run=true".into()));
-        let target = format!("/_/modules?{}{}", query.join("&"), revoking(revoke_tokens));
+        let target = format!("/_/modules?{}{}", query.join("&"), revoke_tokens_parameter(revoke_tokens));
         let settings = settings.read()?;
-        let done = node.ask(Method::POST, &target, settings::header(&settings)?, module).await;
-        let done = match &file {
-            Some(file) => done.map_err(|error| explain_occupied_path(error, file, &at))?,
-            None => node.with_valid_names(Name::Module(&at), done).await?,
+        let response = node.request(Method::POST, &target, settings::header(&settings)?, module).await;
+        let response = match &file {
+            Some(file) => response.map_err(|error| explain_occupied_path(error, file, &at))?,
+            None => node.with_valid_names(Name::Module(&at), response).await?,
         };
         if dry_run {
-            print_dry_run(&at, &done);
+            print_dry_run(&at, &response);
             return Ok(());
         }
-        print_change(&done)
+        print_change(&response)
     }
 }
 
@@ -279,17 +279,17 @@ fn explain_occupied_path(error: anyhow::Error, file: &Path, at: &str) -> anyhow:
 }
 
 /// The query parameter for `--revoke-tokens`. Omitted when false, because nodes before 0.4.0 reject it.
-fn revoking(revoke_tokens: bool) -> &'static str {
+fn revoke_tokens_parameter(revoke_tokens: bool) -> &'static str {
     if revoke_tokens { "&revoke_tokens=true" } else { "" }
 }
 
-async fn ask(node: &AdminArgs, method: Method, what: &str) -> anyhow::Result<Value> {
-    node.ask(method, &format!("/_/modules{what}"), HeaderMap::new(), Vec::new()).await
+async fn request(node: &AdminArgs, method: Method, suffix: &str) -> anyhow::Result<Value> {
+    node.request(method, &format!("/_/modules{suffix}"), HeaderMap::new(), Vec::new()).await
 }
 
 /// The status of the module at this path. The error lists the valid paths.
 async fn deployed(node: &AdminArgs, at: &str) -> anyhow::Result<ModuleStatus> {
-    let modules: Vec<ModuleStatus> = serde_json::from_value(ask(node, Method::GET, "").await?)?;
+    let modules: Vec<ModuleStatus> = serde_json::from_value(request(node, Method::GET, "").await?)?;
     let module = modules.iter().find(|module| module.path == at).cloned();
     module.with_context(|| format!("there is no module at {at}\n{}", super::hints::deployed_modules(&modules)))
 }
@@ -299,15 +299,15 @@ pub(super) async fn logs(node: &AdminArgs, at: Option<&str>, follow: bool) -> an
         deployed(node, at).await?;
     }
     // The node's own notices, such as the one about dropped lines, are in parentheses.
-    let is_shown = |line: &&[u8]| at.is_none_or(|at| line.starts_with(b"(") || is_line_of(line, at));
+    let is_visible = |line: &&[u8]| at.is_none_or(|at| line.starts_with(b"(") || is_line_of(line, at));
     let uri = if follow { "/_/modules/logs?follow" } else { "/_/modules/logs" };
     // A frame can end anywhere. If the rest of a line were printed as a line, a module could choose how that begins.
     let mut pending = Vec::new();
     let print = |frame: &[u8]| {
         pending.extend(frame);
         if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
-            for line in pending[..end].split(|byte| *byte == b'\n').filter(is_shown) {
-                say(String::from_utf8_lossy(line));
+            for line in pending[..end].split(|byte| *byte == b'\n').filter(is_visible) {
+                print_line(String::from_utf8_lossy(line));
             }
             pending.drain(..=end);
         }
@@ -331,21 +331,21 @@ fn list(modules: &[ModuleStatus]) {
         [path.clone(), name.clone(), version.clone(), schema, keys.to_string(), digest, before, size(*bytes), quota]
     };
     let header = ["at", "name", "version", "schema", "keys", "digest", "previous", "size", "quota"];
-    say_lines(table(header, modules.iter().map(row)));
+    print_lines(table(header, modules.iter().map(row)));
     for module in modules {
         if !module.hosts.is_empty() {
-            say(format_args!("the module at {} has the host names {}", module.path, module.hosts.join(", ")));
+            print_line(format_args!("the module at {} has the host names {}", module.path, module.hosts.join(", ")));
         }
         if module.host_only {
-            say(format_args!("the module at {} is served only through its host names", module.path));
+            print_line(format_args!("the module at {} is served only through its host names", module.path));
         }
         if module.public {
-            say(format_args!("the module at {} is public: it accepts requests without a token", module.path));
+            print_line(format_args!("the module at {} is public: it accepts requests without a token", module.path));
         }
-        if let Some(why) = module.migration.as_ref().and_then(|migration| migration.failed.as_ref()) {
-            say(format_args!("the migration at {} is stuck: {why}", module.path));
+        if let Some(reason) = module.migration.as_ref().and_then(|migration| migration.failed.as_ref()) {
+            print_line(format_args!("the migration at {} is stuck: {reason}", module.path));
         }
-        maintenance(module).iter().for_each(say);
+        maintenance(module).iter().for_each(print_line);
     }
 }
 
@@ -362,12 +362,12 @@ impl ClientArgs {
         if let Some(file) = &self.file {
             ensure!(self.at == "/", "--at selects a deployed module; pass either --at or {}, not both", file.display());
             let (module, ..) = compile(file)?;
-            let about = module.description();
-            say_lines(write(&about.name, &about.version, &about.routes)?);
+            let description = module.description();
+            print_lines(write(&description.name, &description.version, &description.routes)?);
             return Ok(());
         }
-        let module = on_this_thread(deployed(&self.node, &self.at))?;
-        say_lines(write(&module.name, &module.version, &module.routes)?);
+        let module = block_on(deployed(&self.node, &self.at))?;
+        print_lines(write(&module.name, &module.version, &module.routes)?);
         Ok(())
     }
 }
@@ -376,12 +376,12 @@ impl ClientArgs {
 fn compile(file: &Path) -> anyhow::Result<(Module, usize, Duration)> {
     let name = file.display();
     let bytes = read_module_file(file)?;
-    let engine = Engine::with_worker(Worker { program: std::env::current_exe()?, cache: None })?;
+    let engine = Engine::with_worker(Worker { executable: std::env::current_exe()?, cache: None })?;
     let started = Instant::now();
     // The limits of a new cluster.
     let limits = Limits::default().of_engine(engine.identity(LEVEL));
     let module = Module::compile(&engine, &bytes, limits, true)
-        .map_err(|refused| anyhow!("{name} can't be hosted: {}", on_one_line(&refused.to_string())))?;
+        .map_err(|error| anyhow!("{name} can't be hosted: {}", on_one_line(&error.to_string())))?;
     Ok((module, bytes.len(), started.elapsed()))
 }
 
@@ -389,30 +389,31 @@ impl CheckArgs {
     fn run(self) -> anyhow::Result<()> {
         let (module, bytes, compiled) = compile(&self.file)?;
         let (fuel, took) = module.first_request().map_err(|fault| anyhow!("{fault}"))?;
-        let (about, inside) = (module.description(), module.inspection());
+        let (description, inspection) = (module.description(), module.inspection());
         let digest: String = module.digest().iter().map(|byte| format!("{byte:02x}")).collect();
         // A core module also exports functions for its own runtime; leave those out.
         let exports: Vec<&str> =
-            REQUIRED_EXPORTS.into_iter().filter(|name| inside.exports.iter().any(|e| e == name)).collect();
-        for (what, value) in [
-            ("name", about.name.clone()),
-            ("version", about.version.clone()),
-            ("schema", about.schema.to_string()),
+            REQUIRED_EXPORTS.into_iter().filter(|name| inspection.exports.iter().any(|e| e == name)).collect();
+        for (label, value) in [
+            ("name", description.name.clone()),
+            ("version", description.version.clone()),
+            ("schema", description.schema.to_string()),
             ("digest", digest),
             ("size", format!("{bytes} bytes, compiled in {compiled:.1?}")),
             ("request", format!("the first takes {fuel} fuel and {took:.0?}")),
             (
                 "kind",
-                if inside.is_core { "core module (converted to a component by the host)" } else { "component" }.into(),
+                if inspection.is_core { "core module (converted to a component by the host)" } else { "component" }
+                    .into(),
             ),
-            ("imports", inside.imports.join(", ")),
+            ("imports", inspection.imports.join(", ")),
             ("exports", exports.join(", ")),
         ] {
-            say(format_args!("{what:8} {value}"));
+            print_line(format_args!("{label:8} {value}"));
         }
-        if !about.routes.is_empty() {
-            let rows = about.routes.iter().map(|r| [r.method.clone(), r.path.clone(), r.summary.clone()]);
-            say_lines(table(["method", "path", "summary"], rows));
+        if !description.routes.is_empty() {
+            let rows = description.routes.iter().map(|r| [r.method.clone(), r.path.clone(), r.summary.clone()]);
+            print_lines(table(["method", "path", "summary"], rows));
         }
         Ok(())
     }

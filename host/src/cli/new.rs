@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use include_dir::{Dir, DirEntry, include_dir};
 
-use super::out::{say, say_lines};
+use super::out::{print_line, print_lines};
 
 static SOURCE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/src");
 static CONTRACT: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/wit");
@@ -123,75 +123,19 @@ const WITH_SQL: [(&str, &str); 4] = [
         "The tables are defined in `migrations/`. While `raftlet dev` runs, `raftlet sql --dir .raftlet-dev` opens a shell.\n\n## Deploy\n",
     ),
 ];
-/// The JavaScript SDK: the npm package `raftlet`.
-const JS_SDK: &Files = &[
-    ("adapter.js", include_str!("../../sdk/js/adapter.js")),
-    ("auth.d.ts", include_str!("../../sdk/js/auth.d.ts")),
-    ("auth.js", include_str!("../../sdk/js/auth.js")),
-    ("before.js", include_str!("../../sdk/js/before.js")),
-    ("build-reload.js", include_str!("../../sdk/js/build-reload.js")),
+/// The JavaScript SDK, which is the npm package `raftlet`: its directories, and the files in its root.
+static JS_DIRECTORIES: [(&str, Dir<'_>); 5] = [
+    ("auth", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/auth")),
+    ("build", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/build")),
+    ("runtime", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/runtime")),
+    ("tasks", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/tasks")),
+    ("testing", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/testing")),
+];
+const JS_ROOT: &Files = &[
     ("build.js", include_str!("../../sdk/js/build.js")),
-    ("bundle.js", include_str!("../../sdk/js/bundle.js")),
-    ("bytes.js", include_str!("../../sdk/js/bytes.js")),
-    ("clone.js", include_str!("../../sdk/js/clone.js")),
-    ("customers.d.ts", include_str!("../../sdk/js/customers.d.ts")),
-    ("customers.js", include_str!("../../sdk/js/customers.js")),
-    ("drizzle-plugin.js", include_str!("../../sdk/js/drizzle-plugin.js")),
-    ("engine-members.js", include_str!("../../sdk/js/engine-members.js")),
-    ("engine.js", include_str!("../../sdk/js/engine.js")),
-    ("events.js", include_str!("../../sdk/js/events.js")),
-    ("exceptions.js", include_str!("../../sdk/js/exceptions.js")),
-    ("forms.js", include_str!("../../sdk/js/forms.js")),
-    ("globals.js", include_str!("../../sdk/js/globals.js")),
-    ("headers.js", include_str!("../../sdk/js/headers.js")),
-    ("id-token.js", include_str!("../../sdk/js/id-token.js")),
     ("index.d.ts", include_str!("../../sdk/js/index.d.ts")),
-    ("index.js", include_str!("../../sdk/js/index.js")),
-    ("install-subtle.js", include_str!("../../sdk/js/install-subtle.js")),
-    ("install.js", include_str!("../../sdk/js/install.js")),
-    ("keys.js", include_str!("../../sdk/js/keys.js")),
-    ("locale.js", include_str!("../../sdk/js/locale.js")),
-    ("log-in-page.js", include_str!("../../sdk/js/log-in-page.js")),
     ("machine.wit", include_str!("../../sdk/wit/machine.wit")),
-    ("migration.js", include_str!("../../sdk/js/migration.js")),
-    ("node-builtins.js", include_str!("../../sdk/js/node-builtins.js")),
-    ("node-globals.js", include_str!("../../sdk/js/node-globals.js")),
-    ("node-loader.js", include_str!("../../sdk/js/node-loader.js")),
-    ("node-subtle.js", include_str!("../../sdk/js/node-subtle.js")),
     ("package.json", include_str!("../../sdk/js/package.json")),
-    ("password-hash.js", include_str!("../../sdk/js/password-hash.js")),
-    ("password.js", include_str!("../../sdk/js/password.js")),
-    ("positions.js", include_str!("../../sdk/js/positions.js")),
-    ("primitives.js", include_str!("../../sdk/js/primitives.js")),
-    ("problem.js", include_str!("../../sdk/js/problem.js")),
-    ("promise.js", include_str!("../../sdk/js/promise.js")),
-    ("rate-limit.js", include_str!("../../sdk/js/rate-limit.js")),
-    ("register.js", include_str!("../../sdk/js/register.js")),
-    ("routes.js", include_str!("../../sdk/js/routes.js")),
-    ("session.js", include_str!("../../sdk/js/session.js")),
-    ("simulation.js", include_str!("../../sdk/js/simulation.js")),
-    ("sql-migrations.js", include_str!("../../sdk/js/sql-migrations.js")),
-    ("sql.js", include_str!("../../sdk/js/sql.js")),
-    ("sqlite.js", include_str!("../../sdk/js/sqlite.js")),
-    ("store.js", include_str!("../../sdk/js/store.js")),
-    ("subtle-keys.js", include_str!("../../sdk/js/subtle-keys.js")),
-    ("subtle.js", include_str!("../../sdk/js/subtle.js")),
-    ("tasks-stored.js", include_str!("../../sdk/js/tasks-stored.js")),
-    ("tasks.d.ts", include_str!("../../sdk/js/tasks.d.ts")),
-    ("tasks.js", include_str!("../../sdk/js/tasks.js")),
-    ("test.d.ts", include_str!("../../sdk/js/test.d.ts")),
-    ("test.js", include_str!("../../sdk/js/test.js")),
-    ("text.js", include_str!("../../sdk/js/text.js")),
-    ("undeclared-headers.js", include_str!("../../sdk/js/undeclared-headers.js")),
-    ("unsupported.js", include_str!("../../sdk/js/unsupported.js")),
-    ("url.js", include_str!("../../sdk/js/url.js")),
-    ("values.js", include_str!("../../sdk/js/values.js")),
-    ("web.js", include_str!("../../sdk/js/web.js")),
-    ("webhook.js", include_str!("../../sdk/js/webhook.js")),
-    ("worker-isolation.js", include_str!("../../sdk/js/worker-isolation.js")),
-    ("worker-queue.js", include_str!("../../sdk/js/worker-queue.js")),
-    ("worker.d.ts", include_str!("../../sdk/js/worker.d.ts")),
-    ("worker.js", include_str!("../../sdk/js/worker.js")),
 ];
 
 /// Create a project for a new module
@@ -311,15 +255,16 @@ impl NewArgs {
             }
             Lang::Js | Lang::Ts => {
                 let sdk = dir.join("raftlet");
-                JS_SDK.iter().try_for_each(|(file, text)| write(&sdk.join(file), text.as_bytes()))?;
+                JS_ROOT.iter().try_for_each(|(file, text)| write(&sdk.join(file), text.as_bytes()))?;
+                JS_DIRECTORIES.iter().try_for_each(|(name, files)| extract(files, &sdk.join(name)))?;
                 write(&sdk.join("sqlite.wasm"), raftlet_guest::SQLITE)?;
                 "npm install && npm test"
             }
         };
-        say(format_args!("Created {}. Next steps:", dir.display()));
-        say_lines(format_args!("  cd {}\n  {next}\n  raftlet dev", dir.display()));
+        print_line(format_args!("Created {}. Next steps:", dir.display()));
+        print_lines(format_args!("  cd {}\n  {next}\n  raftlet dev", dir.display()));
         if worker {
-            say("README.md explains how to start the worker.");
+            print_line("README.md explains how to start the worker.");
         }
         Ok(())
     }

@@ -16,14 +16,14 @@ use tracing_subscriber::prelude::*;
 use super::health::HealthArgs;
 use super::log_fields::EscapedFields;
 use super::module::read_module_file;
-use super::module::settings::FoundingArgs;
-use super::out::{counted, say, time};
-use super::signals::EndSignals;
+use super::module::settings::BootstrapArgs;
+use super::out::{counted, print_line, time};
+use super::signals::ShutdownSignals;
 use super::snapshot::BackupArgs;
 use super::sources::cores;
-use super::{journal, members, on_this_thread};
+use super::{block_on, journal, members};
 use crate::backup::Source;
-use crate::node::{Health, Lines, Logs, Node, bootstraps, complete, discover, plan_invitations, restore};
+use crate::node::{Health, Lines, Logs, Node, bootstraps, discover, plan_invitations, resolve_membership, restore};
 use crate::recover::Survivor;
 use raftlet_config::{ConfigError, NodeConfig};
 use raftlet_disk::make_files_for_owner;
@@ -53,13 +53,13 @@ pub enum NodeCommand {
     ///
     /// Rejected if the remaining nodes would have no quorum. The node's ID is never reused.
     #[command(after_help = "Example:\n  raftlet node remove 3")]
-    Remove(members::OneArgs),
+    Remove(members::NodeIdArgs),
     /// Promote a learner to a voter once it has caught up
     #[command(after_help = "Example:\n  raftlet node promote 4")]
-    Promote(members::OneArgs),
+    Promote(members::NodeIdArgs),
     /// Demote a voter to a learner, which still replicates the log and serves clients but doesn't vote
     #[command(after_help = "Example:\n  raftlet node demote 4")]
-    Demote(members::OneArgs),
+    Demote(members::NodeIdArgs),
     TransferLeadership(members::TransferArgs),
     Rekey(members::RekeyArgs),
 }
@@ -75,7 +75,7 @@ pub struct StartArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = "New cluster")]
     pub restore: Option<PathBuf>,
     #[command(flatten, next_help_heading = "New cluster")]
-    pub founding: FoundingArgs,
+    pub bootstrap_options: BootstrapArgs,
     #[command(flatten)]
     pub key: BackupArgs,
     /// With --restore, reset the cluster's clock to this machine's time. Use it if the old cluster's clock was wrong
@@ -123,14 +123,14 @@ pub struct RecoverArgs {
 
 impl NodeCommand {
     pub fn run(self) -> anyhow::Result<()> {
-        let StartArgs { mut config, restore, founding, key, reset_clock } = match self {
+        let StartArgs { mut config, restore, bootstrap_options, key, reset_clock } = match self {
             NodeCommand::Start(args) => *args,
             NodeCommand::Rejoin(args) => return rejoin(&args),
             NodeCommand::Compact(args) => return compact(&args),
-            NodeCommand::Recover(args) => return on_this_thread(recover(args)),
+            NodeCommand::Recover(args) => return block_on(recover(args)),
             NodeCommand::Invite(args) => return args.run(),
             NodeCommand::List(args) => return args.run(),
-            NodeCommand::Health(args) => return on_this_thread(args.run()),
+            NodeCommand::Health(args) => return block_on(args.run()),
             NodeCommand::Replace(args) => return args.run(),
             NodeCommand::Remove(args) => return args.run(Method::DELETE, ""),
             NodeCommand::Promote(args) => return args.run(Method::POST, "/promote"),
@@ -146,7 +146,7 @@ impl NodeCommand {
         }
         // Only when bootstrapping: at later starts the files of --set-file may be gone.
         if bootstraps(&config, restore.is_some()) {
-            config.founding = founding.read()?;
+            config.bootstrap_options = bootstrap_options.read()?;
         }
         let source = restore.map(|backup| (key.of(backup), reset_clock));
         let log = log_to_stderr()?;
@@ -162,16 +162,16 @@ impl NodeCommand {
 fn rejoin(args: &RejoinArgs) -> anyhow::Result<()> {
     make_files_for_owner(&args.dir);
     let node = crate::node::mark_for_rejoin(&args.dir)?;
-    say(format_args!("node {node} is marked for resynchronization. At its next start it"));
+    print_line(format_args!("node {node} is marked for resynchronization. At its next start it"));
     for line in [
         "renames its snapshots to damaged-*, for later analysis,",
         "downloads and verifies the newest snapshot of a peer,",
         "leaves quarantine once that snapshot is on disk, and",
         "applies its log from there. It keeps its vote and its log.",
     ] {
-        say(format_args!("  - {line}"));
+        print_line(format_args!("  - {line}"));
     }
-    say("It serves no requests until then; /_/ready reports the progress. At least one peer must be running.");
+    print_line("It serves no requests until then; /_/ready reports the progress. At least one peer must be running.");
     Ok(())
 }
 
@@ -179,8 +179,10 @@ fn compact(args: &CompactArgs) -> anyhow::Result<()> {
     make_files_for_owner(&args.dir);
     let (before, after) = SledLog::compact(&args.dir.join(raftlet_group::LOG_DIR))?;
     match after < before {
-        true => say(format_args!("The log file was reduced from {} to {}.", HumanBytes(before), HumanBytes(after))),
-        false => say(format_args!("The log file is already compact ({}).", HumanBytes(after))),
+        true => {
+            print_line(format_args!("The log file was reduced from {} to {}.", HumanBytes(before), HumanBytes(after)))
+        }
+        false => print_line(format_args!("The log file is already compact ({}).", HumanBytes(after))),
     }
     Ok(())
 }
@@ -189,14 +191,17 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
     make_files_for_owner(&args.dir);
     let survivor = Survivor::read(&args.dir)?;
     let Survivor { node, last, time_ms, in_doubt, .. } = &survivor;
-    say(format_args!("node {node} has everything up to entry {} of term {}.", last.index, last.leader_id.term));
+    print_line(format_args!("node {node} has everything up to entry {} of term {}.", last.index, last.leader_id.term));
     if *time_ms > 0 {
-        say(format_args!("  - Its newest command is from {}. Later writes will be lost.", time(*time_ms)));
+        print_line(format_args!("  - Its newest command is from {}. Later writes will be lost.", time(*time_ms)));
     }
-    say(format_args!("  - {} that may not have been acknowledged will be applied.", counted(*in_doubt, "command")));
+    print_line(format_args!(
+        "  - {} that may not have been acknowledged will be applied.",
+        counted(*in_doubt, "command")
+    ));
     let others = survivor.others().await;
-    let named = |answering: bool| {
-        let ids = others.iter().filter(|(_, answers)| **answers == answering).map(|(id, _)| id.to_string());
+    let named = |reachable: bool| {
+        let ids = others.iter().filter(|(_, is_reachable)| **is_reachable == reachable).map(|(id, _)| id.to_string());
         ids.collect::<Vec<_>>().join(", ")
     };
     if survivor.is_majority(&others) {
@@ -205,8 +210,8 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
             named(true)
         );
     }
-    say(format_args!("  - Unreachable voters: {}. They can never rejoin.", named(false)));
-    say(match survivor.tells_modules {
+    print_line(format_args!("  - Unreachable voters: {}. They can never rejoin.", named(false)));
+    print_line(match survivor.notifies_modules {
         true => {
             "  - Modules are told as after a restore. An etcd module that was built before 0.4.0 reuses the revisions of lost writes."
         }
@@ -215,12 +220,14 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         }
     });
     if !args.accept_loss {
-        say("If other nodes have survived, run this command on each, and choose the one with the highest term, then \
-             the highest entry.");
+        print_line(
+            "If other nodes have survived, run this command on each, and choose the one with the highest term, then \
+             the highest entry.",
+        );
         bail!("nothing has changed; to continue with this node alone, add --accept-loss");
     }
     survivor.recover().await?;
-    say(format_args!("node {node} is now the only member. Start it, and add nodes with `raftlet node invite`."));
+    print_line(format_args!("node {node} is now the only member. Start it, and add nodes with `raftlet node invite`."));
     Ok(())
 }
 
@@ -240,19 +247,20 @@ fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
     let lines =
         tracing_subscriber::fmt::layer().fmt_fields(EscapedFields).with_writer(stderr).log_internal_errors(false);
     let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    let lines = if journal::is_read() {
+    let lines = if journal::is_connected() {
         lines.with_ansi(false).event_format(journal::Line::default()).boxed()
     } else {
         lines.with_ansi(terminal).boxed()
     };
     let logs = Logs { modules: Lines::default(), problems: Lines::default(), dropped };
-    let keep = |lines: &Lines, filter: Targets| {
+    let buffer_layer = |lines: &Lines, filter: Targets| {
         let lines = lines.clone();
         let layer = tracing_subscriber::fmt::layer().fmt_fields(EscapedFields);
         layer.with_writer(move || lines.clone()).with_ansi(false).with_filter(filter)
     };
-    let modules = keep(&logs.modules, Targets::new().with_target("module", Level::DEBUG));
-    let problems = keep(&logs.problems, Targets::new().with_default(Level::WARN).with_target("openraft", Level::ERROR));
+    let modules = buffer_layer(&logs.modules, Targets::new().with_target("module", Level::DEBUG));
+    let problems =
+        buffer_layer(&logs.problems, Targets::new().with_default(Level::WARN).with_target("openraft", Level::ERROR));
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(modules.and_then(problems)).init();
     Ok((guard, logs))
 }
@@ -263,7 +271,7 @@ async fn serve(
     source: Option<(Source, bool)>,
     (_log, logs): (WorkerGuard, Logs),
 ) -> anyhow::Result<()> {
-    let mut signals = EndSignals::new()?;
+    let mut signals = ShutdownSignals::new()?;
     let health = std::sync::Arc::new(Health::default());
     let _probes = health.listen(&config)?;
     let started = async {
@@ -272,7 +280,7 @@ async fn serve(
             restore(&config, source, reset_clock).await?;
         }
         plan_invitations(&config)?;
-        let config = complete(config).await?;
+        let config = resolve_membership(config).await?;
         let id = config.id;
         let node = Node::start(config, logs, &health).await.with_context(|| format!("node {id} can't start"))?;
         anyhow::Ok((id, node))
@@ -281,7 +289,7 @@ async fn serve(
         started = started => started?,
         // Exiting here is safe: nothing was acknowledged, and the next start recovers as after a crash.
         signal = signals.next() => {
-            raftlet_guest::native::give_up();
+            raftlet_guest::native::cancel_all();
             bail!("interrupted by {signal} while the node was starting")
         }
     };
@@ -289,7 +297,7 @@ async fn serve(
         signal = signals.next() => {
             tracing::info!(signal, "shutting down");
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-            raftlet_guest::native::give_up();
+            raftlet_guest::native::cancel_all();
             None
         }
         fault = node.failed() => Some(fault),

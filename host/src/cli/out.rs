@@ -10,26 +10,26 @@ pub use raftlet_http::text::counted;
 use raftlet_http::text::one_line;
 
 /// How long to wait for a write to a blocked standard error.
-const UNREAD: Duration = Duration::from_secs(1);
+const STDERR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One line to standard output.
-pub fn say(line: impl fmt::Display) {
+pub fn print_line(line: impl fmt::Display) {
     to_stdout(&one_line(line));
 }
 
 /// Several lines to standard output. Untrusted text in them must have passed through [`one_line`], as the cells of a
 /// [`table`] have.
-pub fn say_lines(lines: impl fmt::Display) {
+pub fn print_lines(lines: impl fmt::Display) {
     to_stdout(&each_line(lines, "\n"));
 }
 
 /// One line to standard error.
-pub fn complain(line: impl fmt::Display) {
+pub fn eprint_line(line: impl fmt::Display) {
     to_stderr(one_line(line));
 }
 
 /// An error to standard error. Continuation lines are indented, so that they can't be mistaken for separate messages.
-pub fn complain_lines(lines: impl fmt::Display) {
+pub fn eprint_lines(lines: impl fmt::Display) {
     to_stderr(each_line(lines, "\n  "));
 }
 
@@ -49,12 +49,12 @@ fn to_stderr(line: String) {
         drop(writeln!(std::io::stderr().lock(), "{line}"));
         let _ = done.send(());
     });
-    let _ = printed.recv_timeout(UNREAD);
+    let _ = printed.recv_timeout(STDERR_TIMEOUT);
 }
 
 /// One event with its time (UTC), to standard output.
 pub fn event(line: impl fmt::Display) {
-    say(format_args!("{} {line}", humantime::format_rfc3339_seconds(std::time::SystemTime::now())));
+    print_line(format_args!("{} {line}", humantime::format_rfc3339_seconds(std::time::SystemTime::now())));
 }
 
 /// Formats a table without borders, which suits both people and tools such as awk.

@@ -53,13 +53,13 @@ impl Change {
     }
 
     /// The error for a request that was sent, and whose result is not known for this reason.
-    pub fn unknown(self, why: impl Display) -> anyhow::Error {
+    pub fn unknown(self, reason: impl Display) -> anyhow::Error {
         match self.check {
             Some(check) => anyhow::anyhow!(
-                "{why}\nthe outcome is unknown: the change may have been applied, or may still be applied\n\
+                "{reason}\nthe outcome is unknown: the change may have been applied, or may still be applied\n\
                  when the cluster has a leader, {check}"
             ),
-            None => anyhow::anyhow!("{why}"),
+            None => anyhow::anyhow!("{reason}"),
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 
-use super::out::complain;
+use super::out::eprint_line;
 
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -38,7 +38,7 @@ impl Progress {
             bar.set_message(text());
         } else if self.last_line.get().elapsed() >= LINE_INTERVAL {
             self.last_line.set(Instant::now());
-            complain(text());
+            eprint_line(text());
         }
     }
 }

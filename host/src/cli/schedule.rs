@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use hyper::{HeaderMap, Method};
 use serde_json::Value;
 
+use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::on_this_thread;
-use super::out::{complain, say, say_lines, table, time};
+use super::out::{eprint_line, print_line, print_lines, table, time};
 
 #[derive(Subcommand, Debug)]
 pub enum ScheduleCommand {
@@ -57,9 +57,9 @@ impl ScheduleCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
             ScheduleCommand::List(ListArgs { json, node }) => {
-                let schedule = on_this_thread(node.ask(Method::GET, "/_/schedule", HeaderMap::new(), Vec::new()))?;
+                let schedule = block_on(node.request(Method::GET, "/_/schedule", HeaderMap::new(), Vec::new()))?;
                 if json {
-                    say(schedule)
+                    print_line(schedule)
                 } else {
                     show(&schedule)
                 }
@@ -68,8 +68,9 @@ impl ScheduleCommand {
             ScheduleCommand::Run(item) => item.change(Method::POST),
             ScheduleCommand::Drop(item) => item.change(Method::DELETE),
             ScheduleCommand::Resume(ResumeArgs { node }) => {
-                let done = on_this_thread(node.ask(Method::POST, "/_/schedule/resume", HeaderMap::new(), Vec::new()))?;
-                print_change(&done);
+                let response =
+                    block_on(node.request(Method::POST, "/_/schedule/resume", HeaderMap::new(), Vec::new()))?;
+                print_change(&response);
                 Ok(())
             }
         }
@@ -80,18 +81,18 @@ impl ItemArgs {
     fn change(&self, method: Method) -> anyhow::Result<()> {
         let ItemArgs { id, at, node } = self;
         let target = format!("/_/schedule/{id}?at={at}");
-        print_change(&on_this_thread(node.ask_about(Name::FailedRequest { at, id }, method, &target))?);
+        print_change(&block_on(node.request_with_hints(Name::FailedRequest { at, id }, method, &target))?);
         Ok(())
     }
 }
 
-fn print_change(done: &Value) {
-    say(done["change"].as_str().unwrap_or("done"));
+fn print_change(response: &Value) {
+    print_line(response["change"].as_str().unwrap_or("done"));
 }
 
 fn show(schedule: &Value) {
     if schedule["paused"] == true {
-        complain(
+        eprint_line(
             "note: this cluster was restored, so scheduled requests are paused until you run `raftlet schedule resume`",
         );
     }
@@ -103,5 +104,5 @@ fn show(schedule: &Value) {
             rows.push([text(module, "path"), text(item, "id"), when, text(item, "name"), text(item, "error")]);
         }
     }
-    say_lines(table(["module", "id", "when", "request", "error"], rows));
+    print_lines(table(["module", "id", "when", "request", "error"], rows));
 }

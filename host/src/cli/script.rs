@@ -18,12 +18,12 @@ use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, Proposal};
 use raftlet_guest::Engine;
 use raftlet_machine::{Batch, Header, Reply, Request, limits};
-use raftlet_program::{BatchReplies, CommandReply, Compiler, Limits, Program, RequestId, Run, Settings};
+use raftlet_program::{BatchReplies, CommandReply, CompiledModule, Compiler, Limits, RequestId, Run, Settings};
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, ClusterSecret, Queries, Replica};
 
 use super::module::settings::SettingsArgs;
-use super::out::{counted, say};
+use super::out::{counted, print_line};
 
 /// The time of all requests, in milliseconds since the Unix epoch: 2026-01-01.
 const TIME_MS: u64 = 1_767_225_600_000;
@@ -68,7 +68,7 @@ impl Compiler for Unsealed {
         self.0.identity(level)
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
         self.0.compile(module, limits)
     }
 
@@ -93,7 +93,7 @@ impl TestArgs {
         let compiler = Arc::new(Unsealed(Engine::new()?));
         let mut settings = settings.read()?;
         settings.retain(|_, value| !value.is_empty());
-        let settings = compiler.seal(&settings).map_err(|why| anyhow!(why))?;
+        let settings = compiler.seal(&settings).map_err(|reason| anyhow!(reason))?;
         let activation = Activation::of(&module, CLUSTER, Limits::default(), compiler.identity(LEVEL));
         // Compile once for all three runs.
         let limits = activation.limits.of_engine(&activation.engine);
@@ -104,55 +104,55 @@ impl TestArgs {
         let sent: Vec<_> = requests.iter().chain(again).cloned().collect();
         let run = async |mode| run(&compiler, (&module, &activation), &sent, mode).await;
         let single = run(Mode::Single).await?;
-        for (mode, how) in [
+        for (mode, condition) in [
             (Mode::Batched, "when adjacent writes run in one batch"),
             (Mode::Restored(requests.len() / 2), "when the state is restored from a snapshot"),
         ] {
             let other = run(mode).await?;
-            if let Some(at) = (0..sent.len()).find(|at| single.answers[*at] != other.answers[*at]) {
-                let (line, one, two) = (&sent[at].0, &single.answers[at], &other.answers[at]);
+            if let Some(at) = (0..sent.len()).find(|at| single.responses[*at] != other.responses[*at]) {
+                let (line, one, two) = (&sent[at].0, &single.responses[at], &other.responses[at]);
                 bail!(
-                    "the response to {line} changes {how}:\n{one}\n--- becomes\n{two}\nA module must not keep state outside its store"
+                    "the response to {line} changes {condition}:\n{one}\n--- becomes\n{two}\nA module must not keep state outside its store"
                 );
             }
             // What a module writes once per batch (`finish`) legitimately depends on the batching.
             if mode != Mode::Batched && single.content != other.content {
-                bail!("the stored data changes {how}; a module must not keep state outside its store");
+                bail!("the stored data changes {condition}; a module must not keep state outside its store");
             }
         }
-        let answers: String = requests
+        let responses: String = requests
             .iter()
-            .zip(&single.answers)
-            .map(|((line, _), answer)| format!("### {line}\n{answer}\n\n"))
+            .zip(&single.responses)
+            .map(|((line, _), response)| format!("### {line}\n{response}\n\n"))
             .collect();
         let mut recorded = script.into_os_string();
         recorded.push(".answers");
         let recorded = PathBuf::from(recorded);
         let count = counted(requests.len() as u64, "request");
         if bless || !recorded.exists() {
-            fs::write(&recorded, &answers).with_context(|| format!("cannot write {}", recorded.display()))?;
-            say(format_args!("Recorded the responses to {count} in {}", recorded.display()));
+            fs::write(&recorded, &responses).with_context(|| format!("cannot write {}", recorded.display()))?;
+            print_line(format_args!("Recorded the responses to {count} in {}", recorded.display()));
             return Ok(());
         }
         // Git may have converted the line endings.
-        let [before, answers] =
-            [String::from_utf8_lossy(&read(&recorded)?).into(), answers].map(|text| text.replace("\r\n", "\n"));
-        if before != answers {
-            let differs = before.lines().zip(answers.lines()).enumerate().find(|(_, (old, new))| old != new);
+        let [before, responses] =
+            [String::from_utf8_lossy(&read(&recorded)?).into(), responses].map(|text| text.replace("\r\n", "\n"));
+        if before != responses {
+            let differs = before.lines().zip(responses.lines()).enumerate().find(|(_, (old, new))| old != new);
             let (line, old, new) = differs.map_or((0, "", ""), |(at, (old, new))| (at + 1, old, new));
             let file = recorded.display();
             bail!(
                 "a response differs from {file}, line {line}:\n- {old}\n+ {new}\nIf the new response is correct, record it with --bless"
             );
         }
-        say(format_args!("The responses to {count} are as recorded, with and without batching"));
+        print_line(format_args!("The responses to {count} are as recorded, with and without batching"));
         Ok(())
     }
 }
 
 /// The result of one run.
 struct Outcome {
-    answers: Vec<String>,
+    responses: Vec<String>,
     /// The keys and values in the store at the end.
     content: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -169,16 +169,16 @@ async fn run(
     for (kind, bytes) in [(Kind::ModuleChunk, module.clone()), (Kind::ActivateModule, activation.clone())] {
         replica.apply(&entry(&replica, kind, bytes)).map_err(fault)?;
     }
-    if let Some(Err(why)) = replica.change.as_ref().map(|change| &change.result) {
-        bail!("cannot activate the module: {why}");
+    if let Some(Err(reason)) = replica.change.as_ref().map(|change| &change.result) {
+        bail!("cannot activate the module: {reason}");
     }
     let queries = Queries::start(1)?;
-    let mut answers = Vec::new();
-    while answers.len() < requests.len() {
-        let rest = &requests[answers.len()..];
+    let mut responses = Vec::new();
+    while responses.len() < requests.len() {
+        let rest = &requests[responses.len()..];
         let is_query = rest[0].1.method.is_query();
-        let alike = rest.iter().take_while(|(_, request)| request.method.is_query() == is_query).count();
-        let count = if mode == Mode::Batched { alike } else { 1 };
+        let same_kind = rest.iter().take_while(|(_, request)| request.method.is_query() == is_query).count();
+        let count = if mode == Mode::Batched { same_kind } else { 1 };
         let commands: Vec<Request> = rest[..count].iter().map(|(_, request)| request.clone()).collect();
         let batch = Bytes::from(Batch { commands }.to_bytes());
         let replies = if is_query {
@@ -189,18 +189,18 @@ async fn run(
                 reply_bytes_max: limits::REPLIES_BYTES_MAX,
                 is_followed: false,
             };
-            queries.run(Arc::new(replica.state.clone()), batch, run).await.map_err(|why| anyhow!(why))?.0
+            queries.run(Arc::new(replica.state.clone()), batch, run).await.map_err(|reason| anyhow!(reason))?.0
         } else {
             let done = replica.apply(&entry(&replica, Kind::Batch, batch)).map_err(fault)?;
             done.context("the batch produced no responses")?.replies
         };
-        answers.extend(format_replies(replies));
-        if mode == Mode::Restored(answers.len()) {
+        responses.extend(format_replies(replies));
+        if mode == Mode::Restored(responses.len()) {
             replica = restored(compiler, replica)?;
         }
     }
     let map = &replica.state.mounts[0].map;
-    Ok(Outcome { answers, content: map.iter().map(|entry| (entry.key().to_vec(), entry.value().to_vec())).collect() })
+    Ok(Outcome { responses, content: map.iter().map(|entry| (entry.key().to_vec(), entry.value().to_vec())).collect() })
 }
 
 fn entry(replica: &Replica, kind: Kind, bytes: Bytes) -> Entry {
@@ -225,8 +225,8 @@ fn restored(compiler: &Arc<Unsealed>, replica: Replica) -> anyhow::Result<Replic
 fn format_replies(replies: BatchReplies) -> impl Iterator<Item = String> {
     replies.into_each().into_iter().map(|reply| match reply {
         CommandReply::Module(reply) => {
-            let whole = raftlet_machine::Replies::from_bytes(&reply.to_archive()).expect("it was checked");
-            text_of(&whole.replies[0])
+            let decoded = raftlet_machine::Replies::from_bytes(&reply.to_archive()).expect("it was checked");
+            text_of(&decoded.replies[0])
         }
         CommandReply::Failed(failure) => format!("the command failed: {failure}"),
         CommandReply::Replayed(_) => "the answer to an earlier command with the same Idempotency-Key".into(),

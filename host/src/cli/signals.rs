@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Creating this replaces the default action of these signals, which is to terminate the process.
-pub struct EndSignals {
+pub struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
@@ -12,10 +12,10 @@ pub struct EndSignals {
     is_service: bool,
 }
 
-impl EndSignals {
-    pub fn new() -> anyhow::Result<EndSignals> {
+impl ShutdownSignals {
+    pub fn new() -> anyhow::Result<ShutdownSignals> {
         let listen = |kind| signal(kind).context("can't listen for signals");
-        Ok(EndSignals {
+        Ok(ShutdownSignals {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
             hangup: listen(SignalKind::hangup())?,

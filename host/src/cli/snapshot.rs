@@ -9,10 +9,10 @@ use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::out::{complain, counted, say, say_lines, table, time};
-use crate::backup::{self, BackupDir, Source, readable};
+use super::out::{counted, eprint_line, print_line, print_lines, table, time};
+use crate::backup::{self, BackupDir, Source, fetch_local};
 use crate::restore::{Restore, ca_notice};
-use raftlet_state::snapshot::{MountHead, Summary, verify};
+use raftlet_state::snapshot::{MountHeader, Summary, verify};
 
 /// Selects and decrypts a backup.
 #[derive(Args, Debug)]
@@ -27,14 +27,14 @@ pub struct BackupArgs {
 }
 
 impl BackupArgs {
-    pub fn of(self, place: PathBuf) -> Source {
-        Source { place, cluster: self.cluster_id, identity: self.identity }
+    pub fn of(self, location: PathBuf) -> Source {
+        Source { location, cluster: self.cluster_id, identity: self.identity }
     }
 }
 
 fn cluster_id(text: &str) -> Result<u64, String> {
-    let wrong = "expected 16 hexadecimal digits, as shown by `raftlet snapshot list`";
-    u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).ok_or_else(|| wrong.into())
+    let invalid = "expected 16 hexadecimal digits, as shown by `raftlet snapshot list`";
+    u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).ok_or_else(|| invalid.into())
 }
 
 #[derive(Subcommand, Debug)]
@@ -108,10 +108,10 @@ pub struct RestoreArgs {
 impl SnapshotCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
-            SnapshotCommand::Save(args) => super::on_this_thread(args.run()),
-            SnapshotCommand::List(args) => super::on_this_thread(list(args)),
-            SnapshotCommand::Verify(args) => super::on_this_thread(show(args)),
-            SnapshotCommand::Restore(args) => super::on_this_thread(restore(args)),
+            SnapshotCommand::Save(args) => super::block_on(args.run()),
+            SnapshotCommand::List(args) => super::block_on(list(args)),
+            SnapshotCommand::Verify(args) => super::block_on(show(args)),
+            SnapshotCommand::Restore(args) => super::block_on(restore(args)),
         }
     }
 }
@@ -119,7 +119,7 @@ impl SnapshotCommand {
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let backups = BackupDir::of(&args.directory, args.at.as_deref())?.list().await?;
     if backups.is_empty() && args.at.is_none() {
-        super::out::complain("note: there is no backup of the whole cluster; --at PATH lists those of a module");
+        super::out::eprint_line("note: there is no backup of the whole cluster; --at PATH lists those of a module");
     }
     let row = |(name, bytes): (backup::Name, u64)| {
         [
@@ -130,20 +130,21 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
             name.to_string(),
         ]
     };
-    say_lines(table(["time", "entry", "cluster", "bytes", "name"], backups.into_iter().map(row)));
+    print_lines(table(["time", "entry", "cluster", "bytes", "name"], backups.into_iter().map(row)));
     Ok(())
 }
 
 async fn show(args: VerifyArgs) -> anyhow::Result<()> {
-    let backup = readable(&args.key.of(args.file), &backup::temp_dir()).await?;
+    let backup = fetch_local(&args.key.of(args.file), &backup::temp_dir()).await?;
     // In errors, show the backup's name instead of the temporary file that it was downloaded or decrypted to.
-    let told = |text: String| text.replace(&*backup.path.to_string_lossy(), &backup.named.to_string_lossy());
-    let summary = verify(&backup.path).map_err(|e| anyhow!(told(e.to_string())))?;
+    let with_original_path =
+        |text: String| text.replace(&*backup.path.to_string_lossy(), &backup.original_path.to_string_lossy());
+    let summary = verify(&backup.path).map_err(|e| anyhow!(with_original_path(e.to_string())))?;
     if args.json {
-        say(to_json(&backup.named, &summary));
+        print_line(to_json(&backup.original_path, &summary));
     } else {
-        say(format_args!("{} is intact: {}", backup.named.display(), describe(&summary)));
-        say_lines(format_args!("{:#}", to_json(&backup.named, &summary)));
+        print_line(format_args!("{} is intact: {}", backup.original_path.display(), describe(&summary)));
+        print_lines(format_args!("{:#}", to_json(&backup.original_path, &summary)));
     }
     Ok(())
 }
@@ -159,7 +160,7 @@ fn to_json(file: &Path, summary: &Summary) -> serde_json::Value {
     let members: Vec<_> = header.membership.nodes().collect();
     let members: Vec<_> =
         members.into_iter().map(|(id, member)| json!({ "id": id, "peer_address": member.address })).collect();
-    let module = |m: &MountHead| json!({ "path": m.activation.path, "digest": hex(&m.activation.digest), "keys": m.keys, "idempotency_keys": m.idempotency_keys });
+    let module = |m: &MountHeader| json!({ "path": m.activation.path, "digest": hex(&m.activation.digest), "keys": m.keys, "idempotency_keys": m.idempotency_keys });
     let modules: Vec<_> = header.mounts.iter().map(module).collect();
     json!({
         "file": file.display().to_string(),
@@ -186,27 +187,27 @@ fn hex(bytes: &[u8]) -> String {
 async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
     let RestoreArgs { file, key, dir, id, address, module, reset_clock } = args;
     raftlet_disk::make_files_for_owner(&dir);
-    let (source, founding) = (key.of(file), Default::default());
+    let (source, bootstrap_options) = (key.of(file), Default::default());
     let restore = Restore {
         source,
         dir: dir.clone(),
         node: id,
         address: address.clone(),
         module,
-        founding,
+        bootstrap_options,
         reset_clock,
         code_dir: None,
     };
     let restored = restore.run().await?;
-    say(format_args!("restored {}: {}", restored.backup.display(), describe(&restored.summary)));
-    restored.warnings.iter().for_each(|warning| complain(format_args!("warning: {warning}")));
-    say(ca_notice(&dir));
-    say(&restored.next_steps);
+    print_line(format_args!("restored {}: {}", restored.backup.display(), describe(&restored.summary)));
+    restored.warnings.iter().for_each(|warning| eprint_line(format_args!("warning: {warning}")));
+    print_line(ca_notice(&dir));
+    print_line(&restored.next_steps);
     let (dir, cluster) = (dir.display(), restored.cluster);
-    say(format_args!(
+    print_line(format_args!(
         "{dir} is node {id} of the new cluster {cluster:016x}. Start it, then add nodes with `raftlet node invite`:"
     ));
-    say(format_args!(
+    print_line(format_args!(
         "  raftlet node start --dir {dir} --listen IP:8080 --peer-listen {address} --admin-listen 127.0.0.1:7080"
     ));
     Ok(())

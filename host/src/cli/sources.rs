@@ -110,8 +110,8 @@ fn file_error(error: &clap::Error, file: &Path, keys: &toml::Table) -> Option<an
         Some(ContextValue::Strings(values)) => format!("valid values: {}", values.join(", ")),
         _ => "see --help".into(),
     };
-    let why = std::error::Error::source(error).map_or_else(allowed, ToString::to_string);
-    Some(ConfigError(format!("{}: key `{key}`: {value:?}: {why}", file.display())).into())
+    let reason = std::error::Error::source(error).map_or_else(allowed, ToString::to_string);
+    Some(ConfigError(format!("{}: key `{key}`: {value:?}: {reason}", file.display())).into())
 }
 
 /// Where each argument's value came from, which the parsed value doesn't show. Flatten it as a command's first field,
@@ -153,7 +153,7 @@ impl FromArgMatches for ValueSources {
 
 /// Node settings, together with the flags that pass the same settings to a child process.
 #[derive(Debug, Clone)]
-pub struct Shared {
+pub struct SharedSettings {
     pub settings: Settings,
     flags: Vec<OsString>,
 }
@@ -163,9 +163,9 @@ pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-impl Shared {
+impl SharedSettings {
     /// The flags for one of `nodes` nodes on this machine. By default, the nodes divide the cores among themselves.
-    pub fn shared_by(&self, nodes: usize) -> Vec<OsString> {
+    pub fn child_flags(&self, nodes: usize) -> Vec<OsString> {
         let mut flags = self.flags.clone();
         if self.settings.worker_threads == 0 {
             flags.push(format!("--worker-threads={}", (cores() / nodes.max(1)).max(1)).into());
@@ -174,7 +174,7 @@ impl Shared {
     }
 }
 
-impl FromArgMatches for Shared {
+impl FromArgMatches for SharedSettings {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let settings = Settings::from_arg_matches(matches)?;
         let command = Settings::augment_args(Command::new("flags"));
@@ -183,16 +183,16 @@ impl FromArgMatches for Shared {
             flag.push(matches.get_raw(arg.get_id().as_str())?.next_back()?);
             Some(flag)
         });
-        Ok(Shared { settings, flags: flags.collect() })
+        Ok(SharedSettings { settings, flags: flags.collect() })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Shared::from_arg_matches(matches)?;
+        *self = SharedSettings::from_arg_matches(matches)?;
         Ok(())
     }
 }
 
-impl Args for Shared {
+impl Args for SharedSettings {
     fn augment_args(command: Command) -> Command {
         Settings::augment_args(command)
     }

@@ -19,12 +19,12 @@ enum Inner {
         #[arg(long)]
         once: bool,
         #[command(flatten)]
-        shared: Shared,
+        shared: SharedSettings,
     },
 }
 
 /// Parses `raftlet start --config FILE` and `flags`, where the file contains `text`.
-fn start(text: &str, flags: &[&str]) -> anyhow::Result<(String, Shared)> {
+fn start(text: &str, flags: &[&str]) -> anyhow::Result<(String, SharedSettings)> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("my.toml");
     std::fs::write(&file, text).unwrap();
@@ -72,7 +72,7 @@ fn a_file_accepts_all_toml_forms_and_satisfies_required_flags() {
 fn flags_for_a_child_mean_the_same_settings() {
     let (_, shared) =
         start("peers = \"a\"\nbatch-max-bytes = \"64KiB\"", &["--batching=off", "--heartbeat=50ms"]).unwrap();
-    let flags = shared.shared_by(1000);
+    let flags = shared.child_flags(1000);
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_str().unwrap()).collect();
     let (_, mut child) = start("peers = \"a\"", &flags).unwrap();
     assert_eq!(std::mem::take(&mut child.settings.worker_threads), 1);
@@ -82,7 +82,7 @@ fn flags_for_a_child_mean_the_same_settings() {
 
 #[test]
 fn errors_name_the_file_and_the_key() {
-    for (text, why) in [
+    for (text, reason) in [
         ("batch-max-op = 5", "my.toml: unknown key `batch-max-op`; valid keys: "),
         ("batch-max-op = 5", ", batch-max-ops, "),
         // Flags for a single run are not valid in the file.
@@ -97,7 +97,7 @@ fn errors_name_the_file_and_the_key() {
         ("batching", "my.toml: not valid TOML"),
     ] {
         let error = start(text, &["--peers=a"]).unwrap_err();
-        assert!(error.is::<ConfigError>() && error.to_string().contains(why), "{error}");
+        assert!(error.is::<ConfigError>() && error.to_string().contains(reason), "{error}");
     }
     let of_flag = start("batch-max-ops = 7", &["--peers=a", "--batch-max-ops=x"]).unwrap_err();
     assert!(of_flag.is::<clap::Error>(), "{of_flag}");

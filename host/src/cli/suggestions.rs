@@ -46,11 +46,11 @@ pub fn improve(mut error: clap::Error, mut command: Command, arguments: &[OsStri
         selected = selected.find_subcommand(argument).unwrap_or(selected);
     }
     let as_limit = limit_names().into_iter().filter(|name| *name == given.trim_start_matches('-').replace('-', "_"));
-    let synonyms = SYNONYMS.iter().filter(|(other, _)| other == given).map(|(_, own)| (*own).to_owned());
+    let synonyms = SYNONYMS.iter().filter(|(other, _)| other == given).map(|(_, equivalent)| (*equivalent).to_owned());
     let mut candidates = synonyms.chain(as_limit.map(|name| format!("--limit {name}=VALUE")));
-    let Some(own) = candidates.find(|own| has_flag(selected, own)) else { return error };
+    let Some(equivalent) = candidates.find(|equivalent| has_flag(selected, equivalent)) else { return error };
     error.remove(ContextKind::SuggestedArg);
-    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![format!("use '{own}'").into()]));
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![format!("use '{equivalent}'").into()]));
     // The original usage line includes clap's suggestion.
     error.insert(ContextKind::Usage, ContextValue::StyledStr(selected.clone().render_usage()));
     error
@@ -74,8 +74,8 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_of_another_tool_is_answered_with_its_equivalent() {
-        for (line, own) in [
+    fn flag_of_another_tool_suggests_equivalent() {
+        for (line, equivalent) in [
             ("raftlet node start --data-dir x", "'--dir'"),
             ("raftlet node start --data-dir=x", "'--dir'"),
             ("raftlet node start --quota 1GiB", "'--disk-quota'"),
@@ -84,7 +84,7 @@ mod tests {
             ("raftlet node list --endpoints a:1", "'--admin'"),
         ] {
             let error = error(line);
-            assert!(error.contains(own) && error.matches("tip:").count() == 1, "{error}");
+            assert!(error.contains(equivalent) && error.matches("tip:").count() == 1, "{error}");
             assert!(error.contains("Usage: raftlet ") && !error.contains("--code-dir"), "{error}");
         }
         assert!(!error("raftlet module list --quota 1").contains("--limit"), "this command has no such flag");
@@ -92,12 +92,12 @@ mod tests {
 
     #[test]
     fn every_suggested_flag_exists() {
-        fn is_known(command: &Command, own: &str) -> bool {
-            has_flag(command, own) || command.get_subcommands().any(|inner| is_known(inner, own))
+        fn is_known(command: &Command, equivalent: &str) -> bool {
+            has_flag(command, equivalent) || command.get_subcommands().any(|inner| is_known(inner, equivalent))
         }
         let command = Cli::command();
-        for (_, own) in SYNONYMS {
-            assert!(is_known(&command, own), "{own}");
+        for (_, equivalent) in SYNONYMS {
+            assert!(is_known(&command, equivalent), "{equivalent}");
         }
     }
 }

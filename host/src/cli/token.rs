@@ -9,10 +9,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use raftlet_program::{Access, Caller};
 use serde_json::Value;
 
+use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::on_this_thread;
-use super::out::{complain, say, say_lines, table, time};
+use super::out::{eprint_line, print_line, print_lines, table, time};
 
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
@@ -85,23 +85,23 @@ impl TokenCommand {
         match self {
             TokenCommand::Create(args) => create(&args),
             TokenCommand::List(ListArgs { json, node }) => {
-                let tokens = ask(&node, Method::GET, "", Vec::new())?;
+                let tokens = request(&node, Method::GET, "", Vec::new())?;
                 if json {
-                    say(tokens)
+                    print_line(tokens)
                 } else {
                     let tokens = tokens.as_array().map_or(&[][..], Vec::as_slice);
-                    say_lines(listed(tokens));
+                    print_lines(token_table(tokens));
                     advice(tokens)
                         .into_iter()
                         .chain(issuer_advice(tokens))
                         .chain(any_name_advice(tokens))
-                        .for_each(complain);
+                        .for_each(eprint_line);
                 }
                 Ok(())
             }
             TokenCommand::Revoke(RevokeArgs { name, node }) => {
-                on_this_thread(node.ask_about(Name::Token(&name), Method::DELETE, &format!("/_/tokens/{name}")))?;
-                say(format_args!("token {name} has been revoked"));
+                block_on(node.request_with_hints(Name::Token(&name), Method::DELETE, &format!("/_/tokens/{name}")))?;
+                print_line(format_args!("token {name} has been revoked"));
                 Ok(())
             }
         }
@@ -114,9 +114,9 @@ fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let read = |file: &PathBuf| std::fs::read(file).with_context(|| format!("can't read {}", file.display()));
     let certificate = certificate.as_ref().or(certificate_issuer.as_ref()).map(read).transpose()?.unwrap_or_default();
     // Validate here, because a name or path with `&` would inject another query parameter.
-    let access = Access::named(role).context("--role must be read, write or admin")?;
+    let access = Access::from_name(role).context("--role must be read, write or admin")?;
     let caller = Caller::new(name, access, path).and_then(|caller| caller.in_groups(groups.iter().cloned().collect()));
-    caller.map_err(|why| anyhow!(why))?;
+    caller.map_err(|reason| anyhow!(reason))?;
     let mut query = format!("?name={name}&role={role}&path={path}");
     query.extend(groups.iter().map(|group| format!("&group={group}")));
     if let Some(name) = certificate_name {
@@ -127,28 +127,28 @@ fn create(args: &CreateArgs) -> anyhow::Result<()> {
     } else if *any_issuer {
         query += "&certificate_issuer=any";
     }
-    let made = ask(node, Method::POST, &query, certificate)?;
-    if let Some(note) = made["note"].as_str() {
-        complain(format_args!("note: {note}"));
+    let response = request(node, Method::POST, &query, certificate)?;
+    if let Some(note) = response["note"].as_str() {
+        eprint_line(format_args!("note: {note}"));
     }
-    if made["all"] == true {
-        complain(
+    if response["all"] == true {
+        eprint_line(
             "note: below feature level 3 this token administers the whole cluster; --path is enforced after `raftlet \
              cluster upgrade`",
         );
     }
-    match made["token"].as_str() {
+    match response["token"].as_str() {
         Some(token) => {
-            say(token);
-            complain("note: save this token now; it can't be shown again");
+            print_line(token);
+            eprint_line("note: save this token now; it can't be shown again");
         }
-        None => say(format_args!("{name} can now authenticate with its client certificate")),
+        None => print_line(format_args!("{name} can now authenticate with its client certificate")),
     }
     Ok(())
 }
 
-fn ask(node: &AdminArgs, method: Method, what: &str, body: Vec<u8>) -> anyhow::Result<Value> {
-    on_this_thread(node.ask(method, &format!("/_/tokens{what}"), HeaderMap::new(), body))
+fn request(node: &AdminArgs, method: Method, suffix: &str, body: Vec<u8>) -> anyhow::Result<Value> {
+    block_on(node.request(method, &format!("/_/tokens{suffix}"), HeaderMap::new(), body))
 }
 
 /// Whether this is a token from an older release, whose path is a plain string prefix instead of whole segments.
@@ -156,7 +156,7 @@ fn is_prefix(token: &Value) -> bool {
     token["prefix"] == true
 }
 
-fn listed(tokens: &[Value]) -> String {
+fn token_table(tokens: &[Value]) -> String {
     let row = |token: &Value| {
         let text = |name: &str| token[name].as_str().unwrap_or("?").to_owned();
         let when = |name: &str| token[name].as_u64().map_or_else(|| "-".into(), time);
@@ -211,10 +211,10 @@ mod tests {
         let mut staff = token("/kv/", false);
         staff["groups"] = json!(["refunds", "staff"]);
         let new = [token("/team-1", false), staff];
-        assert!(listed(&new).contains(" refunds,staff "), "{}", listed(&new));
-        assert!(listed(&new).contains("/team-1 ") && advice(&new).is_none());
+        assert!(token_table(&new).contains(" refunds,staff "), "{}", token_table(&new));
+        assert!(token_table(&new).contains("/team-1 ") && advice(&new).is_none());
         let old = [token("/", false), token("/team-1", true)];
-        assert!(listed(&old).contains("/team-1* "), "{}", listed(&old));
+        assert!(token_table(&old).contains("/team-1* "), "{}", token_table(&old));
         assert!(advice(&old).is_some_and(|advice| advice.contains("/team-10")));
     }
 }

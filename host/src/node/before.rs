@@ -17,7 +17,8 @@ use raftlet_machine::{
     ArchivedReply, ArchivedRequest, BEFORE, Batch, Header, IDEMPOTENCY_KEY, Method, OMIT_HEADERS, Request, evades, fits,
 };
 use raftlet_program::{
-    Answer, BatchAnswer, BatchReplies, CommandReply, Description, Failure, Feature, PREFIX, Refusal, RequestId,
+    BatchReplies, BatchResponse, CommandReply, Description, Failure, Feature, ModuleResponse, PREFIX, RequestError,
+    RequestId,
 };
 use raftlet_raft::clock::now_ms;
 use raftlet_state::State;
@@ -27,7 +28,7 @@ use super::service::Service;
 const CONTENT_TYPE: &str = "content-type";
 
 /// The command to propose, or the response to return instead.
-pub(super) type Prepared = Result<Request, Answer>;
+pub(super) type Prepared = Result<Request, ModuleResponse>;
 
 /// Why a command isn't logged as it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +42,7 @@ enum Screening {
 
 fn screening(state: &State, method: Method, path: &str) -> Option<Screening> {
     let (at, below) = state.route(path).filter(|_| state.has(Feature::HostHeaders))?;
-    screening_by(state.mounts[at].module.program.description(), method, below)
+    screening_by(state.mounts[at].module.compiled.description(), method, below)
 }
 
 fn screening_by(
@@ -58,8 +59,8 @@ fn screening_by(
     if steps.is_empty() && !routes_complete {
         return None;
     }
-    let own = routes.matching(path).filter(|route| route.method == method.name());
-    if let Some(reads) = own.map(|route| route.reads).max() {
+    let matching = routes.matching(path).filter(|route| route.method == method.name());
+    if let Some(reads) = matching.map(|route| route.reads).max() {
         return (reads && !steps.is_empty()).then_some(Screening::Read);
     }
     if *routes_complete {
@@ -99,9 +100,9 @@ fn after_hook(mut request: Request, mark: Header, reply: &ArchivedReply) -> Requ
     let omitted = reply.headers.iter().filter(|header| header.name.eq_ignore_ascii_case(OMIT_HEADERS));
     let omitted: Vec<&[u8]> = omitted.flat_map(|header| header.value.split(|byte| *byte == b',')).collect();
     request.headers.retain(|Header { name, .. }| {
-        let is_hosts = name == IDEMPOTENCY_KEY || name == PREFIX || name.starts_with("raftlet-");
+        let is_host_header = name == IDEMPOTENCY_KEY || name == PREFIX || name.starts_with("raftlet-");
         let is_omitted = omitted.iter().any(|omitted| omitted.trim_ascii().eq_ignore_ascii_case(name.as_bytes()));
-        is_hosts || name != CONTENT_TYPE && !is_omitted
+        is_host_header || name != CONTENT_TYPE && !is_omitted
     });
     // At the front, because the prefix must be the last header.
     let content_type = Header { name: CONTENT_TYPE.into(), value: reply.content_type.as_bytes().to_vec() };
@@ -111,31 +112,36 @@ fn after_hook(mut request: Request, mark: Header, reply: &ArchivedReply) -> Requ
 
 impl Service {
     /// `basis` is the log index at which the request was authorized; see `host/state/src/cluster/changes.rs`.
-    pub(super) async fn before(&self, client: SocketAddr, request: Request, basis: u64) -> Result<Prepared, Refusal> {
+    pub(super) async fn before(
+        &self,
+        client: SocketAddr,
+        request: Request,
+        basis: u64,
+    ) -> Result<Prepared, RequestError> {
         let Some(screening) = screening(&self.group.view.borrow(), request.method, &request.path) else {
             return Ok(Ok(request));
         };
-        let mut asked = request.clone();
+        let mut query_request = request.clone();
         let mut marked = None;
         if screening == Screening::Hook {
             let Some(mark) = mark(&self.group.view.borrow().clone(), &request) else { return Ok(Ok(request)) };
             marked = Some(mark);
-            asked.headers.insert(0, Header { name: BEFORE.into(), value: Vec::new() });
+            query_request.headers.insert(0, Header { name: BEFORE.into(), value: Vec::new() });
         }
         // A retry doesn't pay for the hook again.
         let recorded = || self.recorded(&request, marked.as_ref());
-        if let Some(answer) = recorded().filter(|answer| matches!(answer.reply, CommandReply::Replayed(_))) {
-            return Ok(Err(answer));
+        if let Some(response) = recorded().filter(|response| matches!(response.reply, CommandReply::Replayed(_))) {
+            return Ok(Err(response));
         }
-        let mut answer = self.group.reads.hook(client, asked).await?;
+        let mut response = self.group.reads.hook(client, query_request).await?;
         if self.group.view.borrow().changed_since(basis, &request.path) {
-            return Err(Refusal::Outdated);
+            return Err(RequestError::Outdated);
         }
         // Now this node has every write that was acknowledged before. The hook may reject what the first attempt has changed.
-        if let Some(answer) = recorded() {
-            return Ok(Err(answer));
+        if let Some(response) = recorded() {
+            return Ok(Err(response));
         }
-        let reply = match &answer.reply {
+        let reply = match &response.reply {
             CommandReply::Module(reply) => Some(reply.get()),
             _ => None,
         };
@@ -144,15 +150,15 @@ impl Service {
         Ok(match (screening, marked.zip(reply)) {
             (Screening::Hook, Some((mark, reply))) if reply.status < 400 => Ok(after_hook(request, mark, reply)),
             (Screening::NoRoute, _) if !is_unrouted => {
-                answer.reply = CommandReply::Failed(Failure::NoRoute);
-                Err(answer)
+                response.reply = CommandReply::Failed(Failure::NoRoute);
+                Err(response)
             }
-            _ => Err(answer),
+            _ => Err(response),
         })
     }
 
     /// The recorded response for the command's idempotency key, if there is one.
-    fn recorded(&self, request: &Request, mark: Option<&Header>) -> Option<Answer> {
+    fn recorded(&self, request: &Request, mark: Option<&Header>) -> Option<ModuleResponse> {
         let key = &request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY)?.value;
         let state = self.group.view.borrow().clone();
         let mut logged = request.clone();
@@ -161,7 +167,7 @@ impl Service {
         self.check_reuse(&mut reply, &request.path, key);
         self.process.metrics.replays.inc_by(matches!(reply, CommandReply::Replayed(_)).into());
         let (index, term) = state.applied.map(|applied| (applied.index, applied.leader_id.term))?;
-        Some(Answer { index, term, id: RequestId::of_queries(), reply, read_set: None })
+        Some(ModuleResponse { index, term, id: RequestId::of_queries(), reply, read_set: None })
     }
 
     /// Runs a client's batch: as it is, unless [`Service::before`] has to see some of its commands.
@@ -171,11 +177,11 @@ impl Service {
         archive: Bytes,
         count: usize,
         basis: u64,
-    ) -> Result<BatchAnswer, Refusal> {
+    ) -> Result<BatchResponse, RequestError> {
         let Some(commands) = screened(&self.group.view.borrow().clone(), &archive) else {
             return self.submit_batch(archive, count, basis).await;
         };
-        let (mut logged, mut later, mut answered) = (Vec::new(), Vec::new(), Answered::default());
+        let (mut logged, mut later, mut local) = (Vec::new(), Vec::new(), LocalResponses::default());
         for (at, (command, screening)) in commands.into_iter().enumerate() {
             // A read sees the writes before it.
             if screening == Some(Screening::Read) && !logged.is_empty() {
@@ -184,23 +190,23 @@ impl Service {
             }
             match self.before(client, command, basis).await? {
                 Ok(command) => logged.push(command),
-                Err(answer) => answered.add(at, answer),
+                Err(response) => local.add(at, response),
             }
         }
-        let mut ran = None;
+        let mut submitted = None;
         if !logged.is_empty() {
             let (count, archive) = (logged.len(), Batch { commands: logged }.to_bytes());
-            ran = Some(self.submit_batch(archive.into(), count, basis).await?);
+            submitted = Some(self.submit_batch(archive.into(), count, basis).await?);
         }
         for (at, query) in later {
             // The writes were applied, so the batch as a whole can no longer be refused.
             let path = query.path.clone();
             match self.group.reads.hook(client, query).await {
-                Ok(answer) if !self.group.view.borrow().changed_since(basis, &path) => answered.add(at, answer),
-                _ => drop(answered.replies.insert(at, CommandReply::Failed(Failure::QueryTimeout))),
+                Ok(response) if !self.group.view.borrow().changed_since(basis, &path) => local.add(at, response),
+                _ => drop(local.replies.insert(at, CommandReply::Failed(Failure::QueryTimeout))),
             }
         }
-        Ok(answered.merge(ran))
+        Ok(local.merge(submitted))
     }
 }
 
@@ -214,7 +220,7 @@ fn screened(state: &State, archive: &[u8]) -> Option<Vec<(Request, Option<Screen
 
 /// The responses to those commands of a batch that weren't logged.
 #[derive(Default)]
-struct Answered {
+struct LocalResponses {
     /// By position.
     replies: BTreeMap<usize, CommandReply>,
     bytes: usize,
@@ -222,27 +228,27 @@ struct Answered {
     first: Option<(u64, u64, RequestId)>,
 }
 
-impl Answered {
-    fn add(&mut self, at: usize, Answer { index, term, id, reply, .. }: Answer) {
+impl LocalResponses {
+    fn add(&mut self, at: usize, ModuleResponse { index, term, id, reply, .. }: ModuleResponse) {
         self.first.get_or_insert((index, term, id));
         self.bytes += reply.bytes();
-        let too_much =
+        let failure =
             if matches!(reply, CommandReply::Replayed(_)) { Failure::ReplayBudget } else { Failure::BatchBudget };
-        self.replies.insert(at, if self.bytes > REPLIES_BYTES_MAX { CommandReply::Failed(too_much) } else { reply });
+        self.replies.insert(at, if self.bytes > REPLIES_BYTES_MAX { CommandReply::Failed(failure) } else { reply });
     }
 
     /// Puts them among the responses to the logged commands, if there were any.
-    fn merge(self, ran: Option<BatchAnswer>) -> BatchAnswer {
-        let mut ran = ran.unwrap_or_else(|| {
+    fn merge(self, submitted: Option<BatchResponse>) -> BatchResponse {
+        let mut submitted = submitted.unwrap_or_else(|| {
             let (index, term, id) = self.first.expect("a batch isn't empty");
-            BatchAnswer { index, term, id, replies: BatchReplies::Each(Vec::new()) }
+            BatchResponse { index, term, id, replies: BatchReplies::Each(Vec::new()) }
         });
         if !self.replies.is_empty() {
-            let mut replies = ran.replies.into_each();
+            let mut replies = submitted.replies.into_each();
             self.replies.into_iter().for_each(|(at, reply)| replies.insert(at, reply));
-            ran.replies = BatchReplies::Each(replies);
+            submitted.replies = BatchReplies::Each(replies);
         }
-        ran
+        submitted
     }
 }
 
@@ -273,7 +279,7 @@ mod tests {
             (Method::Post, "/signin", None, Some(NoRoute)),
         ] {
             assert_eq!(
-                [&open, &complete].map(|about| screening_by(about, method, path)),
+                [&open, &complete].map(|description| screening_by(description, method, path)),
                 [if_open, if_complete],
                 "{path}"
             );

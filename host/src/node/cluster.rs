@@ -25,7 +25,7 @@ pub(super) struct Cluster {
 /// The slowly changing JSON fields, cached by the host name or path prefix through which the client reached the module.
 struct Cache {
     since: Instant,
-    ways: HashMap<String, Arc<str>>,
+    by_host_or_path: HashMap<String, Arc<str>>,
 }
 
 #[derive(Serialize)]
@@ -38,21 +38,21 @@ struct Member<'a> {
 }
 
 /// Whether the cluster has a leader, as far as this node knows.
-pub(super) fn is_led(group: &Group) -> bool {
-    group.consensus.leader().0.is_some() && group.consensus.contact.absence().is_none()
+pub(super) fn has_leader(group: &Group) -> bool {
+    group.consensus.leader().0.is_some() && group.consensus.contact.outage().is_none()
 }
 
 impl Cluster {
     /// The header for a query of this path, if its module requests it. `host` is the module's host name, if the client
     /// used one.
-    pub(super) fn told(&self, node: NodeId, group: &Group, path: &str, host: Option<&str>) -> Option<Header> {
+    pub(super) fn header(&self, node: NodeId, group: &Group, path: &str, host: Option<&str>) -> Option<Header> {
         let state = group.view.borrow().clone();
-        state.request_headers(Some(path)).filter(|asked| asked.iter().any(|name| name == CLUSTER))?;
+        state.request_headers(Some(path)).filter(|requested| requested.iter().any(|name| name == CLUSTER))?;
         let (at, _) = state.route(path)?;
         let cached = self.cached(node, group, host.or_else(|| state.prefix(path)).unwrap_or_default());
         let (map, index) = (&state.mounts[at].map, state.applied_index());
         let (leader, term) = group.consensus.leader();
-        let leader = leader.filter(|_| is_led(group));
+        let leader = leader.filter(|_| has_leader(group));
         let leader = leader.map_or_else(|| "null".into(), |leader| leader.to_string());
         let (bytes, keys) = (map.bytes(), map.len());
         let value = format!(
@@ -61,37 +61,39 @@ impl Cluster {
         Some(Header { name: CLUSTER.into(), value: value.into_bytes() })
     }
 
-    /// `way` is a host name or the module's path; it is empty for the module at `/`.
-    fn cached(&self, node: NodeId, group: &Group, way: &str) -> Arc<str> {
+    /// `host_or_path` is a host name or the module's path; it is empty for the module at `/`.
+    fn cached(&self, node: NodeId, group: &Group, host_or_path: &str) -> Arc<str> {
         let mut cached = self.cached.lock().expect("no code panics under this lock");
-        let Cache { ways, .. } = match &mut *cached {
-            Some(known) if known.since.elapsed() < CACHE_TTL && known.ways.len() < CACHED_MAX => known,
-            old => old.insert(Cache { since: Instant::now(), ways: HashMap::new() }),
+        let Cache { by_host_or_path, .. } = match &mut *cached {
+            Some(known) if known.since.elapsed() < CACHE_TTL && known.by_host_or_path.len() < CACHED_MAX => known,
+            old => old.insert(Cache { since: Instant::now(), by_host_or_path: HashMap::new() }),
         };
-        if let Some(text) = ways.get(way) {
+        if let Some(text) = by_host_or_path.get(host_or_path) {
             return text.clone();
         }
         let raft = group.consensus.status();
         let members = raft.members.iter().map(|(id, member, votes)| Member {
             id: *id,
-            address: group.consensus.client_url_of(*id).map(|url| module_url(&url, way)),
+            address: group.consensus.client_url_of(*id).map(|url| module_url(&url, host_or_path)),
             peer_address: &member.address,
             learner: !votes,
         });
         let cluster = raft.cluster.map_or_else(String::new, |cluster| format!("{cluster:016x}"));
         let document = json!({ "cluster": cluster, "node": node, "members": members.collect::<Vec<_>>() }).to_string();
         let text: Arc<str> = document.trim_start_matches('{').strip_suffix('}').expect("it is an object").into();
-        ways.insert(way.into(), text.clone());
+        by_host_or_path.insert(host_or_path.into(), text.clone());
         text
     }
 }
 
 /// The module's URL on the node at `url`, for a client that uses this host name or path. The bare node URL would lead
 /// to another module.
-fn module_url(url: &str, way: &str) -> String {
+fn module_url(url: &str, host_or_path: &str) -> String {
     match url.split_once("://") {
-        Some((scheme, _)) if !way.is_empty() && !way.starts_with('/') => format!("{scheme}://{way}"),
-        _ => format!("{url}{way}"),
+        Some((scheme, _)) if !host_or_path.is_empty() && !host_or_path.starts_with('/') => {
+            format!("{scheme}://{host_or_path}")
+        }
+        _ => format!("{url}{host_or_path}"),
     }
 }
 
@@ -100,13 +102,13 @@ mod tests {
     use super::module_url;
 
     #[test]
-    fn a_client_is_told_where_its_own_module_is() {
-        for (way, url) in [
+    fn module_url_uses_host_name_or_path() {
+        for (host_or_path, url) in [
             ("", "https://10.0.0.1:8080"),
             ("/team-a", "https://10.0.0.1:8080/team-a"),
             ("team-a.example:8443", "https://team-a.example:8443"),
         ] {
-            assert_eq!(module_url("https://10.0.0.1:8080", way), url);
+            assert_eq!(module_url("https://10.0.0.1:8080", host_or_path), url);
         }
     }
 }

@@ -11,12 +11,12 @@ use raftlet_program::{ChangeError, database};
 use raftlet_state::Mount;
 use serde_json::json;
 
-use super::operate::Operator;
+use super::operate::AdminService;
 
 /// How many blocks of a database an export reads at once.
-const PIECE_BLOCKS: u32 = 64;
+const CHUNK_BLOCKS: u32 = 64;
 
-impl Operator {
+impl AdminService {
     pub(super) async fn serve_data(
         &self,
         path: &str,
@@ -37,11 +37,11 @@ impl Operator {
             }
             DataRequest::Export { table } => {
                 let is_migrating = mount.migration.is_some();
-                let pieces = read(mount, |mount| data::export(mount, table)).await.map_err(|error| match error {
-                    DataError::NotFound(why) if is_migrating => DataError::Unavailable(why),
+                let chunks = read(mount, |mount| data::export(mount, table)).await.map_err(|error| match error {
+                    DataError::NotFound(reason) if is_migrating => DataError::Unavailable(reason),
                     other => other,
                 })?;
-                Ok(DataResponse::Lines(Box::new(pieces.map(Bytes::from))))
+                Ok(DataResponse::Lines(Box::new(chunks.map(Bytes::from))))
             }
             DataRequest::Import { lines, first_line, table, force, is_dry_run } => {
                 let import = Import { lines, first_line, table, force, is_dry_run };
@@ -56,14 +56,15 @@ impl Operator {
                 let rows = rows.map_err(DataError::Change)?;
                 // The statements may have written, so a failure here is no rejection.
                 let encoded = tokio::task::spawn_blocking(move || rows_json(&rows)).await;
-                let failed = |why| DataError::Change(ChangeError::Unknown(format!("the result can't be sent: {why}")));
+                let failed =
+                    |reason| DataError::Change(ChangeError::Unknown(format!("the result can't be sent: {reason}")));
                 encoded.map(DataResponse::Json).map_err(failed)
             }
             DataRequest::ExportDatabase => {
                 mount.check_has_sql().map_err(DataError::NotFound)?;
-                let firsts = (0..=u32::MAX).step_by(PIECE_BLOCKS as usize);
-                let pieces = firsts.map(move |first| Bytes::from(database::read(&mount.map, first, PIECE_BLOCKS)));
-                Ok(DataResponse::Database(Box::new(pieces.take_while(|piece| !piece.is_empty()))))
+                let firsts = (0..=u32::MAX).step_by(CHUNK_BLOCKS as usize);
+                let chunks = firsts.map(move |first| Bytes::from(database::read(&mount.map, first, CHUNK_BLOCKS)));
+                Ok(DataResponse::Database(Box::new(chunks.take_while(|chunk| !chunk.is_empty()))))
             }
         }
     }
@@ -94,5 +95,5 @@ async fn read<T: Send + 'static>(
     work: impl FnOnce(Arc<Mount>) -> Result<T, String> + Send + 'static,
 ) -> Result<T, DataError> {
     let read = tokio::task::spawn_blocking(move || work(mount)).await;
-    read.map_err(|why| DataError::Unavailable(why.to_string()))?.map_err(DataError::NotFound)
+    read.map_err(|reason| DataError::Unavailable(reason.to_string()))?.map_err(DataError::NotFound)
 }

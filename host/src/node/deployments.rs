@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raftlet_group::{CheckedBackup, Group, NewModule};
 use raftlet_http::{ModuleChange, ModuleSpec};
-use raftlet_program::{ChangeError, Feature, Limits, SHARED, Scope};
+use raftlet_program::{ChangeError, Feature, Limits, SHARED_LIMITS, Scope};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::BACKUP_BYTES_MAX;
 use raftlet_state::{ROOT, Reach, ReachChange, Retained, State, TokenChange};
@@ -14,7 +14,7 @@ use super::shown::module_status;
 
 /// By default, a module's store is limited to the disk quota divided by this, which leaves space for snapshots and the
 /// log.
-const SHARES: u64 = 16;
+const DISK_QUOTA_DIVISOR: u64 = 16;
 
 /// One change at one path.
 pub(super) struct Plan<'a> {
@@ -40,11 +40,11 @@ impl Plan<'_> {
         };
         self.change(change, revoked).await.map_err(|error| match error {
             // Matches the wording in `raftlet-state`; the system tests of deployments check that.
-            ChangeError::Rejected(why) => ChangeError::Rejected(match why.strip_prefix("its migration from ") {
+            ChangeError::Rejected(reason) => ChangeError::Rejected(match reason.strip_prefix("its migration from ") {
                 Some(rest) => {
                     format!("{subject}'s migration from {rest}. Nothing has changed at {}; {remedy}", self.path)
                 }
-                None => why,
+                None => reason,
             }),
             other => other,
         })
@@ -71,16 +71,16 @@ impl Plan<'_> {
         let mut warnings = Vec::new();
         let is_restore = matches!(change, ModuleChange::Restore { .. });
         let done = match change {
-            ModuleChange::DryRun(order) => {
-                let new = self.new_module(&state, order, basis)?;
+            ModuleChange::DryRun(payload) => {
+                let new = self.new_module(&state, payload, basis)?;
                 let checked = deployer.check_settings(&new).await?;
                 let mut report = deployer.dry_run(new).await?;
                 report.warnings.extend(checked.warnings.iter().cloned());
                 return Ok(json!(report));
             }
-            ModuleChange::Deploy(order) => {
-                let revoke_tokens = order.revoke_tokens && is_new;
-                let new = self.new_module(&state, order, basis)?;
+            ModuleChange::Deploy(payload) => {
+                let revoke_tokens = payload.revoke_tokens && is_new;
+                let new = self.new_module(&state, payload, basis)?;
                 let checked = deployer.check_settings(&new).await?;
                 warnings.clone_from(&checked.warnings);
                 if revoke_tokens {
@@ -97,31 +97,31 @@ impl Plan<'_> {
                 Some(deployer.remove(path).await?)
             }
             ModuleChange::Restore { replaces, .. } | ModuleChange::ImportDatabase { replaces, .. }
-                if replaces.is_some() && replaces != state.mount(path).map(|mount| mount.taken) =>
+                if replaces.is_some() && replaces != state.mount(path).map(|mount| mount.key_epoch) =>
             {
-                let why =
+                let reason =
                     format!("another command has removed or restored the module at {path}; this one changed nothing");
-                return Err(why.into());
+                return Err(reason.into());
             }
             ModuleChange::ImportDatabase { file, baseline, progress, .. } => {
                 Some(deployer.import_database((path, basis), (file, baseline), &progress).await?)
             }
             ModuleChange::Restore { backup, revoke_tokens, progress, .. } => {
                 self.check_path(&state)?;
-                let tenants_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
-                let CheckedBackup { order, module, store_bytes, reach } =
-                    deployer.read_backup(path, backup.clone(), tenants_bytes_max).await?;
+                let tenant_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
+                let CheckedBackup { payload, module, store_bytes, reach } =
+                    deployer.read_backup(path, backup.clone(), tenant_bytes_max).await?;
                 warnings.extend(lost_hosts(&state, path, &reach).filter(|_| is_new));
                 // Before the backup is replicated, and before a module is created for it.
                 let bytes_max = self.limits(&state, &[])?.store_bytes_max;
                 if (1..store_bytes).contains(&bytes_max) {
                     let module = if is_new { " MODULE" } else { "" };
-                    let why = format!(
+                    let reason = format!(
                         "the backup has {store_bytes} bytes of data, but the module is limited to {bytes_max} \
                          (store_bytes_max); raise store_bytes_max first, with `raftlet module deploy{module} --at {path} \
                          --limit store_bytes_max=SIZE`"
                     );
-                    return Err(why.into());
+                    return Err(reason.into());
                 }
                 let spec = ModuleSpec { module, ..ModuleSpec::default() };
                 let new = is_new.then(|| self.new_module(&state, spec, basis)).transpose()?;
@@ -131,7 +131,7 @@ impl Plan<'_> {
                     }
                     Ok(())
                 };
-                Some(deployer.restore(&order, &backup, (new, basis), &progress, revoke).await?)
+                Some(deployer.restore(&payload, &backup, (new, basis), &progress, revoke).await?)
             }
         };
         let now = self.group.view.borrow().clone();
@@ -148,12 +148,12 @@ impl Plan<'_> {
         let tokens = tokens(&now, path).into_iter().filter(|_| is_new_or_gone && self.tenant.is_none());
         Ok(json!({
             "index": done.as_ref().map(|done| done.index),
-            "change": change.map(|change| &change.what),
+            "change": change.map(|change| &change.message),
             "keys_migrated": change.map(|change| change.keys_migrated),
             "module": now.mount(path).map(module_status),
             "maintenance_started": now.mount(path).is_some_and(|after| {
                 let before = state.mount(path).filter(|before| before.restored == after.restored);
-                before.is_none_or(|before| before.restarts_maintenance(after.module.program.digest()))
+                before.is_none_or(|before| before.restarts_maintenance(after.module.compiled.digest()))
             }),
             "warnings": warnings,
             "tokens": tokens.map(|(name, _)| name).collect::<Vec<_>>(),
@@ -172,8 +172,8 @@ impl Plan<'_> {
     /// Each module has its own quota, so a tenant may create a module only at its own path.
     fn check_path(&self, state: &State) -> Result<(), String> {
         match self.tenant.map(Scope::module) {
-            Some(own) if own != self.path && state.mount(self.path).is_none() => Err(format!(
-                "no module is deployed at {}, and only the cluster's operators can create one other than {own}",
+            Some(tenant_path) if tenant_path != self.path && state.mount(self.path).is_none() => Err(format!(
+                "no module is deployed at {}, and only the cluster's operators can create one other than {tenant_path}",
                 self.path
             )),
             Some(_) if state.retained.get(self.path).is_some_and(|retained| retained.was_by_host_only) => Err(format!(
@@ -185,26 +185,26 @@ impl Plan<'_> {
         }
     }
 
-    fn new_module(&self, state: &State, order: ModuleSpec, basis: Option<u64>) -> Result<NewModule, String> {
+    fn new_module(&self, state: &State, spec: ModuleSpec, basis: Option<u64>) -> Result<NewModule, String> {
         self.check_path(state)?;
-        let ModuleSpec { module, limits, settings: set, hosts, host_only, public, .. } = order;
+        let ModuleSpec { module, limits, settings: set, hosts, host_only, public, .. } = spec;
         let path = self.path;
         // Without a module in the request, redeploy the current one with the new limits or settings.
-        let present = || state.mount(path).map(|mount| mount.module.active.module.clone());
-        let module = Some(module).filter(|module: &Bytes| !module.is_empty()).or_else(present);
+        let current = || state.mount(path).map(|mount| mount.module.active.module.clone());
+        let module = Some(module).filter(|module: &Bytes| !module.is_empty()).or_else(current);
         let module =
             module.ok_or_else(|| format!("no module is deployed at {path}; give the module file to deploy there"))?;
-        let mut chosen: Vec<String> = limits.iter().map(|(name, _)| name.clone()).collect();
+        let mut explicit_limits: Vec<String> = limits.iter().map(|(name, _)| name.clone()).collect();
         let (given, limits) = (&limits, self.limits(state, &limits)?);
         let idempotency = self.idempotency_limits(state, limits.store_bytes_max).with(given)?;
         if self.tenant.is_some() {
             // The limits that a tenant's module declares must not override those that an operator may have set.
-            let (present, default) = (json!(limits), json!(Limits::default()));
-            let set = present.as_object().into_iter().flatten().filter(|(name, value)| default[name] != **value);
-            chosen.extend(set.map(|(name, _)| name.clone()).chain(SHARED.map(Into::into)));
+            let (current, default) = (json!(limits), json!(Limits::default()));
+            let set = current.as_object().into_iter().flatten().filter(|(name, value)| default[name] != **value);
+            explicit_limits.extend(set.map(|(name, _)| name.clone()).chain(SHARED_LIMITS.map(Into::into)));
         }
         let reach = ReachChange { hosts, is_public: public, is_by_host_only: host_only };
-        Ok(NewModule { path: path.into(), module, limits, idempotency, chosen, set, reach, basis })
+        Ok(NewModule { path: path.into(), module, limits, idempotency, explicit_limits, set, reach, basis })
     }
 
     /// The module that was at the path before the present one. A rollback by the cluster's operators restores its limits, too.
@@ -226,14 +226,16 @@ impl Plan<'_> {
 
     /// The limits of the module at the path, or of the one that was removed there, or the defaults; with those in `set` replaced.
     fn limits(&self, state: &State, set: &[(String, u64)]) -> Result<Limits, String> {
-        let present = state.mount(self.path).map(|mount| mount.module.active.activation.limits);
+        let current = state.mount(self.path).map(|mount| mount.module.active.activation.limits);
         // Without a share, one tenant could use up the disk quota, and nobody could write.
         let has_share = self.path != ROOT && state.has(Feature::StoreQuotas);
-        let default =
-            Limits { store_bytes_max: if has_share { self.quota_bytes / SHARES } else { 0 }, ..Limits::default() };
-        let present = present.or(state.retained.get(self.path).map(Retained::limits)).unwrap_or(default);
-        let mut limits = json!(present);
-        limits["store_bytes_max"] = json!(present.store_bytes_max);
+        let default = Limits {
+            store_bytes_max: if has_share { self.quota_bytes / DISK_QUOTA_DIVISOR } else { 0 },
+            ..Limits::default()
+        };
+        let current = current.or(state.retained.get(self.path).map(Retained::limits)).unwrap_or(default);
+        let mut limits = json!(current);
+        limits["store_bytes_max"] = json!(current.store_bytes_max);
         for (name, value) in set.iter().filter(|(name, _)| !IdempotencyLimits::NAMES.contains(&name.as_str())) {
             let limit = limits.get_mut(name).ok_or_else(|| unknown_limit(name))?;
             *limit = json!(value);
@@ -246,18 +248,19 @@ impl Plan<'_> {
 
     /// The idempotency limits of the module at the path, or of the one that was removed there, or the defaults for this quota.
     fn idempotency_limits(&self, state: &State, store_bytes_max: u64) -> IdempotencyLimits {
-        let present = state.mount(self.path).map(|mount| mount.module.active.activation.idempotency);
+        let current = state.mount(self.path).map(|mount| mount.module.active.activation.idempotency);
         let quota = if state.has(Feature::IdempotencyLimits) { store_bytes_max } else { 0 };
         let retained = state.retained.get(self.path).map(|retained| retained.idempotency);
-        present.or(retained).unwrap_or(IdempotencyLimits::for_quota(quota))
+        current.or(retained).unwrap_or(IdempotencyLimits::for_quota(quota))
     }
 
     /// Revokes the tokens that are for the module at the path alone, and adds their names to `revoked`.
     async fn revoke_tokens(&self, revoked: &mut Vec<String>) -> Result<(), ChangeError> {
-        let own = tokens(&self.group.view.borrow(), self.path).into_iter().filter(|(_, is_own)| *is_own);
-        for (name, _) in own {
+        let exclusive =
+            tokens(&self.group.view.borrow(), self.path).into_iter().filter(|(_, is_exclusive)| *is_exclusive);
+        for (name, _) in exclusive {
             let done = self.group.deployer.change_tokens(&TokenChange::Revoke(name.clone())).await;
-            done.map_err(|error| error.reword(|why| format!("revoking the token {name:?}: {why}")))?;
+            done.map_err(|error| error.map_message(|reason| format!("revoking the token {name:?}: {reason}")))?;
             revoked.push(name);
         }
         Ok(())
@@ -267,7 +270,7 @@ impl Plan<'_> {
 /// Warns if a module that has updated indexes is replaced by one that can't change them back.
 fn lost_maintenance(before: &State, after: &State, path: &str) -> Option<&'static str> {
     let has_changed_indexes = !before.mount(path)?.maintenance()?.progress.changes.is_empty();
-    (has_changed_indexes && !after.mount(path)?.module.program.description().has_maintenance).then_some(
+    (has_changed_indexes && !after.mount(path)?.module.compiled.description().has_maintenance).then_some(
         "this version was built with an SDK before 0.4.0, so it can't restore indexes that the replaced version has \
          changed or dropped; rebuild it with the current SDK and deploy it again",
     )
@@ -298,8 +301,8 @@ fn missing_quota(state: &State, path: &str) -> Option<String> {
 
 /// Warns if the module at this path wasn't told that it was restored.
 fn unannounced_restore(state: &State, path: &str) -> Option<String> {
-    let about = state.mount(path)?.module.program.description();
-    let (reason, remedy) = match about.has_restore {
+    let description = state.mount(path)?.module.compiled.description();
+    let (reason, remedy) = match description.has_restore {
         _ if !state.has(Feature::Lifecycle) => (
             "the cluster is below feature level 4",
             "run `raftlet cluster upgrade`, deploy the module's current version",
@@ -308,11 +311,11 @@ fn unannounced_restore(state: &State, path: &str) -> Option<String> {
         true => return None,
     };
     let users = ". Its users and its authentication are now as in the backup: check `etcdctl auth status` before its clients return";
-    let users = if about.name == "etcd" { users } else { "" };
+    let users = if description.name == "etcd" { users } else { "" };
     Some(format!(
         "the module at {path} was not told about the restore, because {reason}. {}. To prevent that, {remedy}, and restore \
          again{users}",
-        crate::restore::COUNTERS_GO_BACK
+        crate::restore::COUNTERS_ROLLED_BACK
     ))
 }
 
@@ -333,13 +336,14 @@ pub fn unknown_limit(name: &str) -> String {
 fn tokens(state: &State, path: &str) -> Vec<(String, bool)> {
     let others = state.mounts.iter().map(|mount| mount.path()).filter(|other| *other != path);
     let modules = others.chain([path]);
-    let scoped = state.tokens.values().map(|token| &token.caller).filter(|caller| caller.path.is_part());
+    let scoped = state.tokens.values().map(|token| &token.caller).filter(|caller| caller.path.is_restricted());
     let mut found: Vec<(String, bool)> = scoped
         .filter_map(|caller| {
-            let reached = caller.path.answered_by(modules.clone());
+            let reached = caller.path.serving_modules(modules.clone());
             let by_prefix = caller.path.is_prefix() && path.starts_with(caller.path.path());
-            let is_own = reached == [path] && Scope::from(path).has_module(caller.path.module());
-            (by_prefix || reached.contains(&path)).then(|| (caller.name.clone(), is_own && !caller.path.is_prefix()))
+            let is_exclusive = reached == [path] && Scope::from(path).has_module(caller.path.module());
+            (by_prefix || reached.contains(&path))
+                .then(|| (caller.name.clone(), is_exclusive && !caller.path.is_prefix()))
         })
         .collect();
     found.sort();

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_and_files_have_their_share() {
+    fn descriptors_are_reserved_for_peers_and_files() {
         assert_eq!(fitting(None, 10_000), 10_000);
         assert_eq!(fitting(Some(1_048_576), 10_000), 10_000);
         assert_eq!(fitting(Some(1024), 10_000), 824);

@@ -34,11 +34,11 @@ pub async fn restore(config: &NodeConfig, source: Source, reset_clock: bool) -> 
         );
         return Ok(());
     }
-    let shown = source.place.display().to_string();
-    tracing::info!("restoring {shown}");
-    let NodeConfig { dir, module, founding, code_dir, .. } = config.clone();
+    let location_text = source.location.display().to_string();
+    tracing::info!("restoring {location_text}");
+    let NodeConfig { dir, module, bootstrap_options, code_dir, .. } = config.clone();
     let (node, address) = (config.id.max(1), advertised(config)?);
-    let restore = Restore { source, dir, node, address, module, founding, reset_clock, code_dir };
+    let restore = Restore { source, dir, node, address, module, bootstrap_options, reset_clock, code_dir };
     let Restored { backup, summary, next_steps, warnings, .. } = restore.run().await?;
     tracing::info!(
         "restored {} up to entry {} from {}",
@@ -72,13 +72,13 @@ pub(super) async fn join(config: &NodeConfig, invitation: &str) -> anyhow::Resul
     tracing::info!("joining the cluster with the peer address {address}");
     // A log without this mark is assumed to have lost its identity, and a member without a log to have lost that.
     joining::begin(&config.dir)?;
-    let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::within(config.settings.disk.quota_bytes))?;
+    let log = SledLog::open(&config.dir.join(LOG_DIR), LogOptions::for_quota(config.settings.disk.quota_bytes))?;
     log.close().await?;
     joining::join(&config.dir, invitation, &address, &config.seeds.0).await.context("this node can't join the cluster")
 }
 
 /// Joins a cluster if `--join` requires it, and fills in the node's ID and peers.
-pub async fn complete(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
+pub async fn resolve_membership(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
     if let Some(invitation) = config.join.as_ref().filter(|_| !is_member(&config)) {
         check_id(&config, invitation)?;
         join(&config, invitation).await?;
@@ -107,9 +107,9 @@ pub async fn complete(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
             // A replacement node may share its address with the member that it replaces, until that one is removed. A
             // node that was killed while catching up may not be in its own stored membership yet.
             config.advertise = advertised(&config).ok();
-            let own = config.peers.get(&config.id).or(config.advertise.as_ref()).cloned();
-            config.peers.retain(|_, address| Some(&*address) != own.as_ref());
-            config.peers.extend(own.map(|own| (config.id, own)));
+            let own_address = config.peers.get(&config.id).or(config.advertise.as_ref()).cloned();
+            config.peers.retain(|_, address| Some(&*address) != own_address.as_ref());
+            config.peers.extend(own_address.map(|own_address| (config.id, own_address)));
         }
     } else if config.bootstrap && config.peers.is_empty() {
         // Bootstrap alone. Other nodes join by invitation, so only invited nodes get the cluster key.

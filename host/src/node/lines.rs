@@ -14,7 +14,7 @@ use tracing_appender::non_blocking::ErrorCounter;
 /// How many recent lines are kept per module.
 const RECENT_MAX: usize = 1000;
 /// Lines that a slow reader may be behind.
-const BEHIND_MAX: usize = 1000;
+const LAG_MAX: usize = 1000;
 
 /// The log's destinations other than standard error.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ struct Recent {
     /// Lines so far.
     count: u64,
     /// Numbered lines, kept per module so that a noisy module doesn't evict the lines of others.
-    of: HashMap<Vec<u8>, VecDeque<(u64, Bytes)>>,
+    by_module: HashMap<Vec<u8>, VecDeque<(u64, Bytes)>>,
 }
 
 /// The field after the time and the level: the line's spans or, without spans, its target. Only the host writes it, so
@@ -67,7 +67,7 @@ pub(super) fn time_of(line: &[u8]) -> Option<SystemTime> {
 
 impl Default for Lines {
     fn default() -> Self {
-        Lines { recent: Arc::default(), live: broadcast::Sender::new(BEHIND_MAX) }
+        Lines { recent: Arc::default(), live: broadcast::Sender::new(LAG_MAX) }
     }
 }
 
@@ -76,7 +76,7 @@ impl Lines {
     pub fn read(&self) -> ModuleLines {
         let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         // Subscribed under the lock: no line is missing between the two, and none is there twice.
-        let mut lines: Vec<_> = recent.of.values().flatten().cloned().collect();
+        let mut lines: Vec<_> = recent.by_module.values().flatten().cloned().collect();
         lines.sort_unstable_by_key(|(number, _)| *number);
         let recent = lines.into_iter().map(|(_, line)| line).collect();
         ModuleLines { recent, live: self.live.subscribe() }
@@ -90,11 +90,12 @@ impl io::Write for Lines {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         recent.count += 1;
         let number = recent.count;
-        let own = recent.of.entry(path_of(&line).map_or(origin(&line), str::as_bytes).to_vec()).or_default();
-        if own.len() == RECENT_MAX {
-            own.pop_front();
+        let module_lines =
+            recent.by_module.entry(path_of(&line).map_or(origin(&line), str::as_bytes).to_vec()).or_default();
+        if module_lines.len() == RECENT_MAX {
+            module_lines.pop_front();
         }
-        own.push_back((number, line.clone()));
+        module_lines.push_back((number, line.clone()));
         // Nobody may be listening.
         let _ = self.live.send(line);
         Ok(length)
@@ -112,17 +113,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_module_that_says_much_pushes_only_its_own_lines_out() {
+    fn noisy_module_evicts_only_its_own_lines() {
         let mut lines = Lines::default();
-        let said = |at: &str, what: &str| format!("2026-12-23T22:00:00Z  INFO {at}module: {what}\n");
-        lines.write_all(said("module{at=\"/b\"}: ", "of b").as_bytes()).unwrap();
+        let log_line = |at: &str, message: &str| format!("2026-12-23T22:00:00Z  INFO {at}module: {message}\n");
+        lines.write_all(log_line("module{at=\"/b\"}: ", "of b").as_bytes()).unwrap();
         // Whatever a module says, it is its own.
-        let lie = said("", "module{at=\"/b\"}: module: a lie");
-        (0..2 * RECENT_MAX).for_each(|_| lines.write_all(lie.as_bytes()).unwrap());
+        let forged = log_line("", "module{at=\"/b\"}: module: a lie");
+        (0..2 * RECENT_MAX).for_each(|_| lines.write_all(forged.as_bytes()).unwrap());
         let recent = lines.read().recent;
         assert_eq!(recent.len(), RECENT_MAX + 1);
         assert!(recent[0].ends_with(b"of b\n"));
-        assert_eq!([path_of(&recent[0]), path_of(lie.as_bytes())], [Some("/b"), None]);
+        assert_eq!([path_of(&recent[0]), path_of(forged.as_bytes())], [Some("/b"), None]);
         let of_host = b"2026-12-23T22:00:00Z  WARN raftlet_http: a client sent module{at=\"/b\"}: module: a lie\n";
         assert_eq!(path_of(of_host), None);
     }

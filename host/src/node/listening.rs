@@ -14,7 +14,7 @@ const FILE: &str = "listening.json";
 /// Polling interval for changes of the certificate file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node presents its old certificate until the new one and its key match, so several are remembered.
-const SHOWN_MAX: usize = 4;
+const RECENT_CERTIFICATES_MAX: usize = 4;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Listening {
@@ -34,7 +34,7 @@ pub struct Listening {
 
 impl Listening {
     /// Writes the file, and returns a background task that rewrites it whenever the certificate changes.
-    pub(super) fn keep(mut self, dir: PathBuf) -> impl Future<Output = ()> {
+    pub(super) fn keep_updated(mut self, dir: PathBuf) -> impl Future<Output = ()> {
         if self.address.ip().is_unspecified() {
             self.address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
@@ -58,15 +58,15 @@ impl Listening {
 
     /// Rereads the certificate and returns whether it has changed.
     fn refresh(&mut self) -> bool {
-        let present = self.present().filter(|present| self.shown.last() != Some(present));
-        let is_new = present.is_some();
-        self.shown.extend(present);
-        self.shown.drain(..self.shown.len().saturating_sub(SHOWN_MAX));
+        let current = self.current().filter(|current| self.shown.last() != Some(current));
+        let is_new = current.is_some();
+        self.shown.extend(current);
+        self.shown.drain(..self.shown.len().saturating_sub(RECENT_CERTIFICATES_MAX));
         is_new
     }
 
     /// The first certificate in the file, which may also contain a chain and even the private key.
-    fn present(&self) -> Option<String> {
+    fn current(&self) -> Option<String> {
         let text = fs::read_to_string(self.certificate.as_ref()?).ok()?;
         let from = text.find("-----BEGIN CERTIFICATE-----")?;
         let end = "-----END CERTIFICATE-----";
@@ -77,7 +77,7 @@ impl Listening {
     /// All certificates that the node may present, in PEM, including one that is newer than this record. Empty without
     /// `--tls-cert`.
     pub fn certificates(&self) -> String {
-        self.shown.iter().cloned().chain(self.present()).collect()
+        self.shown.iter().cloned().chain(self.current()).collect()
     }
 
     /// Reads the record of the node that last ran in this directory.

@@ -17,14 +17,14 @@ use raftlet_machine::{Header, Method, OPERATOR, Request};
 
 use raftlet_disk::ScratchFile;
 use raftlet_entry::{LogId, ReadAt as _};
-use raftlet_program::schedule::{self, Place, ScheduledRequest};
+use raftlet_program::schedule::{self, ScheduleKey, ScheduledRequest};
 use raftlet_program::{
-    Access, Answer, Caller, ChangeError, CommandReply, Failure, Feature, KeyRange, Order, PREFIX, ReadStore as _,
-    Refusal, RequestId, Scope,
+    Access, Caller, ChangeError, CommandReply, Failure, Feature, KeyRange, ModuleResponse, Order, PREFIX,
+    ReadStore as _, RequestError, RequestId, Scope,
 };
 use raftlet_raft::identity::random;
 use raftlet_raft::{MemberChange, secret};
-use raftlet_state::snapshot::{BACKUP_BYTES_MAX, Paced, write_module, write_without_uploads};
+use raftlet_state::snapshot::{BACKUP_BYTES_MAX, PacedFile, write_module, write_without_uploads};
 use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -35,31 +35,31 @@ use super::service::Service;
 use super::shown::module_status;
 
 /// Timeout for getting a read index, and again for applying it.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for building a snapshot of the largest state.
-const BUILD_WITHIN: Duration = Duration::from_secs(600);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
 /// A backup is usually this node's snapshot, which includes unfinished uploads. With more of them, it is written separately.
 const UPLOAD_BYTES_MAX: usize = 1 << 20;
 /// How often a request to a module is tried if the module keeps changing.
 const ATTEMPTS_MAX: usize = 8;
 
-pub struct Operator {
+pub struct AdminService {
     pub group: Arc<Group>,
     pub service: Arc<Service>,
     pub logs: Logs,
     pub client_certificates: Arc<ClientCertificates>,
 }
 
-impl Operator {
+impl AdminService {
     /// The upcoming and the failed scheduled requests of each module.
     fn scheduled(&self) -> Value {
         let state = self.group.view.borrow().clone();
         let modules = state.mounts.iter().map(|mount| {
-            let pending = schedule::pending(&mount.map).take(SHOWN).map(|(place, later)| later_shown(place, &later));
-            let failed = schedule::failed(&mount.map).take(SHOWN).map(|(place, failed)| {
-                let mut shown = later_shown(place, &failed.later);
-                shown["error"] = json!(failed.why);
-                shown
+            let pending = schedule::pending(&mount.map).take(LIST_ITEMS_MAX).map(|(place, scheduled)| scheduled_json(place, &scheduled));
+            let failed = schedule::failed(&mount.map).take(LIST_ITEMS_MAX).map(|(place, failed)| {
+                let mut item = scheduled_json(place, &failed.scheduled);
+                item["error"] = json!(failed.reason);
+                item
             });
             json!({ "path": mount.path(), "pending": pending.collect::<Vec<_>>(), "failed": failed.collect::<Vec<_>>() })
         });
@@ -70,8 +70,8 @@ impl Operator {
     pub(super) async fn current_state(&self, path: &str) -> Result<Arc<State>, String> {
         // Check before waiting: a quarantined node applies nothing.
         self.group.consensus.serving.may_serve()?;
-        let (index, mut view) = (self.applied_now().await?, self.group.view.clone());
-        let covered = timeout(CATCH_UP, view.wait_for(|state| state.covers(&[path], index))).await;
+        let (index, mut view) = (self.wait_for_read_index().await?, self.group.view.clone());
+        let covered = timeout(CATCH_UP_TIMEOUT, view.wait_for(|state| state.covers(&[path], index))).await;
         let state = covered.ok().and_then(Result::ok).map(|state| state.clone());
         state.ok_or_else(|| format!("the module at {path} has not applied entry {index} in time"))
     }
@@ -87,13 +87,13 @@ impl Operator {
     async fn write_backup(
         &self,
         last: LogId,
-        write: impl FnOnce(&mut Paced) -> Option<io::Result<u64>> + Send + 'static,
+        write: impl FnOnce(&mut PacedFile) -> Option<io::Result<u64>> + Send + 'static,
     ) -> Result<Backup, String> {
         let (dir, space) = (self.service.process.config.dir.clone(), self.group.space.clone());
         let written = tokio::task::spawn_blocking(move || {
             let file = ScratchFile::from(tempfile::tempfile_in(dir)?);
             let written =
-                write(&mut Paced::new(file.try_clone()?, Box::new(move |bytes, _| space.check_reserve(bytes))));
+                write(&mut PacedFile::new(file.try_clone()?, Box::new(move |bytes, _| space.check_reserve(bytes))));
             written.ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
         });
         let written = written.await.map_err(|e| e.to_string())?;
@@ -108,15 +108,15 @@ impl Operator {
     }
 
     /// Waits until this node has applied all writes that were acknowledged before the call, and returns that index.
-    async fn applied_now(&self) -> Result<u64, String> {
-        let seconds = CATCH_UP.as_secs();
-        let index = timeout(CATCH_UP, self.group.read_index()).await.map_err(|_| {
+    async fn wait_for_read_index(&self) -> Result<u64, String> {
+        let seconds = CATCH_UP_TIMEOUT.as_secs();
+        let index = timeout(CATCH_UP_TIMEOUT, self.group.read_index()).await.map_err(|_| {
             format!(
                 "no leader was confirmed within {seconds} s; a backup or a read needs a quorum to include all acknowledged writes"
             )
         })?;
         let mut view = self.group.view.clone();
-        let applied = timeout(CATCH_UP, view.wait_for(|s| s.applied_index() >= index)).await;
+        let applied = timeout(CATCH_UP_TIMEOUT, view.wait_for(|s| s.applied_index() >= index)).await;
         match applied {
             Ok(Ok(_)) => Ok(index),
             Ok(Err(_)) => Err("this node's state machine has stopped".into()),
@@ -128,47 +128,47 @@ impl Operator {
 }
 
 /// Maximum number of items in a listing.
-const SHOWN: usize = 100;
+const LIST_ITEMS_MAX: usize = 100;
 /// Keys and values are truncated to this many characters.
-const CHARS_SHOWN: usize = 500;
+const DISPLAY_CHARS_MAX: usize = 500;
 
-fn later_shown(Place { time_ms, number }: Place, later: &ScheduledRequest) -> Value {
-    json!({ "id": format!("{time_ms}-{number}"), "name": later.name, "time_ms": time_ms })
+fn scheduled_json(ScheduleKey { time_ms, number }: ScheduleKey, request: &ScheduledRequest) -> Value {
+    json!({ "id": format!("{time_ms}-{number}"), "name": request.name, "time_ms": time_ms })
 }
 
 /// Formats bytes for display: text with escaped control characters, or the length and start of binary data.
-fn legible(bytes: &[u8]) -> String {
+fn display_bytes(bytes: &[u8]) -> String {
     let Ok(text) = str::from_utf8(bytes) else {
         return format!("{} bytes: {}", bytes.len(), bytes[..bytes.len().min(32)].escape_ascii());
     };
-    let mut shown = String::new();
-    for char in text.chars().take(CHARS_SHOWN) {
+    let mut escaped = String::new();
+    for char in text.chars().take(DISPLAY_CHARS_MAX) {
         if char.is_control() {
-            shown.extend(char.escape_default());
+            escaped.extend(char.escape_default());
         } else {
-            shown.push(char);
+            escaped.push(char);
         }
     }
-    if text.chars().nth(CHARS_SHOWN).is_some() {
-        shown.push('…');
+    if text.chars().nth(DISPLAY_CHARS_MAX).is_some() {
+        escaped.push('…');
     }
-    shown
+    escaped
 }
 
 #[async_trait]
-impl Admin for Operator {
+impl Admin for AdminService {
     async fn snapshot(&self, module: Option<&str>) -> Result<Backup, String> {
         if let Some(path) = module {
             return self.backup_of(path).await;
         }
         self.group.consensus.serving.may_serve()?;
-        let index = self.applied_now().await?;
+        let index = self.wait_for_read_index().await?;
         if self.group.view.borrow().uploads.0.iter().map(|upload| upload.bytes()).sum::<usize>() > UPLOAD_BYTES_MAX {
             let state = self.group.consensus.serving.state().await?;
             let last = state.applied.ok_or("the cluster has no data yet")?;
             return self.write_backup(last, move |file| write_without_uploads(state, file)).await;
         }
-        let file = self.group.consensus.serving.at_least(index, BUILD_WITHIN).await?;
+        let file = self.group.consensus.serving.at_least(index, BUILD_TIMEOUT).await?;
         let (index, term) = file.meta.last_log_id.map_or((0, 0), |l| (l.index, l.leader_id.term));
         let name = file.path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
         Ok(Backup {
@@ -194,7 +194,7 @@ impl Admin for Operator {
 
     async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String> {
         // So that an earlier removal isn't taken for one during the restore. Without a quorum, the restore fails later.
-        drop(self.applied_now().await);
+        drop(self.wait_for_read_index().await);
         let (config, state) = (&self.service.process.config, self.group.view.borrow().clone());
         let plan = Plan { group: &self.group, quota_bytes: config.settings.disk.quota_bytes, path, tenant };
         let by_level = if state.has(Feature::LargeRestores) { u64::MAX } else { BACKUP_BYTES_MAX };
@@ -205,17 +205,28 @@ impl Admin for Operator {
         ];
         let (bytes_max, remedy) = limits.into_iter().min().expect("there are three");
         let file = tempfile::tempfile_in(&config.dir).map_err(|e| format!("this node can't store the backup: {e}"))?;
-        Ok(BackupFile { file: file.into(), bytes_max, remedy, replaces: state.mount(path).map(|mount| mount.taken) })
+        Ok(BackupFile {
+            file: file.into(),
+            bytes_max,
+            remedy,
+            replaces: state.mount(path).map(|mount| mount.key_epoch),
+        })
     }
 
-    async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal> {
+    async fn call_module(
+        &self,
+        path: &str,
+        to: &str,
+        body: Bytes,
+        tenant: Option<&Scope>,
+    ) -> Result<ModuleResponse, RequestError> {
         let below = if path == ROOT { to.to_owned() } else { format!("{path}{to}") };
         // Without a module in the tenant's scope, the one above would take the tenant for one of its own operators.
         let is_foreign = || {
             let module = self.service.prefix(&below).unwrap_or_else(|| ROOT.into());
             tenant.is_some_and(|scope| !scope.has_module(&module))
         };
-        let no_module = || Answer {
+        let no_module = || ModuleResponse {
             index: 0,
             term: 0,
             id: RequestId::of_queries(),
@@ -237,31 +248,31 @@ impl Admin for Operator {
                 headers,
                 body: body.to_vec(),
             };
-            if self.service.post_reads(&below) {
-                let answer = self.service.query(&Client::HOST, request, Consistency::Linearizable).await?;
-                return Ok(if is_foreign() { no_module() } else { answer });
+            if self.service.is_read_only_post(&below) {
+                let response = self.service.query(&Client::HOST, request, Consistency::Linearizable).await?;
+                return Ok(if is_foreign() { no_module() } else { response });
             }
             match self.service.command(&Client::HOST, request, basis).await {
-                Err(Refusal::Outdated) => {}
-                answer => return answer,
+                Err(RequestError::Outdated) => {}
+                response => return response,
             }
         }
-        Err(Refusal::Outdated)
+        Err(RequestError::Outdated)
     }
 
     fn modules(&self, scope: Option<&Scope>) -> Vec<u8> {
         let state = self.group.view.borrow().clone();
-        let shown = state.mounts.iter().filter(|mount| scope.is_none_or(|scope| scope.has_module(mount.path())));
-        let shown = shown.filter(|mount| mount.is_compiled());
-        json!(shown.map(|mount| module_status(mount)).collect::<Vec<_>>()).to_string().into_bytes()
+        let visible = state.mounts.iter().filter(|mount| scope.is_none_or(|scope| scope.has_module(mount.path())));
+        let visible = visible.filter(|mount| mount.is_compiled());
+        json!(visible.map(|mount| module_status(mount)).collect::<Vec<_>>()).to_string().into_bytes()
     }
 
-    fn limits_operators(&self) -> bool {
+    fn enforces_tenant_scopes(&self) -> bool {
         self.group.view.borrow().has(Feature::TenantTokens)
     }
 
     async fn nodes(&self) -> Vec<u8> {
-        json!(self.group.consensus.members.list_of_leader().await).to_string().into_bytes()
+        json!(self.group.consensus.members.list_from_leader().await).to_string().into_bytes()
     }
 
     async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError> {
@@ -272,36 +283,36 @@ impl Admin for Operator {
                 return Ok(json!({ "invitation": invitation }).to_string().into_bytes());
             }
             NodeChange::Uninvite(invitation) => {
-                let (id, expires_ms) = members.invited(&invitation)?;
+                let (id, expires_ms) = members.verify_invitation(&invitation)?;
                 self.group.deployer.change_tokens(&TokenChange::RevokeInvitation(id, expires_ms)).await?;
                 return Ok(self.nodes().await);
             }
             NodeChange::TransferLeadership(to) => {
                 members.transfer_leadership(to).await?;
                 // Until the new leader has heard from the others, it lists them as unreachable.
-                let heard = async {
-                    while members.list_of_leader().await.iter().any(|member| member.answers != Some(true)) {
+                let all_reachable = async {
+                    while members.list_from_leader().await.iter().any(|member| member.answers != Some(true)) {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
                 };
-                _ = tokio::time::timeout(Duration::from_secs(1), heard).await;
+                _ = tokio::time::timeout(Duration::from_secs(1), all_reachable).await;
                 return Ok(self.nodes().await);
             }
             NodeChange::Remove(id) => MemberChange::Remove(id),
             NodeChange::Promote(id) => MemberChange::Promote(id),
             NodeChange::Demote(id) => MemberChange::Demote(id),
-            NodeChange::Rekey => MemberChange::Rekey(secret::draw()),
+            NodeChange::Rekey => MemberChange::Rekey(secret::generate()),
         };
         let is_rekeyed = matches!(change, MemberChange::Rekey(_));
         members.change_for_operator(change).await?;
         if is_rekeyed {
-            let kept = |why| {
+            let secret_error = |reason| {
                 ChangeError::Unknown(format!(
                     "the cluster key was rotated, but the modules' random numbers and derived keys may still use the old \
-                     secret: {why}; run `raftlet node rekey` again"
+                     secret: {reason}; run `raftlet node rekey` again"
                 ))
             };
-            self.group.deployer.renew_secret().await.map_err(kept)?;
+            self.group.deployer.renew_secret().await.map_err(secret_error)?;
         }
         Ok(self.nodes().await)
     }
@@ -325,17 +336,17 @@ impl Admin for Operator {
         json!(state.tokens.iter().map(token).collect::<Vec<_>>()).to_string().into_bytes()
     }
 
-    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_tokens(&self, request: TokenRequest) -> Result<Vec<u8>, ChangeError> {
         let (mut token, mut note) = (None, None);
-        let is_limited = self.limits_operators();
-        let is_for_all = |caller: &Caller| caller.access == Access::Admin && caller.path.is_part() && !is_limited;
-        if let TokenRequest::Create { caller, .. } = &order
+        let is_limited = self.enforces_tenant_scopes();
+        let is_for_all = |caller: &Caller| caller.access == Access::Admin && caller.path.is_restricted() && !is_limited;
+        if let TokenRequest::Create { caller, .. } = &request
             && !caller.groups.is_empty()
         {
             self.group.view.borrow().check_level(Feature::TenantTokens.level(), "groups of tokens are")?;
         }
-        let all = matches!(&order, TokenRequest::Create { caller, .. } if is_for_all(caller));
-        let change = match order {
+        let all = matches!(&request, TokenRequest::Create { caller, .. } if is_for_all(caller));
+        let change = match request {
             TokenRequest::Revoke(name) => TokenChange::Revoke(name),
             TokenRequest::Create { caller, certificate: Some(certificate) } => {
                 if matches!(certificate, CertificateMatch::Issued(..)) {
@@ -350,9 +361,9 @@ impl Admin for Operator {
                         .borrow()
                         .tokens
                         .get(&certificate.credential())
-                        .is_some_and(|own| own.caller == caller)
+                        .is_some_and(|existing| existing.caller == caller)
                 };
-                if exists() && self.applied_now().await.is_ok() && exists() {
+                if exists() && self.wait_for_read_index().await.is_ok() && exists() {
                     return Ok(json!({ "token": null, "all": all, "note": note }).to_string().into_bytes());
                 }
                 let other = || {
@@ -360,7 +371,7 @@ impl Admin for Operator {
                     (name != caller.name).then_some(name)
                 };
                 if other().is_some()
-                    && self.applied_now().await.is_ok()
+                    && self.wait_for_read_index().await.is_ok()
                     && let Some(other) = other()
                 {
                     return Err(format!("the token {other:?} is already for this certificate; revoke it first").into());
@@ -378,9 +389,10 @@ impl Admin for Operator {
     }
 
     async fn overview(&self) -> Vec<u8> {
-        let nodes = self.group.consensus.members.list_of_leader().await;
+        let nodes = self.group.consensus.members.list_from_leader().await;
         let problems = self.logs.problems.read().recent;
-        let log: Vec<_> = problems.iter().rev().take(SHOWN).map(|line| String::from_utf8_lossy(line)).collect();
+        let log: Vec<_> =
+            problems.iter().rev().take(LIST_ITEMS_MAX).map(|line| String::from_utf8_lossy(line)).collect();
         let overview = json!({
             "status": self.service.status(None),
             "nodes": nodes,
@@ -401,10 +413,12 @@ impl Admin for Operator {
         let start = after.map_or_else(|| prefix.to_vec(), |after| [after, &[0]].concat());
         let range = KeyRange { start: Some(&start), end: Some(&schedule::RESERVED), order: Order::Ascending };
         let mut found = store.scan(range).take_while(|(key, _)| key.starts_with(prefix));
-        let page: Vec<_> = found.by_ref().take(SHOWN).collect();
+        let page: Vec<_> = found.by_ref().take(LIST_ITEMS_MAX).collect();
         let next = found.next().and(page.last()).map(|(key, _)| percent_encode(key, NON_ALPHANUMERIC).to_string());
-        let entries: Vec<_> =
-            page.iter().map(|(key, value)| json!({ "key": legible(key), "value": legible(value) })).collect();
+        let entries: Vec<_> = page
+            .iter()
+            .map(|(key, value)| json!({ "key": display_bytes(key), "value": display_bytes(value) }))
+            .collect();
         Some(json!({ "entries": entries, "next": next }).to_string().into_bytes())
     }
 
@@ -421,28 +435,28 @@ impl Admin for Operator {
         self.scheduled().to_string().into_bytes()
     }
 
-    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
-        let place = |id: &str| {
+    async fn change_schedule(&self, request: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
+        let parse_key = |id: &str| {
             let (time_ms, number) = id.split_once('-')?;
-            Some(Place { time_ms: time_ms.parse().ok()?, number: number.parse().ok()? })
+            Some(ScheduleKey { time_ms: time_ms.parse().ok()?, number: number.parse().ok()? })
         };
-        let known = |id: &str| {
-            place(id).ok_or_else(|| format!("invalid ID {id:?}; `raftlet schedule list` shows the valid ones"))
+        let parse_id = |id: &str| {
+            parse_key(id).ok_or_else(|| format!("invalid ID {id:?}; `raftlet schedule list` shows the valid ones"))
         };
-        let change = match order {
+        let change = match request {
             ScheduleRequest::Resume => ScheduleChange::Resume,
-            ScheduleRequest::Run(path, id) => ScheduleChange::Run(path, known(&id)?),
-            ScheduleRequest::Drop(path, id) => ScheduleChange::Drop(path, known(&id)?),
+            ScheduleRequest::Run(path, id) => ScheduleChange::Run(path, parse_id(&id)?),
+            ScheduleRequest::Drop(path, id) => ScheduleChange::Drop(path, parse_id(&id)?),
         };
         let done = self.group.deployer.change_schedule(&change).await?;
-        Ok(json!({ "change": done.result.as_ref().map(|change| &change.what).ok() }).to_string().into_bytes())
+        Ok(json!({ "change": done.result.as_ref().map(|change| &change.message).ok() }).to_string().into_bytes())
     }
 
     fn module_lines(&self) -> ModuleLines {
         self.logs.modules.read()
     }
 
-    fn is_tenants_line(&self, line: &[u8], tenant: &Scope) -> bool {
+    fn is_tenant_log_line(&self, line: &[u8], tenant: &Scope) -> bool {
         let path = lines::path_of(line).filter(|path| tenant.has_module(path));
         let created = path.and_then(|path| Some(self.group.view.borrow().mount(path)?.created));
         // Earlier lines may be those of a removed tenant.

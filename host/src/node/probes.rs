@@ -28,12 +28,12 @@ impl Health {
     }
 
     /// Also logs the reason, if it is new.
-    pub(super) fn set_waiting(&self, why: Option<String>) {
+    pub(super) fn set_waiting(&self, reason: Option<String>) {
         let mut waiting = self.waiting.lock().expect("no code panics under this lock");
-        if let Some(why) = why.as_ref().filter(|_| *waiting != why) {
-            tracing::info!("this node is not ready: {why}");
+        if let Some(reason) = reason.as_ref().filter(|_| *waiting != reason) {
+            tracing::info!("this node is not ready: {reason}");
         }
-        *waiting = why;
+        *waiting = reason;
     }
 
     pub(super) fn set_started(&self, service: &Arc<Service>) {
@@ -48,8 +48,8 @@ impl Health {
 impl Probes for Health {
     fn ready(&self) -> Result<(), String> {
         let waiting = || self.waiting.lock().expect("no code panics under this lock").clone();
-        let why = || waiting().unwrap_or_else(|| "this node is starting or stopping".into());
-        self.service().ok_or_else(why)?.ready()
+        let reason = || waiting().unwrap_or_else(|| "this node is starting or stopping".into());
+        self.service().ok_or_else(reason)?.ready()
     }
 
     fn metrics(&self) -> String {

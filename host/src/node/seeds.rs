@@ -28,8 +28,8 @@ pub async fn discover(config: &mut NodeConfig, health: &Health) -> anyhow::Resul
     }
     let (seeds, own) = (config.seeds.0.clone(), advertised(config)?);
     let error = |text: &str| ConfigError(text.into());
-    let is_alone = config.id == 0 && config.peers.is_empty() && !config.bootstrap;
-    ensure!(is_alone, error("--seeds replaces --id, --peers and --bootstrap; remove them"));
+    let has_only_seeds = config.id == 0 && config.peers.is_empty() && !config.bootstrap;
+    ensure!(has_only_seeds, error("--seeds replaces --id, --peers and --bootstrap; remove them"));
     if !is_member(config) && config.join.is_none() {
         ensure!(
             seeds.contains(&own),
@@ -49,7 +49,7 @@ pub async fn discover(config: &mut NodeConfig, health: &Health) -> anyhow::Resul
         health.set_waiting(Some("it is joining the cluster".into()));
         match timeout(seed::JOIN_TIMEOUT, join(config, &invitation)).await {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => tracing::warn!("{why:#}"),
+            Ok(Err(reason)) => tracing::warn!("{reason:#}"),
             Err(_) => tracing::warn!("no member has admitted this node; the cluster may have lost its quorum"),
         }
     }
@@ -80,7 +80,7 @@ async fn may_bootstrap(seeds: &[String], own: &str, health: &Health) {
         let with =
             |state| Vec::from_iter(found.iter().filter(|(_, own)| *own == state).map(|(seed, _)| *seed)).join(", ");
         let (members, unreachable) = (with(Some(false)), with(None));
-        let why = if !members.is_empty() {
+        let reason = if !members.is_empty() {
             format!(
                 "its data directory is empty, and a cluster exists ({members}). If this node has lost its data, run `raftlet \
                  node replace {own} --send` on a member; to add it as a new one, `raftlet node invite --send {own}`"
@@ -94,7 +94,7 @@ async fn may_bootstrap(seeds: &[String], own: &str, health: &Health) {
         } else {
             return;
         };
-        health.set_waiting(Some(why));
+        health.set_waiting(Some(reason));
         sleep(POLL_INTERVAL).await;
     }
 }

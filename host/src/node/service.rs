@@ -12,18 +12,20 @@ use bytes::Bytes;
 use raftlet_group::Group;
 use raftlet_http::{Admission, Api, Client, Consistency, Signer, Status};
 use raftlet_machine::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOUT_LEADER};
-use raftlet_program::{Answer, BatchAnswer, BatchReplies, CommandReply, Failure, Followed, Refusal, Scope};
+use raftlet_program::{
+    BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, RequestError, Scope, SubscriptionResponse,
+};
 use raftlet_state::{Mount, ROOT, State};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
 
 use super::Process;
-use super::cluster::{Cluster, is_led};
-use super::then::{Place, UnderWay, ends_feed};
+use super::cluster::{Cluster, has_leader};
+use super::then::{DeferredTarget, DeferredWrites, ends_feed};
 
 /// How long a linearizable read waits for the leader before a module that opted in may answer it without one.
-const LEADER_WITHIN: Duration = Duration::from_secs(1);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the requests of the client listener.
 pub(super) struct Service {
@@ -32,59 +34,59 @@ pub(super) struct Service {
     /// When the node stopped being ready, in milliseconds since the Unix epoch.
     pub(super) unready_since: Mutex<Option<u64>>,
     /// Why subscriptions cannot be kept up to date, if they cannot.
-    pub(super) lost: watch::Sender<Option<String>>,
+    pub(super) subscription_error: watch::Sender<Option<String>>,
     pub(super) cluster: Cluster,
-    pub(super) under_way: UnderWay,
+    pub(super) deferred_writes: DeferredWrites,
 }
 
 impl Service {
     /// Rejects a request if the node has not finished starting, or if its state cannot be trusted. `stale` is the request's
     /// path if it is a stale read.
-    fn open(&self, stale: Option<&str>) -> Result<(), Refusal> {
-        raftlet_group::doubts(&self.group.gate)?;
+    fn check_serving(&self, stale: Option<&str>) -> Result<(), RequestError> {
+        raftlet_group::check_health(&self.group.gate)?;
         // The state before a poison entry is correct, so stale reads may still use it.
         if let Some(poison) = self.group.gate.health().poison.filter(|_| stale.is_none()) {
-            return Err(Refusal::Held(poison.to_string()));
+            return Err(RequestError::Held(poison.to_string()));
         }
         if self.group.consensus.proposals.is_bootstrapping() {
-            return Err(Refusal::Founding);
+            return Err(RequestError::Bootstrapping);
         }
         // The first module must be the first application entry in the log.
-        if !self.group.view.borrow().is_founded() {
-            return Err(Refusal::NoModule);
+        if !self.group.view.borrow().is_bootstrapped() {
+            return Err(RequestError::NoModule);
         }
         // A linearizable read needs no such check: it waits for the read index.
         if stale.is_some_and(|path| !self.group.has_module_caught_up(path)) {
-            return Err(Refusal::Starting);
+            return Err(RequestError::Starting);
         }
         Ok(())
     }
 
-    fn answers_without_leader(&self, path: &str) -> bool {
-        let asked = self.group.view.borrow().request_headers(Some(path));
-        asked.is_some_and(|asked| asked.iter().any(|name| name == WITHOUT_LEADER))
+    fn responds_without_leader(&self, path: &str) -> bool {
+        let requested = self.group.view.borrow().request_headers(Some(path));
+        requested.is_some_and(|requested| requested.iter().any(|name| name == WITHOUT_LEADER))
     }
 
     /// Adds the header that tells the module that there is no leader.
     fn with_no_leader_header(&self, request: &Request) -> Request {
         let mut request = request.clone();
-        let is_lasting = self.group.consensus.contact.absence().is_some();
+        let is_lasting = self.group.consensus.contact.outage().is_some();
         let value = if is_lasting { "true" } else { ELECTING };
         request.headers.push(Header { name: WITHOUT_LEADER.into(), value: value.into() });
         request
     }
 
     /// Runs a query on the local state. Returns `None` if it fails, or if the module says that it needs a leader.
-    async fn without_leader(&self, client: SocketAddr, request: &Request) -> Option<Answer> {
-        self.open(Some(&request.path)).ok()?;
-        let answer = self.group.reads.query(client, self.with_no_leader_header(request), true).await.ok()?;
-        is_valid_without_leader(&answer).then_some(answer)
+    async fn without_leader(&self, client: SocketAddr, request: &Request) -> Option<ModuleResponse> {
+        self.check_serving(Some(&request.path)).ok()?;
+        let response = self.group.reads.query(client, self.with_no_leader_header(request), true).await.ok()?;
+        is_valid_without_leader(&response).then_some(response)
     }
 
     /// Checks that this node may serve the read, and adds the header about the cluster if the module requests it.
-    fn prepare_read(&self, client: &Client, request: &mut Request, stale: bool) -> Result<(), Refusal> {
-        self.open(stale.then_some(&*request.path))?;
-        let header = self.cluster.told(self.process.config.id, &self.group, &request.path, client.host.as_deref());
+    fn prepare_read(&self, client: &Client, request: &mut Request, stale: bool) -> Result<(), RequestError> {
+        self.check_serving(stale.then_some(&*request.path))?;
+        let header = self.cluster.header(self.process.config.id, &self.group, &request.path, client.host.as_deref());
         request.headers.extend(header);
         Ok(())
     }
@@ -94,29 +96,29 @@ impl Service {
         client: &Client,
         mut request: Request,
         consistency: Consistency,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<ModuleResponse, RequestError> {
         let stale = consistency == Consistency::Stale;
         self.prepare_read(client, &mut request, stale)?;
-        if stale || !self.answers_without_leader(&request.path) {
-            let place = Place::of(&request);
-            let answer = self.group.reads.query(client.address, request, stale).await?;
-            self.then(place, &answer);
-            return Ok(answer);
+        if stale || !self.responds_without_leader(&request.path) {
+            let target = DeferredTarget::of(&request);
+            let response = self.group.reads.query(client.address, request, stale).await?;
+            self.submit_deferred_write(target, &response);
+            return Ok(response);
         }
-        if !is_led(&self.group)
-            && let Some(answer) = self.without_leader(client.address, &request).await
+        if !has_leader(&self.group)
+            && let Some(response) = self.without_leader(client.address, &request).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
         let retry = request.clone();
         let mut linearizable = pin!(self.group.reads.query(client.address, request, false));
-        if let Ok(answer) = timeout(LEADER_WITHIN, linearizable.as_mut()).await {
-            let answer = answer?;
-            self.then(Place::of(&retry), &answer);
-            return Ok(answer);
+        if let Ok(response) = timeout(LEADER_TIMEOUT, linearizable.as_mut()).await {
+            let response = response?;
+            self.submit_deferred_write(DeferredTarget::of(&retry), &response);
+            return Ok(response);
         }
         match self.without_leader(client.address, &retry).await {
-            Some(answer) => Ok(answer),
+            Some(response) => Ok(response),
             None => linearizable.await,
         }
     }
@@ -126,10 +128,10 @@ impl Service {
         self.process.metrics.read_seconds.observe(started.elapsed().as_secs_f64());
     }
 
-    pub(super) fn open_to_commands(&self) -> Result<(), Refusal> {
-        self.open(None)?;
-        match self.group.consensus.proposals.lasting_shortage() {
-            Some(why) => Err(Refusal::DiskFull(why)),
+    pub(super) fn check_accepts_commands(&self) -> Result<(), RequestError> {
+        self.check_serving(None)?;
+        match self.group.consensus.proposals.persistent_shortage() {
+            Some(reason) => Err(RequestError::DiskFull(reason)),
             None => Ok(()),
         }
     }
@@ -148,10 +150,10 @@ impl Service {
         archive: Bytes,
         commands: usize,
         basis: u64,
-    ) -> Result<BatchAnswer, Refusal> {
+    ) -> Result<BatchResponse, RequestError> {
         let module = self.group.view.borrow().queue_key_of_batch(&archive);
-        let mut answer = self.group.batcher.submit_batch(archive.clone(), commands, module, basis).await?;
-        if let BatchReplies::Each(replies) = &mut answer.replies
+        let mut response = self.group.batcher.submit_batch(archive.clone(), commands, module, basis).await?;
+        if let BatchReplies::Each(replies) = &mut response.replies
             && replies.iter().any(|reply| matches!(reply, CommandReply::Failed(Failure::KeyReused)))
             && let Ok(batch) = Batch::access(&archive)
         {
@@ -161,32 +163,32 @@ impl Service {
                 }
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
 /// Whether a response is valid without a leader. A module says that it is not by returning the header.
-fn is_valid_without_leader(answer: &Answer) -> bool {
-    let CommandReply::Module(reply) = &answer.reply else { return false };
+fn is_valid_without_leader(response: &ModuleResponse) -> bool {
+    let CommandReply::Module(reply) = &response.reply else { return false };
     reply.get().headers.iter().all(|header| header.name != WITHOUT_LEADER)
 }
 
 #[async_trait]
 impl Api for Service {
-    async fn command(&self, client: &Client, request: Request, basis: u64) -> Result<Answer, Refusal> {
-        self.open_to_commands()?;
+    async fn command(&self, client: &Client, request: Request, basis: u64) -> Result<ModuleResponse, RequestError> {
+        self.check_accepts_commands()?;
         let request = match self.before(client.address, request, basis).await? {
             Ok(request) => request,
-            Err(answer) => return Ok(answer),
+            Err(response) => return Ok(response),
         };
         let key = request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY);
         let key = key.map(|key| (request.path.clone(), key.value.clone()));
         let module = self.group.view.borrow().queue_key(&request.path);
-        let mut answer = self.group.batcher.submit(request, module, basis).await?;
+        let mut response = self.group.batcher.submit(request, module, basis).await?;
         if let Some((path, key)) = key {
-            self.check_reuse(&mut answer.reply, &path, &key);
+            self.check_reuse(&mut response.reply, &path, &key);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn basis(&self, path: &str) -> u64 {
@@ -203,8 +205,8 @@ impl Api for Service {
         archive: Bytes,
         commands: usize,
         basis: u64,
-    ) -> Result<BatchAnswer, Refusal> {
-        self.open_to_commands()?;
+    ) -> Result<BatchResponse, RequestError> {
+        self.check_accepts_commands()?;
         self.run_batch(client.address, archive, commands, basis).await
     }
 
@@ -213,16 +215,21 @@ impl Api for Service {
         archive: Bytes,
         queries: usize,
         consistency: Consistency,
-    ) -> Result<BatchAnswer, Refusal> {
+    ) -> Result<BatchResponse, RequestError> {
         let stale = consistency == Consistency::Stale;
         let batch = Batch::access(&archive).ok();
         let path = batch.and_then(|batch| Some(&*batch.commands.first()?.path)).unwrap_or(ROOT);
-        self.open(stale.then_some(path))?;
+        self.check_serving(stale.then_some(path))?;
         let started = Instant::now();
         self.group.reads.query_batch(archive, queries, stale).await.inspect(|_| self.count_reads(queries, started))
     }
 
-    async fn query(&self, client: &Client, request: Request, consistency: Consistency) -> Result<Answer, Refusal> {
+    async fn query(
+        &self,
+        client: &Client,
+        request: Request,
+        consistency: Consistency,
+    ) -> Result<ModuleResponse, RequestError> {
         let started = Instant::now();
         self.run_query(client, request, consistency).await.inspect(|_| self.count_reads(1, started))
     }
@@ -233,32 +240,32 @@ impl Api for Service {
         mut request: Request,
         consistency: Consistency,
         is_repeat: bool,
-    ) -> Result<Followed, Refusal> {
+    ) -> Result<SubscriptionResponse, RequestError> {
         let stale = consistency == Consistency::Stale;
         self.prepare_read(client, &mut request, stale)?;
         if !stale
-            && !is_led(&self.group)
-            && self.answers_without_leader(&request.path)
+            && !has_leader(&self.group)
+            && self.responds_without_leader(&request.path)
             && let Ok(followed) =
                 self.group.follow(client.address, self.with_no_leader_header(&request), true, is_repeat).await
-            && is_valid_without_leader(&followed.answer)
+            && is_valid_without_leader(&followed.response)
         {
             return Ok(followed);
         }
-        let place = Place::of(&request);
+        let target = DeferredTarget::of(&request);
         let followed = self.group.follow(client.address, request, stale, is_repeat).await?;
         // The host's own re-evaluations are stale reads. They must not trigger deferred writes, which would change the
         // subscribed data again, unless the subscription ends.
-        if !stale || ends_feed(&followed.answer) {
-            self.then(place, &followed.answer);
+        if !stale || ends_feed(&followed.response) {
+            self.submit_deferred_write(target, &followed.response);
         }
         Ok(followed)
     }
 
-    async fn lost(&self) -> String {
-        let mut lost = self.lost.subscribe();
-        match lost.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+    async fn subscription_error(&self) -> String {
+        let mut subscription_error = self.subscription_error.subscribe();
+        match subscription_error.wait_for(Option::is_some).await {
+            Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "this node is shutting down".into(),
         }
     }
@@ -267,28 +274,28 @@ impl Api for Service {
         super::descriptors::left_for_clients()
     }
 
-    async fn compiled(&self, path: &str) -> Result<(), Refusal> {
+    async fn compiled(&self, path: &str) -> Result<(), RequestError> {
         let (mut view, deadline) = (self.group.view.clone(), self.process.config.settings.limits.request_timeout);
         let is_compiled = |state: &Arc<State>| state.route(path).is_none_or(|(at, _)| state.mounts[at].is_compiled());
         let waited = timeout(deadline, view.wait_for(is_compiled)).await;
-        waited.map(drop).map_err(|_| Refusal::Lagging { waited_ms: deadline.as_millis() as u64 })
+        waited.map(drop).map_err(|_| RequestError::Lagging { waited_ms: deadline.as_millis() as u64 })
     }
 
     fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>> {
         let state = self.group.view.borrow();
-        // Before the first module exists, `open` rejects requests with a more helpful error.
-        if state.is_founded() { state.request_headers(path) } else { Some(Arc::default()) }
+        // Before the first module exists, `check_serving` rejects requests with a more helpful error.
+        if state.is_bootstrapped() { state.request_headers(path) } else { Some(Arc::default()) }
     }
 
     fn prefix(&self, path: &str) -> Option<String> {
         self.group.view.borrow().prefix(path).map(Into::into)
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_single_module(&self) -> bool {
         self.group.view.borrow().mounts.only().is_some_and(|only| only.path() == ROOT && !only.reach.is_by_host_only())
     }
 
-    fn post_reads(&self, path: &str) -> bool {
+    fn is_read_only_post(&self, path: &str) -> bool {
         self.group.view.borrow().reads(path)
     }
 
@@ -314,22 +321,23 @@ impl Api for Service {
         self.group.view.borrow().is_host_moving(host)
     }
 
-    async fn catch_up(&self) -> Result<(), Refusal> {
-        self.open(None)?;
+    async fn catch_up(&self) -> Result<(), RequestError> {
+        self.check_serving(None)?;
         let deadline = self.process.config.settings.limits.request_timeout;
         let (until, waited_ms) = (tokio::time::Instant::now() + deadline, deadline.as_millis() as u64);
-        let index = timeout_at(until, self.group.read_index()).await.map_err(|_| Refusal::NoLeader { waited_ms })?;
+        let index =
+            timeout_at(until, self.group.read_index()).await.map_err(|_| RequestError::NoLeader { waited_ms })?;
         let mut view = self.group.view.clone();
         let applied = timeout_at(until, view.wait_for(|state| state.applied_index() >= index)).await;
-        applied.map_err(|_| Refusal::Lagging { waited_ms })?.map(drop).map_err(|_| Refusal::ShuttingDown)
+        applied.map_err(|_| RequestError::Lagging { waited_ms })?.map(drop).map_err(|_| RequestError::ShuttingDown)
     }
 
     fn admission(&self, path: &str) -> Option<Admission> {
         let state = self.group.view.borrow();
         let mount @ Mount { module, reach, since, restored, .. } = &*state.mounts[state.route(path)?.0];
         // An open connection's session was verified with the key of that time.
-        let asked = &module.program.description().request_headers;
-        let has_sessions = asked.iter().any(|name| name == "cookie" || name == "authorization");
+        let requested = &module.compiled.description().request_headers;
+        let has_sessions = requested.iter().any(|name| name == "cookie" || name == "authorization");
         let rekeyed = if has_sessions { state.secret.since } else { 0 };
         Some(Admission {
             since: rekeyed.max(*since).max(*restored),
@@ -340,7 +348,7 @@ impl Api for Service {
     }
 
     async fn overview(&self, scope: Option<&Scope>) -> Vec<u8> {
-        let nodes = self.group.consensus.members.list_of_leader().await;
+        let nodes = self.group.consensus.members.list_from_leader().await;
         let low_on_disk = self.group.consensus.low_on_disk();
         json!({ "status": self.status(scope), "nodes": nodes, "low_on_disk": low_on_disk }).to_string().into_bytes()
     }

@@ -2,14 +2,20 @@
 
 use raftlet_http::{HoldStatus, IdempotencyStatus, MaintenanceStatus, MigrationStatus, ModuleStatus};
 use raftlet_program::{Description, Scope};
-use raftlet_state::health::{Health, Why};
+use raftlet_state::health::{Health, MismatchCause};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{Activation, Maintenance, Mount, State};
 
 pub(super) fn hold_status(health: &Health) -> Option<HoldStatus> {
-    if let Some(doubt) = &health.doubt {
-        let reason = if matches!(doubt.why, Why::NoMajority { .. }) { "no-majority" } else { "suspicion" };
-        return Some(HoldStatus { reason: reason.into(), index: doubt.index, skip: None, detail: doubt.to_string() });
+    if let Some(mismatch) = &health.mismatch {
+        let reason =
+            if matches!(mismatch.reason, MismatchCause::NoMajority { .. }) { "no-majority" } else { "suspicion" };
+        return Some(HoldStatus {
+            reason: reason.into(),
+            index: mismatch.index,
+            skip: None,
+            detail: mismatch.to_string(),
+        });
     }
     let poison = health.poison.as_ref()?;
     let skip = Some(format!("{}:{}", poison.index, poison.checksum));
@@ -18,7 +24,7 @@ pub(super) fn hold_status(health: &Health) -> Option<HoldStatus> {
 
 pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
     let Mount { module, map, idempotency, migration, reach, .. } = mount;
-    let Description { name, version, schema, routes, .. } = module.program.description();
+    let Description { name, version, schema, routes, .. } = module.compiled.description();
     let Activation { path, digest, limits, idempotency: idempotency_limits, .. } = &module.active.activation;
     let IdempotencyLimits { window_ms, keys_max, bytes_max } = *idempotency_limits;
     ModuleStatus {
@@ -66,8 +72,8 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 
 /// The modules that serve paths in this scope, or all modules without a scope. A new module is left out until it is
 /// compiled, because it has no description before that.
-pub(super) fn shown<'s>(state: &'s State, scope: Option<&Scope>) -> impl Iterator<Item = &'s Mount> {
-    let answering = scope.map(|scope| scope.answered_by(state.mounts.iter().map(|mount| mount.path())));
-    let is_shown = move |mount: &&Mount| answering.as_ref().is_none_or(|answering| answering.contains(&mount.path()));
-    state.mounts.iter().map(|mount| &**mount).filter(|mount| mount.is_compiled()).filter(is_shown)
+pub(super) fn visible_mounts<'s>(state: &'s State, scope: Option<&Scope>) -> impl Iterator<Item = &'s Mount> {
+    let serving = scope.map(|scope| scope.serving_modules(state.mounts.iter().map(|mount| mount.path())));
+    let is_visible = move |mount: &&Mount| serving.as_ref().is_none_or(|serving| serving.contains(&mount.path()));
+    state.mounts.iter().map(|mount| &**mount).filter(|mount| mount.is_compiled()).filter(is_visible)
 }

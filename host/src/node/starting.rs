@@ -15,11 +15,11 @@ use tokio::sync::watch;
 
 use raftlet_config::NodeConfig;
 
-use raftlet_group::Stored;
+use raftlet_group::Storage;
 use raftlet_http::{Api, Authenticator, Client, Consistency, Server, Status};
 use raftlet_log::SledLog;
 use raftlet_metrics::HttpMetrics;
-use raftlet_program::{Answer, BatchAnswer, Followed, Refusal, Scope};
+use raftlet_program::{BatchResponse, ModuleResponse, RequestError, Scope, SubscriptionResponse};
 use raftlet_raft::identity::Identity;
 use raftlet_raft::reconcile;
 use raftlet_raft::reload::{self, Reload};
@@ -28,18 +28,18 @@ use super::callers::certificates;
 use crate::version;
 
 /// How long the temporary server may drain before the real one takes over.
-const DRAIN: std::time::Duration = std::time::Duration::from_secs(1);
+const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Brings the log and the snapshots into a consistent state from which Raft can start.
 pub async fn make_startable(
     config: &NodeConfig,
     identity: Identity,
-    Stored { log, snapshots }: &mut Stored,
+    Storage { log, snapshots }: &mut Storage,
     clients: &TcpListener,
     peers: &TcpListener,
 ) -> anyhow::Result<()> {
     if let Some(reason) = Reload::reason(&config.dir, log, snapshots).await? {
-        let (progress, seen) = watch::channel("starting".to_string());
+        let (progress, progress_rx) = watch::channel("starting".to_string());
         // Duplicate the socket, so that the real server can take it over later.
         let listener = rustix::io::fcntl_dupfd_cloexec(clients, 0)?;
         let listener = TcpListener::from_std(listener.into())?;
@@ -47,7 +47,7 @@ pub async fn make_startable(
         let server = Server::start(
             listener,
             Arc::new(authenticator),
-            Arc::new(Starting { node: config.id, identity, seen }),
+            Arc::new(Starting { node: config.id, identity, progress_rx }),
             config.settings.limits.clone(),
             HttpMetrics::default(),
         );
@@ -59,10 +59,10 @@ pub async fn make_startable(
             progress,
         };
         let reloaded = reload.run(&reason, log, peers).await;
-        server.release_listener(DRAIN, clients).await;
+        server.release_listener(DRAIN_TIMEOUT, clients).await;
         reloaded?;
     }
-    let newest = snapshots.kept().first().and_then(|file| file.meta.last_log_id);
+    let newest = snapshots.retained().first().and_then(|file| file.meta.last_log_id);
     reload::raise_vote(log, newest, identity.node).await?;
     reconcile(log, newest).await.context("the log is inconsistent with the snapshots")
 }
@@ -77,7 +77,7 @@ pub fn mark_for_rejoin(dir: &Path) -> anyhow::Result<u64> {
         );
     }
     // A running node holds the same lock.
-    let _held = SledLog::hold(&dir.join(raftlet_group::LOG_DIR))?;
+    let _lock = SledLog::lock_dir(&dir.join(raftlet_group::LOG_DIR))?;
     reload::mark(dir).with_context(|| format!("can't mark {} for resynchronization", dir.display()))?;
     Ok(identity.node)
 }
@@ -86,40 +86,46 @@ pub fn mark_for_rejoin(dir: &Path) -> anyhow::Result<u64> {
 struct Starting {
     node: u64,
     identity: Identity,
-    seen: watch::Receiver<String>,
+    progress_rx: watch::Receiver<String>,
 }
 
 #[async_trait]
 impl Api for Starting {
-    async fn command(&self, _: &Client, _: Request, _: u64) -> Result<Answer, Refusal> {
-        Err(Refusal::Held(self.seen.borrow().clone()))
+    async fn command(&self, _: &Client, _: Request, _: u64) -> Result<ModuleResponse, RequestError> {
+        Err(RequestError::Held(self.progress_rx.borrow().clone()))
     }
 
-    async fn query(&self, _: &Client, _: Request, _: Consistency) -> Result<Answer, Refusal> {
-        Err(Refusal::Held(self.seen.borrow().clone()))
+    async fn query(&self, _: &Client, _: Request, _: Consistency) -> Result<ModuleResponse, RequestError> {
+        Err(RequestError::Held(self.progress_rx.borrow().clone()))
     }
 
-    async fn follow(&self, _: &Client, _: Request, _: Consistency, _: bool) -> Result<Followed, Refusal> {
-        Err(Refusal::Held(self.seen.borrow().clone()))
+    async fn follow(
+        &self,
+        _: &Client,
+        _: Request,
+        _: Consistency,
+        _: bool,
+    ) -> Result<SubscriptionResponse, RequestError> {
+        Err(RequestError::Held(self.progress_rx.borrow().clone()))
     }
 
-    async fn lost(&self) -> String {
-        self.seen.borrow().clone()
+    async fn subscription_error(&self) -> String {
+        self.progress_rx.borrow().clone()
     }
 
-    async fn command_batch(&self, _: &Client, _: Bytes, _: usize, _: u64) -> Result<BatchAnswer, Refusal> {
-        Err(Refusal::Held(self.seen.borrow().clone()))
+    async fn command_batch(&self, _: &Client, _: Bytes, _: usize, _: u64) -> Result<BatchResponse, RequestError> {
+        Err(RequestError::Held(self.progress_rx.borrow().clone()))
     }
 
-    async fn query_batch(&self, _: Bytes, _: usize, _: Consistency) -> Result<BatchAnswer, Refusal> {
-        Err(Refusal::Held(self.seen.borrow().clone()))
+    async fn query_batch(&self, _: Bytes, _: usize, _: Consistency) -> Result<BatchResponse, RequestError> {
+        Err(RequestError::Held(self.progress_rx.borrow().clone()))
     }
 
     fn request_headers(&self, _: Option<&str>) -> Option<Arc<[String]>> {
         Some(Arc::default())
     }
 
-    fn post_reads(&self, _: &str) -> bool {
+    fn is_read_only_post(&self, _: &str) -> bool {
         false
     }
 
@@ -143,7 +149,7 @@ impl Api for Starting {
     }
 
     fn ready(&self) -> Result<(), String> {
-        Err(self.seen.borrow().clone())
+        Err(self.progress_rx.borrow().clone())
     }
 
     fn metrics(&self, _: Option<&Scope>) -> String {

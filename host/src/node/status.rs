@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use raftlet_entry::{Member, NodeId, Role};
 use raftlet_http::{DiskStatus, MemberRole, QuarantineStatus, Status, UnreadyStatus};
-use raftlet_program::{Compiler as _, Refusal, Scope};
+use raftlet_program::{Compiler as _, RequestError, Scope};
 use raftlet_raft::AppliedByQuorum;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{Mount, State};
 use sd_notify::NotifyState;
 
 use super::service::Service;
-use super::shown::{hex, hold_status, module_status, shown};
+use super::shown::{hex, hold_status, module_status, visible_mounts};
 use crate::version;
 
 /// The apply lag, in entries, above which a node is not ready. Even at full load, a heartbeat interval has fewer entries.
@@ -50,11 +50,11 @@ impl Service {
         // Raft's metrics were read first, so the state can be ahead of them.
         let commit_index = raft.committed_index.max(state.applied_index());
         let lag = |mount: &Mount| (mount.path().to_owned(), lag(&state, mount, commit_index));
-        let listed = || shown(&state, scope).take_while(|_| !is_brief);
+        let listed = || visible_mounts(&state, scope).take_while(|_| !is_brief);
         Status {
             node_id: self.process.config.id,
             role: raft.role.into(),
-            leader_id: raft.leader.filter(|_| self.group.consensus.contact.absence().is_none()),
+            leader_id: raft.leader.filter(|_| self.group.consensus.contact.outage().is_none()),
             term: raft.term,
             last_log_index: raft.last_log_index,
             commit_index: raft.last_log_index.map(|_| commit_index),
@@ -78,7 +78,7 @@ impl Service {
             commit: version::COMMIT.into(),
             engine: self.process.engine.identity(state.level).into(),
             level: state.level,
-            upgrade: self.group.deployer.outlook(),
+            upgrade: self.group.deployer.upgrade_hint(),
             cluster_id: raft.cluster.map_or_else(String::new, |c| format!("{c:016x}")),
             boot_id: format!("{:016x}", self.group.batcher.boot()),
             uptime_seconds: self.process.started.elapsed().as_secs(),
@@ -102,44 +102,44 @@ impl Service {
     /// Returns the reason if this node cannot serve requests now.
     pub(super) fn check_readiness(&self) -> Result<(), String> {
         let raft = self.group.consensus.status();
-        if let Some(why) = raft.failed {
-            return Err(format!("Raft has stopped on this node: {why}"));
+        if let Some(reason) = raft.failed {
+            return Err(format!("Raft has stopped on this node: {reason}"));
         }
         if raft.cluster.is_none() {
-            return Err(format!("this node has not joined a cluster yet: {}", self.group.consensus.waits_for()));
+            return Err(format!("this node has not joined a cluster yet: {}", self.group.consensus.join_status()));
         }
         if self.group.consensus.proposals.is_bootstrapping() {
-            return Err(format!("the cluster is still bootstrapping: {}", self.group.consensus.waits_for()));
+            return Err(format!("the cluster is still bootstrapping: {}", self.group.consensus.join_status()));
         }
         self.group.gate.may_serve()?;
         if let Some(poison) = self.group.gate.health().poison {
             return Err(poison.to_string());
         }
-        if let Some(why) = self.group.space.state().lasting() {
-            return Err(format!("the disk is nearly full, so this node serves only reads: {why}"));
+        if let Some(reason) = self.group.space.state().persistent_shortage() {
+            return Err(format!("the disk is nearly full, so this node serves only reads: {reason}"));
         }
-        if let Some(progress) = self.group.consensus.fetching() {
+        if let Some(progress) = self.group.consensus.snapshot_progress() {
             return Err(progress);
         }
         let state = self.group.view.borrow().clone();
-        if !state.is_founded() {
+        if !state.is_bootstrapped() {
             return Err("no module is active yet".into());
         }
         if raft.leader.is_none() {
             return Err("no leader is known".into());
         }
-        if let Some(why) = self.group.consensus.contact.absence() {
-            return Err(why);
+        if let Some(reason) = self.group.consensus.contact.outage() {
+            return Err(reason);
         }
-        let busy = self.group.log.busy();
-        if busy > DISK_WRITE_MAX {
-            return Err(format!("a disk write has been stalled for {} s", busy.as_secs()));
+        let busy_for = self.group.log.busy_for();
+        if busy_for > DISK_WRITE_MAX {
+            return Err(format!("a disk write has been stalled for {} s", busy_for.as_secs()));
         }
         if self.follows_bootstrap() {
             return Err("the cluster is still bootstrapping: the first node is waiting for the others to join".into());
         }
         if !self.group.has_caught_up() {
-            return Err(Refusal::Starting.to_string());
+            return Err(RequestError::Starting.to_string());
         }
         let behind = raft.committed_index.saturating_sub(state.applied_index());
         if behind > READY_LAG_MAX {
@@ -183,7 +183,7 @@ impl Service {
             let quota = mount.module.active.activation.limits.store_bytes_max;
             [map.len(), map.bytes(), quota, idempotency.keys(), idempotency.bytes(), lag, tasks as u64]
         };
-        let of_modules = shown(&state, scope).map(|mount| (mount.path(), values(mount)));
+        let module_values = visible_mounts(&state, scope).map(|mount| (mount.path(), values(mount)));
         let log = self.group.log.metrics();
         m.log.entries.set(log.entries.load(Relaxed));
         m.log.bytes.set(log.bytes.load(Relaxed));
@@ -195,7 +195,7 @@ impl Service {
         m.disk_used_bytes.set(disk.used_bytes);
         m.disk_low.set(u64::from(disk.low));
         m.log.tail_bytes.set(log.tail_bytes.load(Relaxed));
-        m.encode(of_modules)
+        m.encode(module_values)
     }
 
     /// Why this node is not ready, and since when.
@@ -220,10 +220,11 @@ impl Service {
                 );
             }
             clock_was_right = ahead <= CLOCK_AHEAD_MAX;
-            let lost = self.group.gate.may_serve().err().or_else(|| self.group.consensus.contact.absence());
-            self.lost.send_if_modified(|before| {
-                before.is_some() != lost.is_some() && {
-                    *before = lost;
+            let subscription_error =
+                self.group.gate.may_serve().err().or_else(|| self.group.consensus.contact.outage());
+            self.subscription_error.send_if_modified(|before| {
+                before.is_some() != subscription_error.is_some() && {
+                    *before = subscription_error;
                     true
                 }
             });
@@ -254,13 +255,13 @@ impl Service {
     fn waits_for_others(&self) -> bool {
         let consensus = &self.group.consensus;
         let is_joining = consensus.status().cluster.is_none() || consensus.proposals.is_bootstrapping();
-        is_joining || self.follows_bootstrap() || consensus.contact.absence().is_some()
+        is_joining || self.follows_bootstrap() || consensus.contact.outage().is_some()
     }
 
     /// Whether the leader seems to be bootstrapping: it has given no read index, and its entries have no timestamps.
     fn follows_bootstrap(&self) -> bool {
         let state = self.group.view.borrow();
-        !self.group.has_caught_up() && state.is_founded() && state.time_ms == 0
+        !self.group.has_caught_up() && state.is_bootstrapped() && state.time_ms == 0
     }
 
     fn clock_ahead(&self) -> Duration {

@@ -2,7 +2,7 @@
 
 use raftlet_entry::testing::{assert_golden, case};
 use raftlet_machine::{Method, Request};
-use raftlet_program::schedule::{self, Failed, Place, ScheduledRequest};
+use raftlet_program::schedule::{self, Failed, ScheduleKey, ScheduledRequest};
 use raftlet_program::{Access, Caller, Limits};
 
 use crate::idempotency::IdempotencyLimits;
@@ -10,7 +10,7 @@ use crate::map::Map;
 use crate::overlay::Overlay;
 use crate::{Activation, Reach, ScheduleChange, Step, TokenChange};
 
-const PLACE: Place = Place { time_ms: 1_700_000_000_123, number: 4 };
+const SCHEDULE_KEY: ScheduleKey = ScheduleKey { time_ms: 1_700_000_000_123, number: 4 };
 
 pub fn activation() -> Activation {
     let limits = Limits {
@@ -38,15 +38,18 @@ pub fn activation() -> Activation {
 }
 
 #[test]
-fn payloads_have_the_released_bytes() {
+fn payloads_match_golden_bytes() {
     let create = |access| TokenChange::Create([1; 32], Caller::new("ci", access, "/shop/").unwrap());
     let tokens = [Access::Read, Access::Write, Access::Admin].map(create).into_iter().chain([
         TokenChange::Revoke("ci".into()),
         TokenChange::Used(vec![([1; 32], 500)]),
         TokenChange::RevokeInvitation(7, 900),
     ]);
-    let schedule =
-        [ScheduleChange::Resume, ScheduleChange::Run("/shop".into(), PLACE), ScheduleChange::Drop("/".into(), PLACE)];
+    let schedule = [
+        ScheduleChange::Resume,
+        ScheduleChange::Run("/shop".into(), SCHEDULE_KEY),
+        ScheduleChange::Drop("/".into(), SCHEDULE_KEY),
+    ];
     let step = Step { path: "/shop".into(), steps: 300 };
     let modules = [
         case("activation", &activation(), Activation::to_bytes, |bytes| Activation::read(bytes).unwrap()),
@@ -61,18 +64,19 @@ fn payloads_have_the_released_bytes() {
 }
 
 #[test]
-fn an_activation_with_host_names_has_the_released_bytes() {
+fn activation_with_host_names_matches_golden_bytes() {
     let reach = Reach::of(&["a.example", "b.example"], true);
-    let order = (activation(), Some(reach));
-    let write = |order: &(Activation, Option<Reach>)| order.0.to_order(order.1.as_ref());
-    let line =
-        case("activation", &order, write, |bytes| Activation::read_order(bytes).map(|read| (read.0, read.1)).unwrap());
+    let payload = (activation(), Some(reach));
+    let write = |payload: &(Activation, Option<Reach>)| payload.0.to_payload(payload.1.as_ref());
+    let line = case("activation", &payload, write, |bytes| {
+        Activation::read_payload(bytes).map(|read| (read.0, read.1)).unwrap()
+    });
     assert_golden("activation-2", [line]);
 }
 
 #[test]
-fn requests_for_later_have_the_released_bytes() {
-    let later = |name: &str| {
+fn scheduled_requests_match_golden_bytes() {
+    let scheduled = |name: &str| {
         let request = Request {
             method: Method::Post,
             path: "/shop/orders".into(),
@@ -83,16 +87,16 @@ fn requests_for_later_have_the_released_bytes() {
         ScheduledRequest::new(name.into(), request)
     };
     let mut store = Overlay::new(Map::new());
-    let failed = Failed { later: later("failed"), why: "404 not found".into() };
-    schedule::fail(&mut store, PLACE, &failed);
+    let failed = Failed { scheduled: scheduled("failed"), reason: "404 not found".into() };
+    schedule::fail(&mut store, SCHEDULE_KEY, &failed);
     // The second one takes the place of the first.
     for time_ms in [5, 1_700_000_000_456] {
-        schedule::put(&mut store, time_ms, &later("due"));
+        schedule::put(&mut store, time_ms, &scheduled("due"));
     }
     let (map, _) = store.finish();
-    let due = Place { time_ms: 1_700_000_000_456, number: 1 };
-    assert_eq!(schedule::pending(&map).collect::<Vec<_>>(), [(due, later("due"))]);
-    assert_eq!(schedule::failed(&map).collect::<Vec<_>>(), [(PLACE, failed)]);
+    let due = ScheduleKey { time_ms: 1_700_000_000_456, number: 1 };
+    assert_eq!(schedule::pending(&map).collect::<Vec<_>>(), [(due, scheduled("due"))]);
+    assert_eq!(schedule::failed(&map).collect::<Vec<_>>(), [(SCHEDULE_KEY, failed)]);
     let line = |key: &[u8], value: &[u8]| format!("{}: {}", key.escape_ascii(), value.escape_ascii());
     assert_golden("requests-for-later", map.iter().map(|entry| line(entry.key(), entry.value())));
 }

@@ -27,8 +27,8 @@ use super::map::{Entry, Map};
 use raftlet_program::{CommandReply, Secret};
 
 impl IdempotencyLimits {
-    fn is_expired(&self, then_ms: u64, now_ms: u64) -> bool {
-        then_ms.saturating_add(self.window_ms) < now_ms
+    fn is_expired(&self, recorded_ms: u64, now_ms: u64) -> bool {
+        recorded_ms.saturating_add(self.window_ms) < now_ms
     }
 }
 
@@ -36,7 +36,7 @@ impl IdempotencyLimits {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RecordRules {
     /// Whether the header `raftlet-before` is known to come from the host (`Feature::HostHeaders`).
-    pub has_marks: bool,
+    pub has_host_headers: bool,
     /// The module's key, if responses with credentials are encrypted (`Feature::SealedResponses`).
     pub key: Option<Secret>,
     /// Whether anonymous callers have their own share of the table (`Feature::IdempotencyLimits`).
@@ -59,10 +59,10 @@ pub(super) fn needs_level_4(records: &Map) -> bool {
     records.iter().any(|entry| Record::read(entry.value()).is_ok_and(is_new))
 }
 
-/// Each batch evicts at most this many expired keys, plus [`FORGET_PER_COMMAND`] per command. That is more than a batch
+/// Each batch evicts at most this many expired keys, plus [`EVICTIONS_PER_COMMAND`] per command. That is more than a batch
 /// can add, so expired keys never crowd out new ones.
-const FORGET_PER_BATCH: usize = 64;
-const FORGET_PER_COMMAND: usize = 2;
+const EVICTIONS_PER_BATCH: usize = 64;
+const EVICTIONS_PER_COMMAND: usize = 2;
 
 /// Returns the record with its timestamp clamped to `time_ms`.
 pub(super) fn clamp_time(record: &[u8], time_ms: u64) -> Cow<'_, [u8]> {
@@ -114,7 +114,7 @@ impl IdempotencyTable {
         let mut table = IdempotencyTable { records: records.clone(), ..IdempotencyTable::default() };
         for entry in records.iter() {
             let key = entry.key();
-            let of = |why: String| format!("the idempotency key {:?}: {why}", key.escape_ascii().to_string());
+            let of = |reason: String| format!("the idempotency key {:?}: {reason}", key.escape_ascii().to_string());
             if !plan::is_key(key) && !is_session_record(key) {
                 return Err(of("it is not a valid key".into()));
             }
@@ -145,7 +145,7 @@ impl IdempotencyTable {
     /// # Errors
     /// A share exceeds a limit.
     pub fn fit_backup(&mut self, now_ms: u64, limits: &IdempotencyLimits) -> Result<(), String> {
-        self.forget_expired(now_ms, limits, self.keys() as usize);
+        self.evict_expired(now_ms, limits, self.keys() as usize);
         for Usage { keys, bytes } in self.usage {
             for (unit, used, max) in [("keys", keys, limits.keys_max), ("bytes", bytes, limits.bytes_max)] {
                 if used > max {
@@ -160,8 +160,8 @@ impl IdempotencyTable {
     }
 
     /// Evicts a bounded number of expired keys and sessions, oldest first. Later batches evict the rest.
-    fn forget_expired(&mut self, now_ms: u64, limits: &IdempotencyLimits, commands: usize) {
-        for _ in 0..FORGET_PER_BATCH + FORGET_PER_COMMAND * commands {
+    fn evict_expired(&mut self, now_ms: u64, limits: &IdempotencyLimits, commands: usize) {
+        for _ in 0..EVICTIONS_PER_BATCH + EVICTIONS_PER_COMMAND * commands {
             // Usually the table is empty or its oldest key is still valid, and the loop ends here.
             let Some(oldest) = (!self.by_age.is_empty()).then(|| self.by_age.iter().next()).flatten() else { return };
             let time: [u8; 8] = oldest.key()[..8].try_into().expect("an age begins with a time");

@@ -1,6 +1,6 @@
-//! The replicated state machine. openraft passes it committed entries in order. A [`Program`](raftlet_program::Program)
+//! The replicated state machine. openraft passes it committed entries in order. A [`CompiledModule`](raftlet_program::Program)
 //! runs their batches, the writes go into the module's store, and the responses return to the batcher through
-//! [`Applied`]. This crate never uses a socket or wasmtime.
+//! [`ApplyObserver`]. This crate never uses a socket or wasmtime.
 //!
 //! | Directory | Subject |
 //! |---|---|
@@ -29,35 +29,35 @@ mod testing;
 
 pub use apply::feed::Backlog;
 #[doc(hidden)]
-pub use apply::replica::{Replica, TakenOver};
+pub use apply::replica::{MigrationResult, Replica};
 pub use apply::state_machine::{ApplyControl, ApplyFault, Loader, StateHandles, StateMachine};
-pub use apply::{Applied, Response};
+pub use apply::{AppliedBatch, ApplyObserver};
 pub use cluster::changes::{Changes, changed_path, is_affected};
 pub use cluster::level::MODULE_IMPORTS;
 pub use cluster::removal::{NumberBound, Removal, Retained, RetainedLimits};
-pub use cluster::secret::{ClusterSecret, draw_secret};
+pub use cluster::secret::{ClusterSecret, generate_secret};
 pub use cluster::tokens::{Token, TokenChange, Tokens};
 pub use cluster::uploads::{CHUNK_BYTES, Upload, Uploads};
-pub use cluster::{ClusterState, EntryContext, Leading};
+pub use cluster::{ClusterState, EntryContext, Leadership};
 pub use divergence::gate::{ExitGuard, Gate};
 pub use divergence::modules::{ModuleDigest, ModuleHistory, TaskId};
-pub use divergence::ring::{INDICES_MAX, Short};
+pub use divergence::ring::{INDICES_MAX, ShortDigest};
 pub use divergence::{crash_marker, digest, health, skips};
-pub use module::activation::{Activation, Active, Change, Deployed, ROOT, check_path};
-pub use module::data::{COMMAND_NUMBER_MAX, DataChange, DataOrder, Rejection, ScheduledChange};
+pub use module::activation::{Activation, Active, Change, ChangeResult, ROOT, check_path};
+pub use module::data::{COMMAND_NUMBER_MAX, DataChange, DataChangePayload, Rejection, ScheduledChange};
 pub use module::deploy::REHEARSAL_OUTDATED;
 pub use module::lifecycle::{COMMANDS_SKIPPED, check_settings, command_number_after_restore};
 pub use module::maintenance::{Maintenance, Rehearsal};
 pub use module::mounts::Mounts;
 pub use module::reach::{Reach, ReachChange};
-pub use module::restore::{Creation, RestoreOrder};
+pub use module::restore::{Creation, RestorePayload};
 pub use module::schedule::ScheduleChange;
 pub use module::sql::check_migrations;
-pub use module::task::Tools;
-pub use module::tracking::TrackOrder;
+pub use module::task::TaskContext;
+pub use module::tracking::TrackWritesPayload;
 pub use module::{Installed, Lag, Migration, Mount, Step};
 pub use query::subscribers::{Subscriber, Subscribers};
-pub use query::{Queries, Ran};
+pub use query::{Queries, QueryResults};
 pub use raftlet_program::Feature;
 pub use snapshot::restore;
 pub use state::{ConsistentState, State, View};

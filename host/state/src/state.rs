@@ -74,12 +74,12 @@ impl State {
 
     /// Whether the modules that serve these paths have applied this entry. Without paths, whether all modules have.
     pub fn covers(&self, paths: &[&str], index: u64) -> bool {
-        let lacks_it = |mount: &Arc<Mount>| mount.lag.is_some_and(|lag| lag.applied.log_id.index < index);
-        let is_affected = |path: &&str| self.route(path).is_some_and(|(at, _)| lacks_it(&self.mounts[at]));
+        let is_behind = |mount: &Arc<Mount>| mount.lag.is_some_and(|lag| lag.applied.log_id.index < index);
+        let is_affected = |path: &&str| self.route(path).is_some_and(|(at, _)| is_behind(&self.mounts[at]));
         self.applied.is_some_and(|applied| applied.index >= index)
             && match paths {
-                [] => !self.mounts.iter().any(lacks_it),
-                _ => !self.may_have(lacks_it) || !paths.iter().any(is_affected),
+                [] => !self.mounts.iter().any(is_behind),
+                _ => !self.may_have(is_behind) || !paths.iter().any(is_affected),
             }
     }
 
@@ -155,10 +155,10 @@ impl State {
     /// The lowercase names of the extra request headers that the module at `path` needs, or None if no module serves
     /// it. Without a path, returns those of all modules.
     pub fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>> {
-        let asked = |mount: &Arc<Mount>| mount.module.program.description().request_headers.clone();
+        let requested = |mount: &Arc<Mount>| mount.module.compiled.description().request_headers.clone();
         match (path, self.mounts.only()) {
-            (_, Some(only)) if only.path() == ROOT => Some(asked(only)),
-            (Some(path), _) => self.route(path).map(|(at, _)| asked(&self.mounts[at])),
+            (_, Some(only)) if only.path() == ROOT => Some(requested(only)),
+            (Some(path), _) => self.route(path).map(|(at, _)| requested(&self.mounts[at])),
             (None, _) => Some(self.mounts.request_headers()),
         }
     }
@@ -166,36 +166,36 @@ impl State {
     /// The error and metric name mapping of the module that serves a path.
     pub fn words(&self, path: &str) -> Arc<[(String, String)]> {
         let module = self.route(path).map(|(at, _)| &self.mounts[at].module);
-        module.map(|module| module.program.description().words.clone()).unwrap_or_default()
+        module.map(|module| module.compiled.description().words.clone()).unwrap_or_default()
     }
 
     /// Whether the module declares a POST to this path as read-only.
     pub fn reads(&self, path: &str) -> bool {
         let Some((at, path)) = self.route(path) else { return false };
-        let routes = &self.mounts[at].module.program.description().routes;
+        let routes = &self.mounts[at].module.compiled.description().routes;
         routes.matching(path).any(|route| route.reads)
     }
 
     /// The methods that the module declares for this path. Empty if it declares no matching route.
     pub fn methods(&self, path: &str) -> BTreeSet<String> {
         let Some((at, path)) = self.route(path) else { return BTreeSet::new() };
-        let routes = &self.mounts[at].module.program.description().routes;
+        let routes = &self.mounts[at].module.compiled.description().routes;
         let method = |route: &Route| route.method.clone();
         let exactly: BTreeSet<String> = routes.matching(path).map(method).collect();
         if !exactly.is_empty() {
             return exactly;
         }
         // The key-value module's keys may have slashes.
-        let fits_with_slashes = |route: &&Route| {
+        let matches_with_slashes = |route: &&Route| {
             let open = route.pattern().rsplit_once('/').filter(|(_, last)| last.starts_with('{'));
             open.is_some_and(|(before, _)| raftlet_machine::fits(&format!("{before}/{{*}}"), path))
         };
-        routes.iter().filter(fits_with_slashes).map(method).collect()
+        routes.iter().filter(matches_with_slashes).map(method).collect()
     }
 
     /// The total execution time of the current modules on this node.
-    pub fn spent(&self) -> Duration {
-        self.mounts.iter().map(|mount| mount.spent).sum()
+    pub fn execution_time(&self) -> Duration {
+        self.mounts.iter().map(|mount| mount.execution_time).sum()
     }
 
     /// Keys in all stores.
@@ -223,10 +223,10 @@ mod tests {
     use crate::testing::with_modules;
 
     #[test]
-    fn the_longest_path_has_the_request() {
+    fn routing_picks_longest_matching_path() {
         let state = with_modules(&["/", "/a", "/a-b", "/a/b", "/c"]);
         let route = |path| state.route(path).map(|(at, rest)| (state.mounts[at].path(), rest));
-        for (path, module, seen) in [
+        for (path, module, relative_path) in [
             ("/", "/", "/"),
             ("/x/a", "/", "/x/a"),
             ("/a", "/a", "/"),
@@ -239,13 +239,13 @@ mod tests {
             ("/a/b/c", "/a/b", "/c"),
             ("/c/c", "/c", "/c"),
         ] {
-            assert_eq!(route(path), Some((module, seen)), "{path}");
+            assert_eq!(route(path), Some((module, relative_path)), "{path}");
         }
         assert_eq!(with_modules(&["/a"]).route("/b"), None);
     }
 
     #[test]
-    fn a_batch_for_several_modules_shares_the_queue_of_none() {
+    fn mixed_batch_uses_separate_queue() {
         let state = with_modules(&["/a", "/b", "/c"]);
         let key = |paths: &[&str]| {
             let request = |path: &&str| {

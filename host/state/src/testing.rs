@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use raftlet_entry::codec::log_id;
 use raftlet_program::{
-    Applied, BatchReplies, CommandStore, Compiler, Context, Description, Limits, LocalFault, Migrated, Program,
-    QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
+    ApplyOutput, BatchReplies, CommandStore, CompiledModule, Compiler, Context, Description, Limits, LocalFault,
+    MigrationStepResult, QueryBounds, ReadStore, Settings, StepContext, StepResult, ValidBatch,
 };
 
 use crate::map::Map;
@@ -35,8 +35,8 @@ impl Compiler for NoCompiler {
         "none"
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
-        Ok(program(module, limits, 0, ()))
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+        Ok(scripted_module(module, limits, 0, ()))
     }
 }
 
@@ -46,7 +46,7 @@ pub trait Script: Send + Sync + 'static {
         unreachable!("this test runs no commands")
     }
 
-    fn migrate(&self, _cursor: &[u8], _: &mut dyn CommandStore) -> Migrated {
+    fn migrate(&self, _cursor: &[u8], _: &mut dyn CommandStore) -> MigrationStepResult {
         unreachable!("this test runs no migration")
     }
 }
@@ -61,12 +61,12 @@ struct Double<S> {
 }
 
 /// A program that follows a script, and supports neither settings nor queries.
-pub fn program(module: &[u8], limits: Limits, schema: u32, script: impl Script) -> Arc<dyn Program> {
+pub fn scripted_module(module: &[u8], limits: Limits, schema: u32, script: impl Script) -> Arc<dyn CompiledModule> {
     let (digest, description) = (*blake3::hash(module).as_bytes(), Description { schema, ..Description::default() });
     Arc::new(Double { digest, limits, description, script })
 }
 
-impl<S: Script> Program for Double<S> {
+impl<S: Script> CompiledModule for Double<S> {
     fn digest(&self) -> &[u8; 32] {
         &self.digest
     }
@@ -79,7 +79,7 @@ impl<S: Script> Program for Double<S> {
         &self.limits
     }
 
-    fn with_settings(&self, _: Settings) -> Arc<dyn Program> {
+    fn with_settings(&self, _: Settings) -> Arc<dyn CompiledModule> {
         unreachable!("these tests have no settings")
     }
 
@@ -89,8 +89,8 @@ impl<S: Script> Program for Double<S> {
         batch: ValidBatch<'_>,
         _: &[u32],
         mut store: Box<dyn CommandStore>,
-    ) -> Result<Applied, LocalFault> {
-        Ok(Applied { replies: self.script.apply(context, batch, &mut *store), store })
+    ) -> Result<ApplyOutput, LocalFault> {
+        Ok(ApplyOutput { replies: self.script.apply(context, batch, &mut *store), store })
     }
 
     fn migrate(
@@ -99,7 +99,7 @@ impl<S: Script> Program for Double<S> {
         cursor: &[u8],
         _: &StepContext,
         mut store: Box<dyn CommandStore>,
-    ) -> Stepped<Option<Vec<u8>>> {
+    ) -> StepResult<Option<Vec<u8>>> {
         Ok((self.script.migrate(cursor, &mut *store), store))
     }
 
@@ -118,8 +118,8 @@ impl<S: Script> Program for Double<S> {
 /// A module at this path.
 pub fn installed(path: &str, module: &[u8]) -> Installed {
     let activation = Activation { path: path.into(), ..Activation::of(module, 0xc1, Limits::default(), "engine") };
-    let program = NoCompiler.compile(module, activation.limits).expect("it takes anything");
-    Installed::new(activation, module.to_vec().into(), program)
+    let compiled = NoCompiler.compile(module, activation.limits).expect("it takes anything");
+    Installed::new(activation, module.to_vec().into(), compiled)
 }
 
 /// A module at this path, with this data.

@@ -96,19 +96,19 @@ pub unsafe fn write(fd: c_int, data: *const c_void, bytes: size_t, at: Option<of
     record.done(call()) as ssize_t
 }
 
-pub unsafe fn write_pieces(fd: c_int, pieces: *const iovec, count: c_int, at: Option<off_t>) -> ssize_t {
+pub unsafe fn write_vectored(fd: c_int, iovecs: *const iovec, count: c_int, at: Option<off_t>) -> ssize_t {
     if handle(fd).is_none() {
         return unsafe {
             match at {
-                None => syscall(libc::SYS_writev, fd, pieces, count) as ssize_t,
+                None => syscall(libc::SYS_writev, fd, iovecs, count) as ssize_t,
                 // The offset's upper half is for machines of 32 bits.
-                Some(at) => syscall(libc::SYS_pwritev, fd, pieces, count, at, 0) as ssize_t,
+                Some(at) => syscall(libc::SYS_pwritev, fd, iovecs, count, at, 0) as ssize_t,
             }
         };
     }
-    let pieces = unsafe { std::slice::from_raw_parts(pieces, count.max(0) as usize) };
-    let slice = |piece: &iovec| unsafe { std::slice::from_raw_parts(piece.iov_base.cast::<u8>(), piece.iov_len) };
-    let data: Vec<u8> = pieces.iter().filter(|p| p.iov_len > 0).flat_map(slice).copied().collect();
+    let iovecs = unsafe { std::slice::from_raw_parts(iovecs, count.max(0) as usize) };
+    let slice = |buffer: &iovec| unsafe { std::slice::from_raw_parts(buffer.iov_base.cast::<u8>(), buffer.iov_len) };
+    let data: Vec<u8> = iovecs.iter().filter(|p| p.iov_len > 0).flat_map(slice).copied().collect();
     unsafe { write(fd, data.as_ptr().cast(), data.len(), at) }
 }
 

@@ -70,8 +70,8 @@ impl Header {
         bytes[4] = self.kind;
         bytes[5] = self.flags;
         bytes[6..8].copy_from_slice(&self.path_bytes.to_le_bytes());
-        for (place, number) in bytes[8..].chunks_exact_mut(8).zip([self.time_ns, self.handle, self.a, self.b]) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in bytes[8..].chunks_exact_mut(8).zip([self.time_ns, self.handle, self.a, self.b]) {
+            slot.copy_from_slice(&number.to_le_bytes());
         }
         bytes
     }

@@ -19,7 +19,7 @@ use libc::{c_char, c_int, c_void, iovec, mode_t, off_t, size_t, ssize_t};
 
 use calls as c;
 
-macro_rules! stand_in {
+macro_rules! interpose {
     ($($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*) -> $out:ty { $body:expr })*) => {$(
         $(#[$doc])*
         ///
@@ -34,7 +34,7 @@ macro_rules! stand_in {
 }
 
 // The C functions with a variable argument get it in the register of a third one on x86-64 and AArch64.
-stand_in! {
+interpose! {
     open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { c::open(libc::AT_FDCWD, path, flags, mode) }
     open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { c::open(libc::AT_FDCWD, path, flags, mode) }
     openat(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { c::open(dir, path, flags, mode) }
@@ -57,12 +57,12 @@ stand_in! {
     pwrite64(fd: c_int, data: *const c_void, bytes: size_t, at: off_t) -> ssize_t {
         c::write(fd, data, bytes, Some(at))
     }
-    writev(fd: c_int, pieces: *const iovec, count: c_int) -> ssize_t { c::write_pieces(fd, pieces, count, None) }
-    pwritev(fd: c_int, pieces: *const iovec, count: c_int, at: off_t) -> ssize_t {
-        c::write_pieces(fd, pieces, count, Some(at))
+    writev(fd: c_int, iovecs: *const iovec, count: c_int) -> ssize_t { c::write_vectored(fd, iovecs, count, None) }
+    pwritev(fd: c_int, iovecs: *const iovec, count: c_int, at: off_t) -> ssize_t {
+        c::write_vectored(fd, iovecs, count, Some(at))
     }
-    pwritev64(fd: c_int, pieces: *const iovec, count: c_int, at: off_t) -> ssize_t {
-        c::write_pieces(fd, pieces, count, Some(at))
+    pwritev64(fd: c_int, iovecs: *const iovec, count: c_int, at: off_t) -> ssize_t {
+        c::write_vectored(fd, iovecs, count, Some(at))
     }
     /// Rejected for recorded files. Every caller falls back to ordinary writes.
     copy_file_range(from: c_int, at: *mut off_t, to: c_int, to_at: *mut off_t, bytes: size_t, flags: u32) -> ssize_t {

@@ -66,7 +66,7 @@ pub fn handle(fd: c_int) -> Option<u32> {
 /// Sets the handle of a descriptor.
 pub fn set_handle(fd: c_int, handle: u32) {
     match usize::try_from(fd).ok().and_then(|fd| HANDLES.get(fd)) {
-        Some(place) => place.store(handle, Relaxed),
+        Some(slot) => slot.store(handle, Relaxed),
         None => assert!(handle == 0 || fd < 0, "descriptor {fd} is too high to be recorded"),
     }
 }

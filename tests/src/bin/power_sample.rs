@@ -15,11 +15,11 @@ const COPIES: usize = 700;
 
 fn main() -> io::Result<()> {
     let mut args = std::env::args_os().skip(1);
-    let way = args.next().and_then(|w| w.into_string().ok()).expect("a way");
+    let strategy = args.next().and_then(|w| w.into_string().ok()).expect("a way");
     let directory = PathBuf::from(args.next().expect("a directory"));
     fs::create_dir(&directory)?;
     sync_directory(directory.parent().expect("a directory in another one"))?;
-    match way.as_str() {
+    match strategy.as_str() {
         "append" => append(&directory, true, true),
         "append-acknowledged-early" => append(&directory, true, false),
         "append-without-directory-sync" => append(&directory, false, true),
@@ -31,7 +31,7 @@ fn main() -> io::Result<()> {
 }
 
 /// One file that grows.
-fn append(directory: &Path, directory_synced: bool, in_time: bool) -> io::Result<()> {
+fn append(directory: &Path, directory_synced: bool, sync_before_ack: bool) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(directory.join("numbers"))?;
     if directory_synced {
         sync_directory(directory)?;
@@ -39,11 +39,11 @@ fn append(directory: &Path, directory_synced: bool, in_time: bool) -> io::Result
     for number in 1..=NUMBERS {
         let value = value(number);
         file.write_all_at(&value, (number - 1) * value.len() as u64)?;
-        if in_time {
+        if sync_before_ack {
             file.sync_data()?;
         }
         acknowledge(number);
-        if !in_time {
+        if !sync_before_ack {
             file.sync_data()?;
         }
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use fastrand::Rng;
 
-use super::disk::{Change, Directory, Disk, File, Node, NodeId, Number};
+use super::disk::{Change, Directory, Disk, File, Node, NodeId, Sequence};
 
 /// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
@@ -35,7 +35,7 @@ pub(super) fn build(disk: &Disk, mode: Mode, rng: &mut Rng, target: &Path) -> io
 
 /// Whether each pending change of a directory survives, for all directories at once: the halves of a rename between two
 /// directories share their number, and so their fate.
-fn surviving_names(disk: &Disk, mode: Mode, rng: &mut Rng) -> HashSet<Number> {
+fn surviving_names(disk: &Disk, mode: Mode, rng: &mut Rng) -> HashSet<Sequence> {
     let mut survivors = HashSet::new();
     // A journal keeps the order, another file system may not.
     let in_order = rng.bool();
@@ -61,7 +61,7 @@ fn surviving_names(disk: &Disk, mode: Mode, rng: &mut Rng) -> HashSet<Number> {
 fn write_directory(
     disk: &Disk,
     at: NodeId,
-    survivors: &HashSet<Number>,
+    survivors: &HashSet<Sequence>,
     mode: Mode,
     rng: &mut Rng,
     target: &Path,
@@ -149,11 +149,11 @@ fn newest_survivors(
     let split = changes - rng.usize(..=changes.min(8)).min(rng.usize(..=changes));
     let mut newest = BTreeMap::new();
     for (change, sectors) in touched.iter().enumerate() {
-        let whole = rng.f64() < share;
+        let write_survives = rng.f64() < share;
         for sector in sectors.clone() {
             let survives = match scheme {
                 0 => rng.f64() < share,
-                1 => whole,
+                1 => write_survives,
                 2 => change < split || (change == split && rng.bool()),
                 _ => change >= split,
             };
@@ -167,24 +167,24 @@ fn newest_survivors(
 
 /// The durable content, with each sector of `newest` as it was after that change.
 fn sectors_with(file: &File, pending: &[&Change], newest: &BTreeMap<usize, usize>) -> Vec<u8> {
-    let mut now = file.durable.clone();
-    let mut kept = file.durable.clone();
-    let mut of_change: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    let mut current = file.durable.clone();
+    let mut surviving = file.durable.clone();
+    let mut sectors_by_change: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (sector, change) in newest {
-        of_change.entry(*change).or_default().push(*sector);
+        sectors_by_change.entry(*change).or_default().push(*sector);
     }
     for (number, change) in pending.iter().enumerate() {
-        change.apply(&mut now);
-        for sector in of_change.get(&number).into_iter().flatten() {
+        change.apply(&mut current);
+        for sector in sectors_by_change.get(&number).into_iter().flatten() {
             let from = sector * SECTOR_BYTES;
             let to = from + SECTOR_BYTES;
-            kept.resize(kept.len().max(to), 0);
-            let there = now.len().clamp(from, to);
-            kept[from..to].fill(0);
-            kept[from..there].copy_from_slice(&now[from.min(now.len())..there.min(now.len())]);
+            surviving.resize(surviving.len().max(to), 0);
+            let end = current.len().clamp(from, to);
+            surviving[from..to].fill(0);
+            surviving[from..end].copy_from_slice(&current[from.min(current.len())..end.min(current.len())]);
         }
     }
-    kept
+    surviving
 }
 
 /// One of the lengths that the file had since the last sync.

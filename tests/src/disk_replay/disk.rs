@@ -6,22 +6,22 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use super::record::{Operation, Synced};
+use super::record::{Operation, SyncTarget};
 
 /// A file or directory, whatever its names are.
 pub type NodeId = usize;
 /// The position of a change among all: the two halves of a rename between directories have the same.
-pub type Number = u64;
+pub type Sequence = u64;
 
 #[derive(Debug)]
 pub struct Disk {
     pub(super) root: PathBuf,
     /// Names of directories whose changes are durable at once.
-    pub(super) written_at_once: Vec<String>,
+    pub(super) dirsync: Vec<String>,
     pub(super) nodes: Vec<Node>,
     handles: HashMap<u64, NodeId>,
-    syncs: HashMap<u64, (NodeId, Number)>,
-    next: Number,
+    syncs: HashMap<u64, (NodeId, Sequence)>,
+    next: Sequence,
 }
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) enum Node {
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub durable: Vec<u8>,
-    pub pending: Vec<(Number, Change)>,
+    pub pending: Vec<(Sequence, Change)>,
     /// The length with all changes.
     pub length: u64,
     /// Written through memory.
@@ -53,13 +53,13 @@ pub(super) enum Change {
 #[derive(Debug, Default)]
 pub(super) struct Directory {
     pub durable: BTreeMap<String, NodeId>,
-    pub pending: Vec<(Number, Naming)>,
+    pub pending: Vec<(Sequence, DirectoryChange)>,
     /// The names with all changes.
     pub now: BTreeMap<String, NodeId>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Naming {
+pub(super) enum DirectoryChange {
     Add(String, NodeId),
     Remove(String),
     /// A rename within the directory.
@@ -70,12 +70,12 @@ pub(super) enum Naming {
     },
 }
 
-impl Naming {
+impl DirectoryChange {
     pub(super) fn apply(&self, names: &mut BTreeMap<String, NodeId>) {
         match self {
-            Naming::Add(name, node) => drop(names.insert(name.clone(), *node)),
-            Naming::Remove(name) => drop(names.remove(name)),
-            Naming::Move { from, to, node } => {
+            DirectoryChange::Add(name, node) => drop(names.insert(name.clone(), *node)),
+            DirectoryChange::Remove(name) => drop(names.remove(name)),
+            DirectoryChange::Move { from, to, node } => {
                 // The name may have gone to another file since, if an older change is lost.
                 if names.get(from) == Some(node) {
                     names.remove(from);
@@ -109,7 +109,7 @@ impl Disk {
         let nodes = vec![Node::Directory(Directory::default())];
         Disk {
             root: root.to_owned(),
-            written_at_once: Vec::new(),
+            dirsync: Vec::new(),
             nodes,
             handles: HashMap::new(),
             syncs: HashMap::new(),
@@ -129,7 +129,7 @@ impl Disk {
             Operation::Open { handle, path, created, truncated } => {
                 if *created {
                     let file = self.add_node(Node::File(File::default()));
-                    self.name(path, Naming::Add(last(path), file));
+                    self.name(path, DirectoryChange::Add(last(path), file));
                 }
                 let node = self.find(path).unwrap_or_else(|| panic!("{} is not in the record", path.display()));
                 self.handles.insert(*handle, node);
@@ -147,28 +147,30 @@ impl Disk {
                     self.change(node, Change::SetLen(*length));
                 }
             }
-            Operation::SyncStart { token, what } => {
-                let node = match what {
-                    Synced::File(handle) => Some(self.handles[handle]),
+            Operation::SyncStart { token, target } => {
+                let node = match target {
+                    SyncTarget::File(handle) => Some(self.handles[handle]),
                     // A directory that was removed while it was open has no name.
-                    Synced::Directory(path) => self.find(path),
+                    SyncTarget::Directory(path) => self.find(path),
                 };
                 node.map(|node| self.syncs.insert(*token, (node, self.next)));
             }
             Operation::SyncEnd { token, .. } => {
                 if let Some((node, before)) = self.syncs.remove(token) {
-                    self.settle(node, before);
+                    self.make_durable(node, before);
                 }
             }
             Operation::Rename { from, to } => self.rename(from, to),
-            Operation::Unlink { path } | Operation::Rmdir { path } => self.name(path, Naming::Remove(last(path))),
+            Operation::Unlink { path } | Operation::Rmdir { path } => {
+                self.name(path, DirectoryChange::Remove(last(path)))
+            }
             Operation::Mkdir { path } => {
                 let directory = self.add_node(Node::Directory(Directory::default()));
-                self.name(path, Naming::Add(last(path), directory));
+                self.name(path, DirectoryChange::Add(last(path), directory));
             }
             Operation::Link { from, to } => {
                 let node = self.find(from).expect("what is linked is there");
-                self.name(to, Naming::Add(last(to), node));
+                self.name(to, DirectoryChange::Add(last(to), node));
             }
             Operation::Mapped { handle } => self.file_mut(self.handles[handle]).mapped = true,
         }
@@ -182,20 +184,20 @@ impl Disk {
     fn rename(&mut self, from: &Path, to: &Path) {
         let node = self.find(from).unwrap_or_else(|| panic!("{} is not in the record", from.display()));
         if from.parent() == to.parent() {
-            self.name(to, Naming::Move { from: last(from), to: last(to), node });
+            self.name(to, DirectoryChange::Move { from: last(from), to: last(to), node });
         } else {
-            self.name(to, Naming::Add(last(to), node));
-            self.name(from, Naming::Remove(last(from)));
+            self.name(to, DirectoryChange::Add(last(to), node));
+            self.name(from, DirectoryChange::Remove(last(from)));
         }
     }
 
-    fn name(&mut self, path: &Path, change: Naming) {
+    fn name(&mut self, path: &Path, change: DirectoryChange) {
         let parent = path.parent().and_then(|p| self.find(p));
         let number = self.next;
         let parent = parent.unwrap_or_else(|| panic!("the directory of {} is not in the record", path.display()));
         let Node::Directory(directory) = &mut self.nodes[parent] else { panic!("{} is in a file", path.display()) };
         change.apply(&mut directory.now);
-        if self.written_at_once.iter().any(|name| path.parent().is_some_and(|directory| directory.ends_with(name))) {
+        if self.dirsync.iter().any(|name| path.parent().is_some_and(|directory| directory.ends_with(name))) {
             change.apply(&mut directory.durable);
         } else {
             directory.pending.push((number, change));
@@ -213,7 +215,7 @@ impl Disk {
     }
 
     /// What was done before is durable.
-    fn settle(&mut self, node: NodeId, before: Number) {
+    fn make_durable(&mut self, node: NodeId, before: Sequence) {
         match &mut self.nodes[node] {
             Node::File(File { durable, pending, .. }) => {
                 let count = pending.partition_point(|(number, _)| *number < before);
@@ -223,13 +225,13 @@ impl Disk {
                 let count = pending.partition_point(|(number, _)| *number < before);
                 let settled: Vec<_> = pending.drain(..count).collect();
                 settled.iter().for_each(|(_, change)| change.apply(durable));
-                settled.iter().for_each(|(number, _)| self.settle_other_half(*number));
+                settled.iter().for_each(|(number, _)| self.make_other_half_durable(*number));
             }
         }
     }
 
     /// The other half of a rename between two directories: no file system makes the loss of the old name durable without the new one.
-    fn settle_other_half(&mut self, number: Number) {
+    fn make_other_half_durable(&mut self, number: Sequence) {
         for node in &mut self.nodes {
             if let Node::Directory(Directory { durable, pending, .. }) = node
                 && let Ok(at) = pending.binary_search_by_key(&number, |(number, _)| *number)
@@ -284,7 +286,7 @@ impl Disk {
     }
 
     fn compare_node(&self, node: NodeId, real: &Path) -> Result<(), String> {
-        let wrong = |what: &str| Err(format!("the recorder did not see all: {}: {what}", real.display()));
+        let mismatch = |detail: &str| Err(format!("the recorder did not see all: {}: {detail}", real.display()));
         match &self.nodes[node] {
             Node::File(file) if file.mapped => Ok(()),
             Node::File(file) => {
@@ -295,18 +297,18 @@ impl Disk {
                     Ok(found) => {
                         let at = found.iter().zip(&bytes).position(|(a, b)| a != b);
                         let lengths = (found.len(), bytes.len());
-                        wrong(&format!("(real, recorded) bytes {lengths:?}, the first that differs: {at:?}"))
+                        mismatch(&format!("(real, recorded) bytes {lengths:?}, the first that differs: {at:?}"))
                     }
-                    Err(e) => wrong(&e.to_string()),
+                    Err(e) => mismatch(&e.to_string()),
                 }
             }
             Node::Directory(directory) => {
-                let Ok(entries) = fs::read_dir(real) else { return wrong("no such directory") };
+                let Ok(entries) = fs::read_dir(real) else { return mismatch("no such directory") };
                 let mut names: Vec<String> =
                     entries.filter_map(Result::ok).map(|e| e.file_name().to_string_lossy().into_owned()).collect();
                 names.sort();
                 if !names.iter().eq(directory.now.keys()) {
-                    return wrong(&format!("real {names:?}, recorded {:?}", directory.now.keys()));
+                    return mismatch(&format!("real {names:?}, recorded {:?}", directory.now.keys()));
                 }
                 directory.now.iter().try_for_each(|(name, node)| self.compare_node(*node, &real.join(name)))
             }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use super::Recording;
-use super::record::{Operation, Parsed, settle};
+use super::record::{Operation, Parsed, set_last_result};
 
 /// Adds the records of a run to a recording that ends with its start.
 pub(super) fn add(recording: &mut Recording, parsed: Parsed) -> Result<(), String> {
@@ -17,9 +17,9 @@ pub(super) fn add(recording: &mut Recording, parsed: Parsed) -> Result<(), Strin
             record.time_ns = times.get(at + 1).copied().unwrap_or_default().max(times[at.saturating_sub(1)]);
         }
     }
-    if parsed.last_is_open {
+    if parsed.last_is_pending {
         let result = result_of_last(recording)?;
-        settle(&mut recording.records, result);
+        set_last_result(&mut recording.records, result);
     }
     match recording.records.is_sorted_by_key(|r| r.time_ns) {
         true => Ok(()),
@@ -35,14 +35,14 @@ fn result_of_last(recording: &Recording) -> Result<i64, String> {
     Ok(match &last.operation {
         Operation::Write { handle, offset, data } => {
             let real = fs::read(open_path(*handle)?).map_err(|e| e.to_string())?;
-            let there = real.get(*offset as usize..).unwrap_or_default();
+            let on_disk = real.get(*offset as usize..).unwrap_or_default();
             // A kill may stop a write between two pages.
-            there.iter().zip(data.iter()).take_while(|(a, b)| a == b).count() as i64
+            on_disk.iter().zip(data.iter()).take_while(|(a, b)| a == b).count() as i64
         }
-        Operation::SetLen { handle, length } => flag(bytes_of(&open_path(*handle)?)? == *length),
-        Operation::Allocate { handle, length } => flag(bytes_of(&open_path(*handle)?)? >= *length),
+        Operation::SetLen { handle, length } => flag(file_length(&open_path(*handle)?)? == *length),
+        Operation::Allocate { handle, length } => flag(file_length(&open_path(*handle)?)? >= *length),
         Operation::Open { path, created: true, .. } | Operation::Mkdir { path } => flag(path.exists()),
-        Operation::Open { path, truncated: true, .. } => flag(bytes_of(path)? == 0),
+        Operation::Open { path, truncated: true, .. } => flag(file_length(path)? == 0),
         Operation::Open { .. } => 0,
         Operation::Rename { from, .. } => flag(!from.exists()),
         Operation::Unlink { path } | Operation::Rmdir { path } => flag(!path.exists()),
@@ -51,6 +51,6 @@ fn result_of_last(recording: &Recording) -> Result<i64, String> {
     })
 }
 
-fn bytes_of(path: &Path) -> Result<u64, String> {
+fn file_length(path: &Path) -> Result<u64, String> {
     fs::metadata(path).map(|m| m.len()).map_err(|e| format!("{}: {e}", path.display()))
 }

@@ -40,7 +40,7 @@ pub enum Operation {
     },
     SyncStart {
         token: u64,
-        what: Synced,
+        target: SyncTarget,
     },
     SyncEnd {
         token: u64,
@@ -70,7 +70,7 @@ pub enum Operation {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Synced {
+pub enum SyncTarget {
     File(u64),
     Directory(PathBuf),
 }
@@ -85,37 +85,37 @@ impl Record {
 #[derive(Debug)]
 pub struct Parsed {
     pub records: Vec<Record>,
-    pub last_is_open: bool,
+    pub last_is_pending: bool,
 }
 
 /// Operations that failed are left out, writes that were cut short are cut.
 pub fn parse(mut bytes: &[u8]) -> Result<Parsed, String> {
     let mut records: Vec<Record> = Vec::new();
-    let mut last_is_open = false;
+    let mut last_is_pending = false;
     // What is left over at the end is a record that was being written when the process was killed: its operation was
     // not begun.
     while let Some((header, path, data)) = next(&mut bytes)? {
         if header.kind == format::DONE {
-            if !last_is_open {
+            if !last_is_pending {
                 return Err("a result without an operation".into());
             }
-            settle(&mut records, header.a as i64);
-            last_is_open = false;
+            set_last_result(&mut records, header.a as i64);
+            last_is_pending = false;
             continue;
         }
-        if last_is_open {
+        if last_is_pending {
             return Err(format!("an operation without a result: {:?}", records.last()));
         }
         let operation = operation(&header, path, data)?;
-        last_is_open =
+        last_is_pending =
             !matches!(operation, Operation::SyncStart { .. } | Operation::SyncEnd { .. } | Operation::Mapped { .. });
         records.push(Record { time_ns: header.time_ns, operation });
     }
-    Ok(Parsed { records, last_is_open })
+    Ok(Parsed { records, last_is_pending })
 }
 
 /// Gives the last operation its result.
-pub fn settle(records: &mut Vec<Record>, result: i64) {
+pub fn set_last_result(records: &mut Vec<Record>, result: i64) {
     let Some(last) = records.last_mut() else { return };
     match (&mut last.operation, usize::try_from(result)) {
         (_, Err(_)) => drop(records.pop()),
@@ -167,9 +167,9 @@ fn operation(header: &Header, path: PathBuf, data: &[u8]) -> Result<Operation, S
         format::SET_LEN => Operation::SetLen { handle, length: a },
         format::ALLOCATE => Operation::Allocate { handle, length: a },
         format::SYNC_START if flag(format::DIRECTORY) => {
-            Operation::SyncStart { token: a, what: Synced::Directory(path) }
+            Operation::SyncStart { token: a, target: SyncTarget::Directory(path) }
         }
-        format::SYNC_START => Operation::SyncStart { token: a, what: Synced::File(handle) },
+        format::SYNC_START => Operation::SyncStart { token: a, target: SyncTarget::File(handle) },
         format::SYNC_END => Operation::SyncEnd { token: a, data_only: flag(format::DATA_ONLY) },
         format::RENAME => Operation::Rename { from: path, to: text(data)? },
         format::UNLINK => Operation::Unlink { path },

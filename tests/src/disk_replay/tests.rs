@@ -5,7 +5,7 @@ use std::path::Path;
 use fastrand::Rng;
 
 use super::format::*;
-use super::record::{Operation, Record, Synced, parse};
+use super::record::{Operation, Record, SyncTarget, parse};
 use super::*;
 
 const ROOT: &str = "/r";
@@ -25,12 +25,12 @@ fn write(handle: u64, offset: u64, byte: u8, bytes: usize) -> Operation {
     Operation::Write { handle, offset, data: vec![byte; bytes].into() }
 }
 
-fn sync(token: u64, what: Synced) -> [Operation; 2] {
-    [Operation::SyncStart { token, what }, Operation::SyncEnd { token, data_only: true }]
+fn sync(token: u64, target: SyncTarget) -> [Operation; 2] {
+    [Operation::SyncStart { token, target }, Operation::SyncEnd { token, data_only: true }]
 }
 
 fn sync_root(token: u64) -> [Operation; 2] {
-    sync(token, Synced::Directory(ROOT.into()))
+    sync(token, SyncTarget::Directory(ROOT.into()))
 }
 
 fn rename(from: &str, to: &str) -> Operation {
@@ -56,7 +56,7 @@ fn only(bytes: &[u8]) -> BTreeSet<Option<Vec<u8>>> {
 #[test]
 fn a_synced_file_without_a_synced_name_may_be_missing() {
     let mut operations = vec![open(1, "a", true), write(1, 0, 7, 3)];
-    operations.extend(sync(1, Synced::File(1)));
+    operations.extend(sync(1, SyncTarget::File(1)));
     assert_eq!(found(&recording(&operations), Mode::Nothing, "a"), BTreeSet::from([None]));
     assert_eq!(found(&recording(&operations), Mode::Random, "a"), BTreeSet::from([None, Some(vec![7; 3])]));
     operations.extend(sync_root(2));
@@ -67,7 +67,7 @@ fn a_synced_file_without_a_synced_name_may_be_missing() {
 
 #[test]
 fn a_sync_does_not_cover_later_writes() {
-    let [start, end] = sync(1, Synced::File(1));
+    let [start, end] = sync(1, SyncTarget::File(1));
     let mut operations = vec![open(1, "a", true)];
     operations.extend(sync_root(9));
     operations.extend([write(1, 0, 1, 512), start, write(1, 0, 2, 512), end]);
@@ -83,17 +83,17 @@ fn a_sync_does_not_cover_later_writes() {
 #[test]
 fn an_ignored_fdatasync_makes_nothing_durable() {
     let mut operations = vec![open(1, "a", true)];
-    operations.extend([Operation::SyncStart { token: 1, what: Synced::Directory(ROOT.into()) }]);
+    operations.extend([Operation::SyncStart { token: 1, target: SyncTarget::Directory(ROOT.into()) }]);
     operations.extend([Operation::SyncEnd { token: 1, data_only: false }, write(1, 0, 1, 5)]);
-    operations.extend(sync(2, Synced::File(1)));
+    operations.extend(sync(2, SyncTarget::File(1)));
     assert_eq!(found(&recording(&operations), Mode::Nothing, "a"), only(&[1; 5]));
     assert_eq!(found(&recording(&operations).ignoring_data_syncs(), Mode::Nothing, "a"), only(&[]));
 }
 
 #[test]
-fn a_write_is_torn_between_sectors_and_only_there() {
+fn writes_tear_only_at_sector_boundaries() {
     let mut operations = vec![open(1, "a", true), write(1, 0, 1, 4 * 512)];
-    operations.extend(sync(1, Synced::File(1)));
+    operations.extend(sync(1, SyncTarget::File(1)));
     operations.extend(sync_root(2));
     operations.push(write(1, 256, 2, 2 * 512));
     let found = found(&recording(&operations), Mode::Random, "a");
@@ -110,7 +110,7 @@ fn a_write_is_torn_between_sectors_and_only_there() {
 }
 
 #[test]
-fn a_sector_has_the_older_writes_to_it_too() {
+fn sector_includes_earlier_writes() {
     let mut operations = vec![open(1, "a", true)];
     operations.extend(sync_root(1));
     operations.extend([write(1, 0, 1, 10), write(1, 10, 2, 10)]);
@@ -132,7 +132,7 @@ fn the_newest_write_may_survive_without_older_ones() {
 #[test]
 fn a_length_may_survive_without_its_data_and_a_truncation_may_be_lost() {
     let mut operations = vec![open(1, "a", true), write(1, 0, 1, 1024)];
-    operations.extend(sync(1, Synced::File(1)));
+    operations.extend(sync(1, SyncTarget::File(1)));
     operations.extend(sync_root(2));
     operations.extend([Operation::SetLen { handle: 1, length: 512 }, write(1, 512, 3, 1024)]);
     let found = found(&recording(&operations), Mode::Random, "a");
@@ -145,10 +145,10 @@ fn a_length_may_survive_without_its_data_and_a_truncation_may_be_lost() {
 #[test]
 fn a_rename_is_atomic() {
     let mut operations = vec![open(1, "a", true), write(1, 0, 1, 5)];
-    operations.extend(sync(1, Synced::File(1)));
+    operations.extend(sync(1, SyncTarget::File(1)));
     operations.extend(sync_root(2));
     operations.extend([open(2, "a.new", true), write(2, 0, 2, 5)]);
-    operations.extend(sync(3, Synced::File(2)));
+    operations.extend(sync(3, SyncTarget::File(2)));
     operations.push(rename("a.new", "a"));
     let both = BTreeSet::from([Some(vec![1; 5]), Some(vec![2; 5])]);
     assert_eq!(found(&recording(&operations), Mode::Random, "a"), both);
@@ -161,8 +161,8 @@ fn a_rename_is_atomic() {
 fn a_file_is_lost_with_its_unsynced_directory() {
     let directory = Path::new(ROOT).join("f");
     let mut operations = vec![Operation::Mkdir { path: directory.clone() }, open(1, "f/a", true), write(1, 0, 1, 5)];
-    operations.extend(sync(1, Synced::File(1)));
-    operations.extend(sync(2, Synced::Directory(directory)));
+    operations.extend(sync(1, SyncTarget::File(1)));
+    operations.extend(sync(2, SyncTarget::Directory(directory)));
     assert_eq!(found(&recording(&operations), Mode::Nothing, "f/a"), BTreeSet::from([None]));
     operations.extend(sync_root(3));
     assert_eq!(found(&recording(&operations), Mode::Nothing, "f/a"), only(&[1; 5]));
@@ -172,11 +172,11 @@ fn a_file_is_lost_with_its_unsynced_directory() {
 fn a_rename_between_directories_never_loses_the_file() {
     let directory = Path::new(ROOT).join("f");
     let mut operations = vec![Operation::Mkdir { path: directory.clone() }, open(1, "f/a", true), write(1, 0, 1, 5)];
-    operations.extend(sync(1, Synced::File(1)));
-    operations.extend(sync(2, Synced::Directory(directory)));
+    operations.extend(sync(1, SyncTarget::File(1)));
+    operations.extend(sync(2, SyncTarget::Directory(directory)));
     operations.extend(sync_root(3));
     operations.push(rename("f/a", "b"));
-    let old_directory_synced = sync(4, Synced::Directory(Path::new(ROOT).join("f")));
+    let old_directory_synced = sync(4, SyncTarget::Directory(Path::new(ROOT).join("f")));
     for more in [&[][..], &old_directory_synced] {
         let operations = [&operations, more].concat();
         for mode in MODES {
@@ -188,8 +188,8 @@ fn a_rename_between_directories_never_loses_the_file() {
         for (seed, mode) in (0..100).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
             let target = tempfile::tempdir().unwrap();
             build::build(&disk, mode, &mut Rng::with_seed(seed), target.path()).unwrap();
-            let there = ["f/a", "b"].map(|name| target.path().join(name).exists());
-            assert_ne!(there, [false, false], "{mode:?}, seed {seed}, {} operations", operations.len());
+            let exists = ["f/a", "b"].map(|name| target.path().join(name).exists());
+            assert_ne!(exists, [false, false], "{mode:?}, seed {seed}, {} operations", operations.len());
         }
     }
 }
@@ -212,17 +212,17 @@ fn recorded_results_are_applied_and_a_torn_record_is_ignored() {
     let written = raw(WRITE, 0, 1, 0, "", b"abcdef");
     let all = [opened, done(3), failed, done(-1), written, done(4)].concat();
     let parsed = parse(&all).unwrap();
-    assert!(!parsed.last_is_open);
+    assert!(!parsed.last_is_pending);
     let operations: Vec<Operation> = parsed.records.into_iter().map(|r| r.operation).collect();
     let data = b"abcd".as_slice().into();
     assert_eq!(operations, [open(1, "a", true), Operation::Write { handle: 1, offset: 0, data }]);
     // Without the last result, or with half of it; then without the end of the write's own record.
     for missing in 1..=HEADER_BYTES {
         let parsed = parse(&all[..all.len() - missing]).unwrap();
-        assert_eq!((parsed.records.len(), parsed.last_is_open), (2, true));
+        assert_eq!((parsed.records.len(), parsed.last_is_pending), (2, true));
     }
     let parsed = parse(&all[..all.len() - HEADER_BYTES - 1]).unwrap();
-    assert_eq!((parsed.records.len(), parsed.last_is_open), (1, false));
+    assert_eq!((parsed.records.len(), parsed.last_is_pending), (1, false));
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn an_unsupported_operation_is_rejected() {
 }
 
 #[test]
-fn an_operation_that_was_not_recorded_is_found() {
+fn unrecorded_operation_is_detected() {
     let real = tempfile::tempdir().unwrap();
     fs::create_dir(real.path().join("n")).unwrap();
     fs::write(real.path().join("n/a"), "abc").unwrap();
@@ -259,10 +259,10 @@ fn a_synchronous_directory_needs_no_sync() {
         Operation::Mkdir { path: Path::new(ROOT).join("f") },
         Operation::Open { handle: 1, path: Path::new(ROOT).join("f/a"), created: true, truncated: false },
         rename("f/a", "f/b"),
-        Operation::SyncStart { token: 1, what: Synced::Directory(ROOT.into()) },
+        Operation::SyncStart { token: 1, target: SyncTarget::Directory(ROOT.into()) },
         Operation::SyncEnd { token: 1, data_only: false },
     ];
     let plain = recording(&operations);
     assert_eq!(found(&plain, Mode::Nothing, "f/b"), BTreeSet::from([None]));
-    assert_eq!(found(&plain.written_at_once("f"), Mode::Nothing, "f/b"), only(&[]));
+    assert_eq!(found(&plain.dirsync("f"), Mode::Nothing, "f/b"), only(&[]));
 }

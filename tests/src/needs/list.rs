@@ -109,7 +109,7 @@ impl Prerequisite {
     }
 
     /// A message that says that it is missing, and how to install it.
-    pub fn advice(&self) -> String {
+    pub fn install_hint(&self) -> String {
         let (source, packages) = match self.source {
             Source::Debian(packages) => ("Debian", packages),
             Source::CondaForge(packages) => ("conda-forge", packages),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use raftlet_tests::history::{Action, Operation, Outcome, When};
+use raftlet_tests::history::{Action, Operation, Outcome, Precondition};
 
 type Store = BTreeMap<String, (u64, Option<u64>)>;
 
@@ -21,18 +21,18 @@ pub fn is_linearizable(history: &[Operation]) -> bool {
     }
     let read = |o: &Operation| matches!(o.action, Action::Get { .. } | Action::List { .. });
     let counts = |o: &&Operation| o.outcome != Outcome::Rejected && !(o.outcome == Outcome::Unknown && read(o));
-    let left: Vec<&Operation> = history.iter().filter(counts).collect();
+    let remaining: Vec<&Operation> = history.iter().filter(counts).collect();
     let known: Vec<u64> = etags.values().copied().collect();
-    try_all(&left, &Store::new(), 0, &etags, &known)
+    try_all(&remaining, &Store::new(), 0, &etags, &known)
 }
 
-fn try_all(left: &[&Operation], store: &Store, last: u64, etags: &HashMap<u64, u64>, known: &[u64]) -> bool {
-    if left.iter().all(|o| o.outcome == Outcome::Unknown) {
+fn try_all(remaining: &[&Operation], store: &Store, last: u64, etags: &HashMap<u64, u64>, known: &[u64]) -> bool {
+    if remaining.iter().all(|o| o.outcome == Outcome::Unknown) {
         return true;
     }
-    let earliest = left.iter().map(|o| o.returned).min().unwrap_or(u64::MAX);
-    left.iter().enumerate().filter(|(_, o)| o.invoked <= earliest).any(|(at, operation)| {
-        let mut rest = left.to_vec();
+    let earliest = remaining.iter().map(|o| o.returned).min().unwrap_or(u64::MAX);
+    remaining.iter().enumerate().filter(|(_, o)| o.invoked <= earliest).any(|(at, operation)| {
+        let mut rest = remaining.to_vec();
         rest.remove(at);
         let (mut store, mut last) = (store.clone(), last);
         apply(operation, &mut store, &mut last, etags, known) && try_all(&rest, &store, last, etags, known)
@@ -43,11 +43,11 @@ fn try_all(left: &[&Operation], store: &Store, last: u64, etags: &HashMap<u64, u
 fn apply(o: &Operation, store: &mut Store, last: &mut u64, etags: &HashMap<u64, u64>, known: &[u64]) -> bool {
     let unknown = o.outcome == Outcome::Unknown;
     let current = store.get(o.action.key()).copied();
-    let holds = |when: &When| match when {
-        When::Always => true,
-        When::Absent => current.is_none(),
-        When::Present => current.is_some(),
-        When::Match(etag) => current.is_some_and(|(_, current)| current == Some(*etag)),
+    let holds = |when: &Precondition| match when {
+        Precondition::Always => true,
+        Precondition::Absent => current.is_none(),
+        Precondition::Present => current.is_some(),
+        Precondition::Match(etag) => current.is_some_and(|(_, current)| current == Some(*etag)),
     };
     match &o.action {
         Action::Get { .. } => match (&o.outcome, current) {
@@ -80,15 +80,15 @@ fn apply(o: &Operation, store: &mut Store, last: &mut u64, etags: &HashMap<u64, 
             true
         }
         Action::Delete { when, key } => {
-            let does = match current {
+            let actual = match current {
                 None => Outcome::Missing,
                 Some(_) if holds(when) => Outcome::Deleted,
                 Some(_) => Outcome::Failed,
             };
-            if does == Outcome::Deleted {
+            if actual == Outcome::Deleted {
                 store.remove(key);
             }
-            unknown || does == o.outcome
+            unknown || actual == o.outcome
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
-use raftlet_tests::checker::{Verdict, check, search};
-use raftlet_tests::history::{Action, NEVER, Operation, Outcome, When};
+use raftlet_tests::checker::{CheckResult, check, search};
+use raftlet_tests::history::{Action, NEVER, Operation, Outcome, Precondition};
 use raftlet_tests::model::Problem;
 use raftlet_tests::seed;
 
@@ -27,7 +27,7 @@ struct Simulation<'r> {
     late: Vec<usize>,
     deletes: bool,
     /// One write in so many is given up before it happens, and as many after.
-    patience: u8,
+    timeout_one_in: u8,
 }
 
 /// A history of so many operations by so many clients.
@@ -47,7 +47,7 @@ fn simulate(rng: &mut Rng, clients: usize, keys: usize, operations: usize, delet
         late: Vec::new(),
         deletes,
         // Large histories have far more unknown outcomes than a real run, small ones almost nothing else.
-        patience: if operations < 100 { 12 } else { 60 },
+        timeout_one_in: if operations < 100 { 12 } else { 60 },
     };
     while simulation.history.len() < operations || simulation.clients.iter().any(Option::is_some) {
         simulation.time += 1;
@@ -56,7 +56,7 @@ fn simulate(rng: &mut Rng, clients: usize, keys: usize, operations: usize, delet
         match doing {
             None if simulation.history.len() < operations => simulation.invoke(client),
             None => {}
-            Some((at, false)) if simulation.gives_up(at) => {
+            Some((at, false)) if simulation.times_out(at) => {
                 simulation.late.push(at);
                 simulation.clients[client] = None;
             }
@@ -66,7 +66,7 @@ fn simulate(rng: &mut Rng, clients: usize, keys: usize, operations: usize, delet
             }
             Some((at, true)) => {
                 // Its response may be lost.
-                if simulation.gives_up(at) {
+                if simulation.times_out(at) {
                     simulation.history[at].outcome = Outcome::Unknown;
                 } else {
                     simulation.history[at].returned = simulation.time;
@@ -85,17 +85,17 @@ fn simulate(rng: &mut Rng, clients: usize, keys: usize, operations: usize, delet
 }
 
 impl Simulation<'_> {
-    fn gives_up(&mut self, at: usize) -> bool {
-        self.history[at].action.is_write() && self.rng.u8(0..self.patience) == 0
+    fn times_out(&mut self, at: usize) -> bool {
+        self.history[at].action.is_write() && self.rng.u8(0..self.timeout_one_in) == 0
     }
 
     fn invoke(&mut self, client: usize) {
         let key = self.rng.choice(&self.keys).expect("there are keys").clone();
         let when = match self.rng.u8(0..6) {
-            0 => When::Absent,
-            1 => When::Present,
-            2 => When::Match(*self.rng.choice(&self.etags).expect("never empty")),
-            _ => When::Always,
+            0 => Precondition::Absent,
+            1 => Precondition::Present,
+            2 => Precondition::Match(*self.rng.choice(&self.etags).expect("never empty")),
+            _ => Precondition::Always,
         };
         self.values += 1;
         let action = match self.rng.u8(0..10) {
@@ -130,10 +130,10 @@ impl Simulation<'_> {
         let action = self.history[at].action.clone();
         let current = self.store.get(action.key()).copied();
         let holds = |when| match when {
-            When::Always => true,
-            When::Absent => current.is_none(),
-            When::Present => current.is_some(),
-            When::Match(wanted) => current.is_some_and(|(_, etag)| etag == wanted),
+            Precondition::Always => true,
+            Precondition::Absent => current.is_none(),
+            Precondition::Present => current.is_some(),
+            Precondition::Match(wanted) => current.is_some_and(|(_, etag)| etag == wanted),
         };
         match action {
             Action::Get { .. } => current.map_or(Outcome::Missing, |(value, etag)| Outcome::Found { value, etag }),
@@ -161,7 +161,7 @@ fn keys(count: usize) -> Vec<String> {
 
 /// Mutates one response, or one operation's times. The result may still be linearizable.
 fn mutate(rng: &mut Rng, history: &mut [Operation]) {
-    let shown: Vec<(u64, u64)> = history
+    let observed: Vec<(u64, u64)> = history
         .iter()
         .filter_map(|o| match (&o.action, &o.outcome) {
             (Action::Put { value, .. }, Outcome::Stored { etag, .. }) => Some((*value, *etag)),
@@ -170,7 +170,7 @@ fn mutate(rng: &mut Rng, history: &mut [Operation]) {
         })
         .collect();
     let at = rng.usize(0..history.len());
-    let one = rng.choice(&shown).copied();
+    let one = rng.choice(&observed).copied();
     let operation = &mut history[at];
     let other = match (&operation.action, &operation.outcome, one) {
         (_, Outcome::Found { .. }, Some((value, etag))) if rng.bool() => Outcome::Found { value, etag },
@@ -191,8 +191,8 @@ fn mutate(rng: &mut Rng, history: &mut [Operation]) {
         (_, Outcome::Listed(listed), _) => {
             let mut listed = listed.clone();
             if !listed.is_empty() {
-                let gone = rng.usize(0..listed.len());
-                listed.remove(gone);
+                let removed_index = rng.usize(0..listed.len());
+                listed.remove(removed_index);
             }
             Outcome::Listed(listed)
         }
@@ -211,7 +211,7 @@ fn mutate(rng: &mut Rng, history: &mut [Operation]) {
 fn the_checker_agrees_with_brute_force_on_small_histories() {
     const HISTORIES: usize = 20_000;
     let mut rng = seed::rng("the_checker_agrees_with_brute_force_on_small_histories");
-    let (mut right, mut wrong) = (0, 0);
+    let (mut linearizable, mut violations) = (0, 0);
     for number in 0..HISTORIES {
         let count = rng.usize(1..=2);
         let clients = rng.usize(1..4);
@@ -223,12 +223,15 @@ fn the_checker_agrees_with_brute_force_on_small_histories() {
         }
         let expected = naive::is_linearizable(&history);
         assert!(expected || !valid, "the simulation is wrong: {history:#?}");
-        let (verdict, _) = check(&history, &keys(count));
-        assert_eq!(verdict == Verdict::Linearizable, expected, "{verdict:?} {history:#?}");
-        if expected { right += 1 } else { wrong += 1 }
+        let (result, _) = check(&history, &keys(count));
+        assert_eq!(result == CheckResult::Linearizable, expected, "{result:?} {history:#?}");
+        if expected { linearizable += 1 } else { violations += 1 }
     }
-    println!("{right} linearizable, {wrong} not");
-    assert!(right > HISTORIES / 5 && wrong > HISTORIES / 5, "{right} and {wrong}: too one-sided to show anything");
+    println!("{linearizable} linearizable, {violations} not");
+    assert!(
+        linearizable > HISTORIES / 5 && violations > HISTORIES / 5,
+        "{linearizable} and {violations}: too one-sided to show anything"
+    );
 }
 
 #[test]
@@ -236,13 +239,13 @@ fn large_histories_pass_with_and_without_revisions() {
     let mut rng = seed::rng("large_histories_pass_with_and_without_revisions");
     for _ in 0..20 {
         let history = simulate(&mut rng, 10, 3, 2_000, true);
-        let (verdict, effort) = check(&history, &keys(3));
-        assert_eq!(verdict, Verdict::Linearizable);
-        assert!(effort.states < 500_000, "{effort:?}");
+        let (result, stats) = check(&history, &keys(3));
+        assert_eq!(result, CheckResult::Linearizable);
+        assert!(stats.states < 500_000, "{stats:?}");
         let small = simulate(&mut rng, 5, 1, 300, true);
-        let problem = Problem::of(&small, &keys(1)).unwrap().without_ranks();
-        let (verdict, states) = search(&problem);
-        assert_eq!(verdict, Verdict::Linearizable, "{states} states");
+        let problem = Problem::of(&small, &keys(1)).unwrap().without_revisions();
+        let (result, states) = search(&problem);
+        assert_eq!(result, CheckResult::Linearizable, "{states} states");
     }
 }
 
@@ -251,25 +254,25 @@ fn violations_in_large_histories_are_found() {
     const HISTORIES: usize = 60;
     const LOST_WRITE: usize = 1;
     let mut rng = seed::rng("violations_in_large_histories_are_found");
-    let mut planted = [0; 3];
+    let mut injected = [0; 3];
     for number in 0..HISTORIES {
-        let kind = number % planted.len();
+        let kind = number % injected.len();
         let mut history = simulate(&mut rng, 8, 3, 1_500, kind != LOST_WRITE);
         let done = match kind {
-            0 => plant_stale_read(&mut rng, &mut history),
-            LOST_WRITE => plant_lost_write(&mut rng, &mut history),
-            _ => plant_read_from_the_future(&mut rng, &mut history),
+            0 => inject_stale_read(&mut rng, &mut history),
+            LOST_WRITE => inject_lost_write(&mut rng, &mut history),
+            _ => inject_future_read(&mut rng, &mut history),
         };
-        planted[kind] += usize::from(done);
-        let (verdict, effort) = check(&history, &keys(3));
-        assert_eq!(matches!(verdict, Verdict::Violation(_)), done, "kind {kind}: {verdict:?} {effort:?}");
+        injected[kind] += usize::from(done);
+        let (result, stats) = check(&history, &keys(3));
+        assert_eq!(matches!(result, CheckResult::Violation(_)), done, "kind {kind}: {result:?} {stats:?}");
     }
-    println!("planted {planted:?}");
-    assert!(planted.iter().all(|count| *count > HISTORIES / 10), "{planted:?}");
+    println!("planted {injected:?}");
+    assert!(injected.iter().all(|count| *count > HISTORIES / 10), "{injected:?}");
 }
 
 /// A read that saw a put shows the one before, though that put had returned before the read began.
-fn plant_stale_read(rng: &mut Rng, history: &mut [Operation]) -> bool {
+fn inject_stale_read(rng: &mut Rng, history: &mut [Operation]) -> bool {
     let puts = puts(history);
     let mut reads: Vec<usize> = (0..history.len()).collect();
     rng.shuffle(&mut reads);
@@ -290,7 +293,7 @@ fn plant_stale_read(rng: &mut Rng, history: &mut [Operation]) -> bool {
 }
 
 /// A read after a put's return says that there is nothing, in a history without deletes.
-fn plant_lost_write(rng: &mut Rng, history: &mut [Operation]) -> bool {
+fn inject_lost_write(rng: &mut Rng, history: &mut [Operation]) -> bool {
     let puts = puts(history);
     let Some((key, .., returned)) = rng.choice(&puts).cloned() else { return false };
     let later = |o: &&mut Operation| matches!(&o.action, Action::Get { key: k } if *k == key) && o.invoked > returned;
@@ -298,7 +301,7 @@ fn plant_lost_write(rng: &mut Rng, history: &mut [Operation]) -> bool {
 }
 
 /// A read is moved to before the put whose value it shows.
-fn plant_read_from_the_future(rng: &mut Rng, history: &mut [Operation]) -> bool {
+fn inject_future_read(rng: &mut Rng, history: &mut [Operation]) -> bool {
     let mut puts = puts(history);
     rng.shuffle(&mut puts);
     for (_, value, _, put, _) in puts.into_iter().filter(|put| put.3 > 1) {

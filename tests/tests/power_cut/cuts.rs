@@ -13,18 +13,18 @@ use raftlet_tests::disk_replay::{Mode, Replay};
 use raftlet_tests::process::{Signal, tail};
 use raftlet_tests::{Client, Process, wait};
 
-use crate::recorded::Recorded;
+use crate::recorded::RecordedCluster;
 
 /// Generous: a debug build compiles a module at each start, and other tests use the same cores.
-const READY_WITHIN: Duration = wait::LONG;
-const STATUS_WITHIN: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = wait::LONG;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The results of several cuts.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct CutResults {
     pub cuts: usize,
     /// Before the first acknowledgement: nodes that refused to start, with a message that names their directory.
-    pub refused: usize,
+    pub refused_starts: usize,
     pub failures: Vec<String>,
 }
 
@@ -47,8 +47,8 @@ enum Boot {
 }
 
 /// Cuts the power so many times. The nodes have ended. The directories of cuts that fail can be kept.
-pub fn cut(recorded: &Recorded, count: usize, keep: bool, rng: &mut Rng) -> Outcome {
-    let mut outcome = Outcome::default();
+pub fn cut(recorded: &RecordedCluster, count: usize, keep: bool, rng: &mut Rng) -> CutResults {
+    let mut outcome = CutResults::default();
     let mut replays: Vec<Replay<'_>> = recorded.recordings.iter().map(|r| r.replay()).collect();
     for cut in choose(recorded, count, rng) {
         for (replay, position) in replays.iter_mut().zip(&cut.positions) {
@@ -62,7 +62,7 @@ pub fn cut(recorded: &Recorded, count: usize, keep: bool, rng: &mut Rng) -> Outc
             replays[*id as usize - 1].build(cut.mode, &mut seeded, &target).expect("the directory can be written");
         }
         outcome.cuts += 1;
-        let problems = try_cut(recorded, &cut, directory.path(), &mut outcome.refused);
+        let problems = try_cut(recorded, &cut, directory.path(), &mut outcome.refused_starts);
         if !problems.is_empty() {
             outcome.failures.push(report(&cut, &problems, directory.path()));
             if keep {
@@ -74,7 +74,7 @@ pub fn cut(recorded: &Recorded, count: usize, keep: bool, rng: &mut Rng) -> Outc
 }
 
 /// The cuts in order of time, so that one replay of each record will do.
-fn choose(recorded: &Recorded, count: usize, rng: &mut Rng) -> Vec<Cut> {
+fn choose(recorded: &RecordedCluster, count: usize, rng: &mut Rng) -> Vec<Cut> {
     let nodes = recorded.recordings.len() as u64;
     let mut cuts: Vec<Cut> = Vec::new();
     for id in 1..=nodes {
@@ -109,11 +109,11 @@ fn choose(recorded: &Recorded, count: usize, rng: &mut Rng) -> Vec<Cut> {
 }
 
 /// What is wrong after the cut.
-fn try_cut(recorded: &Recorded, cut: &Cut, directory: &Path, refused: &mut usize) -> Vec<String> {
+fn try_cut(recorded: &RecordedCluster, cut: &Cut, directory: &Path, refused_starts: &mut usize) -> Vec<String> {
     let acknowledged = recorded.journal.acknowledged_before(cut.time_ns);
     // Once a write was acknowledged, the cluster must not need another bootstrap.
-    let founding = acknowledged == 0;
-    match boot(recorded, cut, directory, founding) {
+    let bootstrapping = acknowledged == 0;
+    match boot(recorded, cut, directory, bootstrapping) {
         Boot::Ready(nodes) => {
             let mut problems: Vec<String> = Vec::new();
             for id in &cut.survivors {
@@ -121,45 +121,45 @@ fn try_cut(recorded: &Recorded, cut: &Cut, directory: &Path, refused: &mut usize
             }
             let term =
                 cut.survivors.iter().filter_map(|id| status(recorded.cluster.address(*id))).map(|s| s.term).max();
-            let known = recorded.term_before(cut.time_ns);
-            if !founding && term.unwrap_or(0) <= known {
-                problems.push(format!("a leader of term {known} was seen, but now the term is {term:?}"));
+            let known_term = recorded.term_before(cut.time_ns);
+            if !bootstrapping && term.unwrap_or(0) <= known_term {
+                problems.push(format!("a leader of term {known_term} was seen, but now the term is {term:?}"));
             }
             drop(nodes);
             problems
         }
-        Boot::Refused(_) if founding => {
-            *refused += 1;
+        Boot::Refused(_) if bootstrapping => {
+            *refused_starts += 1;
             Vec::new()
         }
-        Boot::Refused(why) | Boot::Failed(why) => {
-            vec![format!("{acknowledged} writes were acknowledged, and it does not start: {why}")]
+        Boot::Refused(reason) | Boot::Failed(reason) => {
+            vec![format!("{acknowledged} writes were acknowledged, and it does not start: {reason}")]
         }
     }
 }
 
-fn boot(recorded: &Recorded, cut: &Cut, directory: &Path, founding: bool) -> Boot {
+fn boot(recorded: &RecordedCluster, cut: &Cut, directory: &Path, bootstrapping: bool) -> Boot {
     let start = |id: &u64| {
         let dir = directory.join(format!("disk-{id}/node-{id}"));
-        let args = with_dir(recorded.cluster.arguments(*id, founding && *id == 1), &dir);
+        let args = with_dir(recorded.cluster.arguments(*id, bootstrapping && *id == 1), &dir);
         Process::start(&format!("node-{id}"), directory, &args, Signal::KILL)
     };
     let mut nodes: Vec<Process> = cut.survivors.iter().map(start).collect();
     let ready = |id: &u64| {
-        let mut client = Client::new(recorded.cluster.address(*id)).answer_within(STATUS_WITHIN);
+        let mut client = Client::new(recorded.cluster.address(*id)).response_timeout(STATUS_TIMEOUT);
         client.get("/_/ready").is_ok_and(|r| r.status == 200)
     };
     // A single node would never become ready then. Right after its start, any node's status can look like this.
     let started = std::time::Instant::now();
     let has_lost_module = || {
-        if started.elapsed() < STATUS_WITHIN {
+        if started.elapsed() < STATUS_TIMEOUT {
             return false;
         }
-        let is_bootstrapped = !founding && !directory.join("disk-1/node-1/bootstrap.wasm").exists();
+        let is_bootstrapped = !bootstrapping && !directory.join("disk-1/node-1/bootstrap.wasm").exists();
         let is_empty = |status: Status| status.modules.is_empty() && status.applied_index == status.last_log_index;
         cut.positions.len() == 1 && is_bootstrapped && status(recorded.cluster.address(1)).is_some_and(is_empty)
     };
-    let ended = wait::poll(READY_WITHIN, || {
+    let ended = wait::poll(READY_TIMEOUT, || {
         if let Some(at) = nodes.iter_mut().position(|node| node.exited().is_some()) {
             return Some(Some(at));
         }
@@ -169,14 +169,14 @@ fn boot(recorded: &Recorded, cut: &Cut, directory: &Path, founding: bool) -> Boo
         Some(None) if has_lost_module() => Boot::Failed("the log has lost the first module".into()),
         Some(None) => Boot::Ready(nodes),
         Some(Some(at)) => {
-            let said = nodes[at].stderr();
-            let names_it = said.contains(&*directory.to_string_lossy()) && !said.contains("panicked");
-            let why = format!("node {}: {}", cut.survivors[at], tail(&said, 5));
-            if names_it { Boot::Refused(why) } else { Boot::Failed(why) }
+            let stderr = nodes[at].stderr();
+            let names_directory = stderr.contains(&*directory.to_string_lossy()) && !stderr.contains("panicked");
+            let reason = format!("node {}: {}", cut.survivors[at], tail(&stderr, 5));
+            if names_directory { Boot::Refused(reason) } else { Boot::Failed(reason) }
         }
         None => {
-            let said: Vec<String> = nodes.iter().map(|node| tail(&node.stderr(), 5)).collect();
-            Boot::Failed(format!("it is not ready after {READY_WITHIN:?}: {}", said.join("\n---\n")))
+            let stderr: Vec<String> = nodes.iter().map(|node| tail(&node.stderr(), 5)).collect();
+            Boot::Failed(format!("it is not ready after {READY_TIMEOUT:?}: {}", stderr.join("\n---\n")))
         }
     }
 }
@@ -188,7 +188,7 @@ fn with_dir(mut args: Vec<OsString>, dir: &Path) -> Vec<OsString> {
 }
 
 fn status(address: SocketAddr) -> Option<Status> {
-    let response = Client::new(address).answer_within(STATUS_WITHIN).get("/_/status").ok()?;
+    let response = Client::new(address).response_timeout(STATUS_TIMEOUT).get("/_/status").ok()?;
     serde_json::from_slice(&response.body).ok()
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftlet_tests::clock::monotonic_ns;
-use raftlet_tests::{Client, Fate};
+use raftlet_tests::{Client, WriteOutcome};
 
 /// The response timeout, after which a writer tries another node.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(20);
 
 /// How the clients write.
@@ -77,53 +77,55 @@ impl Writer {
     fn run(mut self) -> Vec<Key> {
         let key = |number: usize, name: &str| Key { path: format!("/kv/{name}/{number}"), versions: Vec::new() };
         let mut keys: Vec<Key> = (0..self.profile.keys).map(|number| key(number, &self.name)).collect();
-        let mut given_up = Vec::new();
+        let mut retired = Vec::new();
         let mut client = self.connect();
         for _ in 0..self.profile.writes {
             if self.stop.load(Ordering::Acquire) {
                 break;
             }
-            let place = self.rng.usize(..keys.len());
-            let fate = self.write(&mut client, &mut keys[place]);
-            if fate != Fate::Acknowledged {
+            let index = self.rng.usize(..keys.len());
+            let outcome = self.write(&mut client, &mut keys[index]);
+            if outcome != WriteOutcome::Acknowledged {
                 self.node += 1;
                 client = self.connect();
                 std::thread::sleep(RETRY);
             }
             // A write of unknown outcome may still happen, after a later one: its key is not written again.
-            if fate == Fate::Unknown {
-                let fresh = key(self.profile.keys + given_up.len(), &self.name);
-                given_up.push(std::mem::replace(&mut keys[place], fresh));
+            if outcome == WriteOutcome::Unknown {
+                let fresh = key(self.profile.keys + retired.len(), &self.name);
+                retired.push(std::mem::replace(&mut keys[index], fresh));
             }
         }
-        keys.append(&mut given_up);
+        keys.append(&mut retired);
         keys
     }
 
-    fn write(&mut self, client: &mut Client, key: &mut Key) -> Fate {
+    fn write(&mut self, client: &mut Client, key: &mut Key) -> WriteOutcome {
         let delete = self.rng.u8(..100) < self.profile.deletes;
         let bytes = (self.profile.value_bytes_max as f64).powf(self.rng.f64()) as usize;
         let value_bytes = (!delete).then_some(bytes);
         let number = key.versions.len() + 1;
         let begun_ns = monotonic_ns();
-        let answer = match value_bytes {
+        let result = match value_bytes {
             Some(bytes) => client.put(&key.path, &value(&key.path, number, bytes)),
             None => client.delete(&key.path),
         };
         // A delete of what is not there is done too.
-        let fate = match &answer {
-            Ok(response) if delete && response.status == 404 && response.refusal().is_none() => Fate::Acknowledged,
-            answer => Fate::of(answer),
+        let outcome = match &result {
+            Ok(response) if delete && response.status == 404 && response.problem_outcome().is_none() => {
+                WriteOutcome::Acknowledged
+            }
+            result => WriteOutcome::of(result),
         };
-        let acknowledged_ns = (fate == Fate::Acknowledged).then(monotonic_ns);
-        if fate != Fate::Rejected {
+        let acknowledged_ns = (outcome == WriteOutcome::Acknowledged).then(monotonic_ns);
+        if outcome != WriteOutcome::Rejected {
             key.versions.push(Version { value_bytes, begun_ns, acknowledged_ns });
         }
-        fate
+        outcome
     }
 
     fn connect(&self) -> Client {
-        Client::new(self.addresses[self.node % self.addresses.len()]).answer_within(ANSWER_WITHIN)
+        Client::new(self.addresses[self.node % self.addresses.len()]).response_timeout(RESPONSE_TIMEOUT)
     }
 }
 
@@ -173,7 +175,7 @@ impl Key {
             .map_or(0, |at| at + 1);
         let body = match client.get(&self.path) {
             Ok(response) if response.status == 200 => Some(response.body),
-            Ok(response) if response.status == 404 && response.refusal().is_none() => None,
+            Ok(response) if response.status == 404 && response.problem_outcome().is_none() => None,
             other => return Some(format!("GET {}: {other:?}", self.path)),
         };
         let is = |number: usize| match (&body, number.checked_sub(1).and_then(|at| self.versions[at].value_bytes)) {

@@ -15,9 +15,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftlet_tests::{process, seed};
 
-use cuts::Outcome;
+use cuts::CutResults;
 use journal::Profile;
-use recorded::Recorded;
+use recorded::RecordedCluster;
 
 const CUTS_DEFAULT: usize = 20;
 /// What the shares below are parts of.
@@ -26,20 +26,20 @@ const SMALL: Profile = Profile { clients: 1, keys: 20, writes: 200, value_bytes_
 
 /// Cuts a load's power, its share of all cuts.
 #[track_caller]
-fn survives(test: &str, share: usize, rng: &mut Rng, mut recorded: Recorded) {
+fn assert_survives_cuts(test: &str, share: usize, rng: &mut Rng, mut recorded: RecordedCluster) {
     recorded.end();
-    let planted = std::env::var_os("RAFTLET_RECORD_IGNORE_SYNC").is_some();
-    if planted {
+    let ignores_syncs = std::env::var_os("RAFTLET_RECORD_IGNORE_SYNC").is_some();
+    if ignores_syncs {
         recorded.recordings = recorded.recordings.into_iter().map(|r| r.ignoring_data_syncs()).collect();
     }
     let all: usize =
         std::env::var("RAFTLET_CUTS").map_or(CUTS_DEFAULT, |n| n.parse().expect("RAFTLET_CUTS is a number"));
-    let Outcome { cuts, refused, failures } = cuts::cut(&recorded, (all * share).div_ceil(SHARES), true, rng);
+    let CutResults { cuts, refused_starts, failures } = cuts::cut(&recorded, (all * share).div_ceil(SHARES), true, rng);
     let records: Vec<usize> = recorded.recordings.iter().map(|r| r.records.len()).collect();
     let acknowledged = recorded.journal.acknowledged_before(u64::MAX);
     println!(
         "{test}: {cuts} cuts in records of {records:?} operations with {acknowledged} acknowledged writes: {} failed, \
-         {refused} refused to start before anything was acknowledged",
+         {refused_starts} refused to start before anything was acknowledged",
         failures.len()
     );
     if !failures.is_empty() {
@@ -57,87 +57,87 @@ fn survives(test: &str, share: usize, rng: &mut Rng, mut recorded: Recorded) {
 #[test]
 fn bootstrap_of_one_node() {
     let mut rng = seed::rng("bootstrap_of_one_node");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     recorded.load(Profile { writes: 5, ..SMALL }, "founding", &mut rng);
-    survives("bootstrap_of_one_node", 6, &mut rng, recorded);
+    assert_survives_cuts("bootstrap_of_one_node", 6, &mut rng, recorded);
 }
 
 /// As at the very first start, when nobody made a directory.
 #[test]
 fn bootstrap_in_a_directory_that_the_node_creates() {
     let mut rng = seed::rng("bootstrap_in_a_directory_that_the_node_creates");
-    let mut recorded = Recorded::start_without_directories(1);
+    let mut recorded = RecordedCluster::start_without_directories(1);
     recorded.load(Profile { writes: 50, ..SMALL }, "founding", &mut rng);
-    survives("bootstrap_in_a_directory_that_the_node_creates", 4, &mut rng, recorded);
+    assert_survives_cuts("bootstrap_in_a_directory_that_the_node_creates", 4, &mut rng, recorded);
 }
 
 #[test]
 fn bootstrap_of_three_nodes() {
     let mut rng = seed::rng("bootstrap_of_three_nodes");
-    let mut recorded = Recorded::start_without_directories(3);
+    let mut recorded = RecordedCluster::start_without_directories(3);
     recorded.load(Profile { writes: 5, ..SMALL }, "founding", &mut rng);
-    survives("bootstrap_of_three_nodes", 5, &mut rng, recorded);
+    assert_survives_cuts("bootstrap_of_three_nodes", 5, &mut rng, recorded);
 }
 
 #[test]
 fn one_client() {
     let mut rng = seed::rng("one_client");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     recorded.load(SMALL, "one", &mut rng);
-    survives("one_client", 5, &mut rng, recorded);
+    assert_survives_cuts("one_client", 5, &mut rng, recorded);
 }
 
 #[test]
 fn eight_clients() {
     let mut rng = seed::rng("eight_clients");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     recorded.load(Profile { clients: 8, keys: 10, writes: 60, ..SMALL }, "eight", &mut rng);
-    survives("eight_clients", 7, &mut rng, recorded);
+    assert_survives_cuts("eight_clients", 7, &mut rng, recorded);
 }
 
 #[test]
 fn fifty_clients() {
     let mut rng = seed::rng("fifty_clients");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     recorded.load(Profile { clients: 50, keys: 4, writes: 20, value_bytes_max: 4_000, deletes: 5 }, "fifty", &mut rng);
-    survives("fifty_clients", 7, &mut rng, recorded);
+    assert_survives_cuts("fifty_clients", 7, &mut rng, recorded);
 }
 
 /// Commits that are small enough for the log's journal, and so many bytes of them that its halves change some times.
 #[test]
-fn a_journal_that_is_overwritten() {
-    let mut rng = seed::rng("a_journal_that_is_overwritten");
-    let mut recorded = Recorded::start(1, &[]);
+fn journal_wraparound() {
+    let mut rng = seed::rng("journal_wraparound");
+    let mut recorded = RecordedCluster::start(1, &[]);
     let profile = Profile { clients: 8, keys: 10, writes: 60, value_bytes_max: 40_000, deletes: 5 };
     recorded.load(profile, "journal", &mut rng);
-    survives("a_journal_that_is_overwritten", 10, &mut rng, recorded);
+    assert_survives_cuts("journal_wraparound", 10, &mut rng, recorded);
 }
 
 #[test]
 fn large_values() {
     let mut rng = seed::rng("large_values");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     let profile = Profile { clients: 4, keys: 3, writes: 20, value_bytes_max: 1_000_000, deletes: 10 };
     recorded.load(profile, "large", &mut rng);
-    survives("large_values", 7, &mut rng, recorded);
+    assert_survives_cuts("large_values", 7, &mut rng, recorded);
 }
 
 /// Commits for which sled writes several segments: it doesn't see a hole in an older one of what it has unsynced.
 #[test]
-fn values_of_a_segment() {
-    let mut rng = seed::rng("values_of_a_segment");
-    let mut recorded = Recorded::start(1, &["--body-bytes-max", "8MiB", "--snapshot-log-bytes", "16MiB"]);
+fn segment_sized_values() {
+    let mut rng = seed::rng("segment_sized_values");
+    let mut recorded = RecordedCluster::start(1, &["--body-bytes-max", "8MiB", "--snapshot-log-bytes", "16MiB"]);
     let profile = Profile { clients: 3, keys: 2, writes: 10, value_bytes_max: 8_000_000, deletes: 10 };
     recorded.load(profile, "segment", &mut rng);
-    survives("values_of_a_segment", 7, &mut rng, recorded);
+    assert_survives_cuts("segment_sized_values", 7, &mut rng, recorded);
 }
 
 /// Tests the simulation: it must detect that sled's own flush doesn't survive a power cut.
 #[test]
-fn a_log_without_its_fdatasync_is_caught() {
+fn missing_fdatasync_is_detected() {
     const CUTS: usize = 12;
     let mut rng = seed::rng("a_log_without_its_fdatasync");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     recorded.load(Profile { clients: 8, keys: 10, writes: 20, ..SMALL }, "planted", &mut rng);
     recorded.end();
     recorded.recordings = recorded.recordings.into_iter().map(|r| r.ignoring_data_syncs()).collect();
@@ -150,7 +150,7 @@ fn a_log_without_its_fdatasync_is_caught() {
 #[test]
 fn many_restarts() {
     let mut rng = seed::rng("many_restarts");
-    let mut recorded = Recorded::start(1, &[]);
+    let mut recorded = RecordedCluster::start(1, &[]);
     for round in 0..6 {
         let profile = Profile { clients: 4, keys: 4, writes: 15, value_bytes_max: 40_000, deletes: 30 };
         if round % 3 == 2 {
@@ -168,13 +168,13 @@ fn many_restarts() {
         }
         recorded.restart(1);
     }
-    survives("many_restarts", 9, &mut rng, recorded);
+    assert_survives_cuts("many_restarts", 9, &mut rng, recorded);
 }
 
 #[test]
-fn a_log_whose_file_is_rewritten() {
-    let mut rng = seed::rng("a_log_whose_file_is_rewritten");
-    let mut recorded = Recorded::start(1, &[]);
+fn log_compaction() {
+    let mut rng = seed::rng("log_compaction");
+    let mut recorded = RecordedCluster::start(1, &[]);
     for round in 0..2 {
         let profile = Profile { clients: 4, keys: 5, writes: 15, value_bytes_max: 40_000, deletes: 20 };
         recorded.load(profile, &format!("compact-{round}"), &mut rng);
@@ -182,13 +182,13 @@ fn a_log_whose_file_is_rewritten() {
         recorded.compact(1);
         recorded.restart(1);
     }
-    survives("a_log_whose_file_is_rewritten", 10, &mut rng, recorded);
+    assert_survives_cuts("log_compaction", 10, &mut rng, recorded);
 }
 
 #[test]
 fn three_nodes_and_changing_leaders() {
     let mut rng = seed::rng("three_nodes");
-    let mut recorded = Recorded::start(3, &[]);
+    let mut recorded = RecordedCluster::start(3, &[]);
     let profile = Profile { clients: 6, keys: 6, writes: 60, value_bytes_max: 20_000, deletes: 10 };
     for round in 0..3 {
         let pause = Duration::from_millis(rng.u64(100..400));
@@ -200,7 +200,7 @@ fn three_nodes_and_changing_leaders() {
             recorded.run(leader);
         });
     }
-    survives("three_nodes", 10, &mut rng, recorded);
+    assert_survives_cuts("three_nodes", 10, &mut rng, recorded);
 }
 
 /// Only a binary that makes snapshots has the flag.
@@ -212,7 +212,7 @@ fn snapshots_and_purges() {
         return;
     }
     let mut rng = seed::rng("snapshots_and_purges");
-    let mut recorded = Recorded::start(1, &["--snapshot-log-bytes", "1MiB"]);
+    let mut recorded = RecordedCluster::start(1, &["--snapshot-log-bytes", "1MiB"]);
     for round in 0..3 {
         let profile = Profile { clients: 6, keys: 10, writes: 60, value_bytes_max: 60_000, deletes: 20 };
         recorded.load(profile, &format!("snapshots-{round}"), &mut rng);
@@ -223,5 +223,5 @@ fn snapshots_and_purges() {
         }
         recorded.restart(1);
     }
-    survives("snapshots_and_purges", 12, &mut rng, recorded);
+    assert_survives_cuts("snapshots_and_purges", 12, &mut rng, recorded);
 }

@@ -17,27 +17,27 @@ use rustix::fs::{IFlags, ioctl_getflags};
 
 use crate::journal::{self, Journal, Profile};
 
-const WATCH: Duration = Duration::from_millis(25);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Records after a start that count as its opening.
-const OPENING: usize = 40;
+const STARTUP_RECORDS: usize = 40;
 
 /// Between a process and its files there is a recorder.
-pub struct Recorded {
+pub struct RecordedCluster {
     pub cluster: Cluster,
     pub journal: Journal,
     /// The recordings of node 1, 2, ...
     pub recordings: Vec<Recording>,
     /// Where the record of each node goes, while it runs.
-    outs: Vec<Option<PathBuf>>,
+    record_paths: Vec<Option<PathBuf>>,
     /// Leaders seen: when, and their term.
     pub leaders: Vec<(u64, u64)>,
     runs: usize,
     pub records: tempfile::TempDir,
 }
 
-impl Recorded {
+impl RecordedCluster {
     /// Starts nodes in directories that were made for them, and waits until they are ready.
-    pub fn start(nodes: u64, args: &[&str]) -> Recorded {
+    pub fn start(nodes: u64, args: &[&str]) -> RecordedCluster {
         let mut recorded = Self::prepare(nodes, args);
         for id in recorded.cluster.ids() {
             fs::create_dir(recorded.cluster.data(id)).expect("a new directory");
@@ -48,24 +48,24 @@ impl Recorded {
     }
 
     /// Starts nodes that must make their directories.
-    pub fn start_without_directories(nodes: u64) -> Recorded {
+    pub fn start_without_directories(nodes: u64) -> RecordedCluster {
         Self::prepare(nodes, &[]).start_all()
     }
 
-    fn prepare(nodes: u64, args: &[&str]) -> Recorded {
+    fn prepare(nodes: u64, args: &[&str]) -> RecordedCluster {
         // A lone node need not wait for others, and there are many boots.
         let (heartbeat, min, max) = if nodes == 1 { ("20ms", "60ms", "120ms") } else { ("100ms", "400ms", "800ms") };
         let timing = ["--heartbeat", heartbeat, "--election-min", min, "--election-max", max];
         let args = timing.iter().chain(args).map(Into::into).collect();
         let cluster = Cluster::prepare(nodes, Options { args, ..Options::default() }, Some(slots::take()));
         let recordings = cluster.ids().map(|_| Recording::new(cluster.directory())).collect();
-        let outs = cluster.ids().map(|_| None).collect();
+        let record_paths = cluster.ids().map(|_| None).collect();
         let records = tempfile::Builder::new().prefix("raftlet-power-").tempdir().expect("a temporary directory");
         let (journal, leaders) = (Journal::default(), Vec::new());
-        Recorded { cluster, journal, recordings, outs, leaders, runs: 0, records }
+        RecordedCluster { cluster, journal, recordings, record_paths, leaders, runs: 0, records }
     }
 
-    fn start_all(mut self) -> Recorded {
+    fn start_all(mut self) -> RecordedCluster {
         self.cluster.ids().for_each(|id| self.run(id));
         self.cluster.ids().for_each(|id| self.cluster.wait_ready(id));
         self
@@ -76,22 +76,22 @@ impl Recorded {
         self.runs += 1;
         let out = self.records.path().join(format!("node-{id}-run-{}", self.runs));
         for (name, value) in Recording::environment(self.cluster.directory(), &out) {
-            self.cluster.set_variable(id, name, &value);
+            self.cluster.set_env(id, name, &value);
         }
-        self.outs[id as usize - 1] = Some(out);
+        self.record_paths[id as usize - 1] = Some(out);
         self.cluster.restart(id);
     }
 
     /// SIGKILL.
     pub fn kill(&mut self, id: u64) {
         self.cluster.kill(id);
-        self.take_in(id);
+        self.add_recording(id);
     }
 
     /// SIGTERM.
     pub fn terminate(&mut self, id: u64) {
         self.cluster.terminate(id);
-        self.take_in(id);
+        self.add_recording(id);
     }
 
     /// `raftlet node compact`, for a node that doesn't run.
@@ -105,15 +105,15 @@ impl Recorded {
             .output()
             .expect("the program starts");
         assert!(compact.status.success(), "{}", String::from_utf8_lossy(&compact.stderr));
-        self.outs[id as usize - 1] = Some(out);
-        self.take_in(id);
+        self.record_paths[id as usize - 1] = Some(out);
+        self.add_recording(id);
     }
 
     /// The node has ended: its record is complete, and must lead to the directory that is there.
-    fn take_in(&mut self, id: u64) {
-        let out = self.outs[id as usize - 1].take().expect("the node ran");
+    fn add_recording(&mut self, id: u64) {
+        let out = self.record_paths[id as usize - 1].take().expect("the node ran");
         let recording = &mut self.recordings[id as usize - 1];
-        recording.add_run(&out, &format!("node-{id}")).unwrap_or_else(|why| panic!("node {id}: {why}"));
+        recording.add_run(&out, &format!("node-{id}")).unwrap_or_else(|error| panic!("node {id}: {error}"));
     }
 
     pub fn restart(&mut self, id: u64) {
@@ -127,9 +127,9 @@ impl Recorded {
     }
 
     /// Runs clients while something is done to the nodes; if that is over, until they have done their writes.
-    pub fn load_while(&mut self, profile: Profile, name: &str, rng: &mut Rng, act: impl FnOnce(&mut Recorded)) {
+    pub fn load_while(&mut self, profile: Profile, name: &str, rng: &mut Rng, act: impl FnOnce(&mut RecordedCluster)) {
         let stop = Arc::new(AtomicBool::new(false));
-        let watch = self.watch();
+        let watch_leaders = self.watch_leaders();
         let clients = {
             let (name, addresses, mut rng, stop) =
                 (name.to_owned(), self.cluster.addresses(), rng.fork(), stop.clone());
@@ -137,17 +137,17 @@ impl Recorded {
         };
         act(self);
         self.journal.extend(clients.join().expect("the clients did not panic"));
-        self.leaders.extend(watch.end());
+        self.leaders.extend(watch_leaders.end());
     }
 
-    fn watch(&self) -> Watch {
+    fn watch_leaders(&self) -> LeaderWatcher {
         let ended = Arc::new(AtomicBool::new(false));
         let (flag, addresses) = (ended.clone(), self.cluster.addresses());
         let thread = std::thread::spawn(move || {
             let mut leaders = Vec::new();
             let clients: Vec<Client> = addresses.into_iter().map(Client::new).collect();
             let mut clients: Vec<Client> =
-                clients.into_iter().map(|c| c.answer_within(Duration::from_secs(2))).collect();
+                clients.into_iter().map(|c| c.response_timeout(Duration::from_secs(2))).collect();
             while !flag.load(Ordering::Acquire) {
                 for client in &mut clients {
                     let Ok(response) = client.get("/_/status") else { continue };
@@ -156,27 +156,25 @@ impl Recorded {
                         leaders.push((monotonic_ns(), status.term));
                     }
                 }
-                std::thread::sleep(WATCH);
+                std::thread::sleep(LEADER_POLL_INTERVAL);
             }
             leaders
         });
-        Watch { ended, thread }
+        LeaderWatcher { ended, thread }
     }
 
     /// Ends all nodes by SIGKILL.
     pub fn end(&mut self) {
         self.cluster.kill_all();
         for id in self.cluster.ids() {
-            if self.outs[id as usize - 1].is_some() {
-                self.take_in(id);
+            if self.record_paths[id as usize - 1].is_some() {
+                self.add_recording(id);
             }
             let sled = self.cluster.data(id).join("raft-log/sled");
             let flags = fs::File::open(&sled).ok().and_then(|directory| ioctl_getflags(directory).ok());
             if flags.is_some_and(|flags| flags.contains(IFlags::DIRSYNC)) {
                 let recording = &mut self.recordings[id as usize - 1];
-                *recording = std::mem::replace(recording, Recording::new(&sled))
-                    .written_at_once("sled")
-                    .written_at_once("sled.new");
+                *recording = std::mem::replace(recording, Recording::new(&sled)).dirsync("sled").dirsync("sled.new");
             }
         }
     }
@@ -193,7 +191,7 @@ impl Recorded {
     pub fn positions(&self, id: u64, count: usize, rng: &mut Rng) -> Vec<usize> {
         let recording = &self.recordings[id as usize - 1];
         let records = &recording.records;
-        let (mut syncs, mut names, mut opening) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut syncs, mut names, mut startup) = (Vec::new(), Vec::new(), Vec::new());
         for (at, record) in records.iter().enumerate() {
             match record.operation {
                 Operation::SyncStart { .. } | Operation::SyncEnd { .. } => syncs.extend([at, at + 1]),
@@ -202,19 +200,19 @@ impl Recorded {
                 | Operation::Rmdir { .. }
                 | Operation::Mkdir { .. }
                 | Operation::Open { created: true, .. } => names.extend([at, at + 1]),
-                Operation::Start => opening.extend(at + 1..(at + OPENING).min(records.len())),
+                Operation::Start => startup.extend(at + 1..(at + STARTUP_RECORDS).min(records.len())),
                 _ => {}
             }
         }
         // Right after an acknowledgement nothing later can help.
-        let answered: Vec<usize> =
+        let acknowledged: Vec<usize> =
             self.journal.acknowledgements().map(|(_, at)| recording.position_at(at + 1)).collect();
         let mut positions: Vec<usize> = std::iter::repeat_with(|| {
             let preferred = match rng.u8(..100) {
                 0..30 => &syncs,
                 30..40 => &names,
-                40..55 => &opening,
-                55..85 => &answered,
+                40..55 => &startup,
+                55..85 => &acknowledged,
                 _ => &Vec::new(),
             };
             rng.choice(preferred).copied().unwrap_or_else(|| rng.usize(..=records.len()))
@@ -226,12 +224,12 @@ impl Recorded {
     }
 }
 
-struct Watch {
+struct LeaderWatcher {
     ended: Arc<AtomicBool>,
     thread: JoinHandle<Vec<(u64, u64)>>,
 }
 
-impl Watch {
+impl LeaderWatcher {
     fn end(self) -> Vec<(u64, u64)> {
         self.ended.store(true, Ordering::Release);
         self.thread.join().expect("the watch did not panic")

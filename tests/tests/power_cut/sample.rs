@@ -12,13 +12,13 @@ use raftlet_tests::seed;
 const SEEDS: u64 = 3;
 
 /// Runs the sample above the recorder; how many of all cuts lost an acknowledged number, and how many there were.
-fn losses(way: &str) -> (usize, usize) {
-    let mut rng = seed::rng(way);
+fn losses(strategy: &str) -> (usize, usize) {
+    let mut rng = seed::rng(strategy);
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (root, out) = (directory.path().join("root"), directory.path().join("record"));
     fs::create_dir(&root).expect("a new directory");
     let mut command = Command::new(env!("CARGO_BIN_EXE_power_sample"));
-    let output = command.arg(way).arg(root.join("sample")).envs(Recording::environment(&root, &out)).output();
+    let output = command.arg(strategy).arg(root.join("sample")).envs(Recording::environment(&root, &out)).output();
     let output = output.expect("the sample runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let acknowledged: Vec<(u64, u64)> = String::from_utf8(output.stdout)
@@ -40,19 +40,19 @@ fn losses(way: &str) -> (usize, usize) {
             let target = tempfile::tempdir().expect("a temporary directory");
             replay.build(*mode, &mut Rng::with_seed(rng.u64(..)), target.path()).expect("the directory can be written");
             cuts += 1;
-            lost += usize::from(!holds(&target.path().join("sample"), way, expected));
+            lost += usize::from(!has_numbers(&target.path().join("sample"), strategy, expected));
         }
     }
-    println!("{way}: {lost} of {cuts} cuts lost what was acknowledged");
+    println!("{strategy}: {lost} of {cuts} cuts lost what was acknowledged");
     (lost, cuts)
 }
 
 /// Whether the numbers up to this one are there: all of them in one file, or the last or a later one in a file of its own.
-fn holds(directory: &Path, way: &str, expected: u64) -> bool {
+fn has_numbers(directory: &Path, strategy: &str, expected: u64) -> bool {
     if expected == 0 {
         return true;
     }
-    if way.starts_with("append") {
+    if strategy.starts_with("append") {
         let bytes = fs::read(directory.join("numbers")).unwrap_or_default();
         (1..=expected).all(|n| {
             let value = n.to_le_bytes().repeat(700);
@@ -67,16 +67,16 @@ fn holds(directory: &Path, way: &str, expected: u64) -> bool {
 
 #[test]
 fn correct_programs_lose_nothing() {
-    for way in ["append", "replace"] {
-        assert_eq!(losses(way).0, 0, "{way}");
+    for strategy in ["append", "replace"] {
+        assert_eq!(losses(strategy).0, 0, "{strategy}");
     }
 }
 
 #[test]
 fn each_known_bug_is_found() {
-    let ways = ["append-acknowledged-early", "append-without-directory-sync"];
+    let strategies = ["append-acknowledged-early", "append-without-directory-sync"];
     let more = ["replace-without-file-sync", "replace-without-directory-sync"];
-    for way in ways.into_iter().chain(more) {
-        assert!(losses(way).0 > 0, "{way} was not caught");
+    for strategy in strategies.into_iter().chain(more) {
+        assert!(losses(strategy).0 > 0, "{strategy} was not caught");
     }
 }

@@ -21,26 +21,26 @@ pub struct Flag {
 }
 
 /// All commands below this one, and itself.
-pub fn commands(program: &Path, words: &[String]) -> Vec<Command> {
-    let help = help(program, words);
+pub fn commands(binary: &Path, words: &[String]) -> Vec<Command> {
+    let help = help(binary, words);
     let inner = section(&help, "Commands:").filter_map(|line| line.split_whitespace().next());
     let inner =
-        inner.filter(|word| *word != "help").flat_map(|word| commands(program, &[words, &[word.into()]].concat()));
+        inner.filter(|word| *word != "help").flat_map(|word| commands(binary, &[words, &[word.into()]].concat()));
     let own = Command { words: words.to_vec(), flags: flags(&help) };
     [own].into_iter().chain(inner.collect::<Vec<_>>()).collect()
 }
 
-fn help(program: &Path, words: &[String]) -> String {
-    ask(program, words, &[]).unwrap_or_else(|said| panic!("raftlet {}: {said}", words.join(" ")))
+fn help(binary: &Path, words: &[String]) -> String {
+    try_help(binary, words, &[]).unwrap_or_else(|error| panic!("raftlet {}: {error}", words.join(" ")))
 }
 
 /// The help of a command. clap parses the arguments first, so this returns its error if one is unknown.
-pub fn ask(program: &Path, words: &[String], args: &[String]) -> Result<String, String> {
+pub fn try_help(binary: &Path, words: &[String], args: &[String]) -> Result<String, String> {
     // In lines that aren't broken.
-    let done = process::Command::new(program).args(words).args(args).arg("--help").env("COLUMNS", "1000").output();
+    let done = process::Command::new(binary).args(words).args(args).arg("--help").env("COLUMNS", "1000").output();
     let done = done.expect("the program runs");
-    let said = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    if done.status.success() { Ok(said(done.stdout)) } else { Err(said(done.stderr)) }
+    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+    if done.status.success() { Ok(text(done.stdout)) } else { Err(text(done.stderr)) }
 }
 
 /// The lines below a title, up to the next empty one.
@@ -49,8 +49,8 @@ fn section<'a>(help: &'a str, title: &str) -> impl Iterator<Item = &'a str> {
 }
 
 /// The flags of one command.
-pub fn flags_of(program: &Path, words: &[String]) -> Vec<Flag> {
-    flags(&help(program, words))
+pub fn flags_of(binary: &Path, words: &[String]) -> Vec<Flag> {
+    flags(&help(binary, words))
 }
 
 fn flags(help: &str) -> Vec<Flag> {

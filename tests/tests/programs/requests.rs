@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use raftlet_tests::cluster::{Options, START_WITHIN};
+use raftlet_tests::cluster::{Options, START_TIMEOUT};
 use raftlet_tests::{Client, Cluster, Response, paths, released, wait};
 use serde_json::Value;
 
 /// `METHOD PATH`, headers after `; `, and after ` < ` a body; `@NAME` is the module of this name.
-const CLIENTS: [&str; 40] = [
+const CLIENT_REQUESTS: [&str; 40] = [
     "PUT /kv/a < one",
     "PUT /kv/a; If-Match: \"1\" < two",
     "PUT /kv/a; If-Match: \"1\" < three",
@@ -51,7 +51,7 @@ const CLIENTS: [&str; 40] = [
     "POST /_/batch; Content-Type: application/x-ndjson < {\"method\":\"GET\",\"path\":\"/kv/d\",\"body_base64\":\"\"}",
     "POST /_/batch; Content-Type: text/plain < {}",
 ];
-const OPERATORS: [&str; 38] = [
+const ADMIN_REQUESTS: [&str; 38] = [
     "GET /_/modules",
     "POST /_/modules?at=/counters&dry_run=true < @counter",
     "POST /_/modules?at=/counters&fuel_per_command=40000000; Raftlet-Settings: {\"COLOUR\":\"green\"} < @counter",
@@ -94,34 +94,34 @@ const OPERATORS: [&str; 38] = [
 /// A slow response is still the same response.
 const ARGS: [&str; 2] = ["--admin-listen=127.0.0.1:0", "--request-timeout=5min"];
 /// The fields of the host's errors that clients rely on.
-const EXACT: [&str; 3] = ["type", "status", "outcome"];
+const STABLE_ERROR_FIELDS: [&str; 3] = ["type", "status", "outcome"];
 /// Headers that describe only the connection or the time.
-const PASSING: [&str; 4] = ["date", "raftlet-index", "raftlet-term", "content-length"];
+const VOLATILE_HEADERS: [&str; 4] = ["date", "raftlet-index", "raftlet-term", "content-length"];
 
 #[test]
 fn requests_get_the_same_responses_as_from_the_last_release() {
     if !released::can_run() {
         return;
     }
-    let options = |program| Options { program, args: ARGS.map(Into::into).into(), ..Options::default() };
-    let old = Cluster::start_with(1, options(Some(released::program())));
+    let options = |binary| Options { binary, args: ARGS.map(Into::into).into(), ..Options::default() };
+    let old = Cluster::start_with(1, options(Some(released::binary())));
     let new = Cluster::start_beside_with(&old, 1, options(None));
     let operators = |cluster: &Cluster| {
         let status = cluster.client(1).get("/_/status").expect("an answer").json();
         status["admin_address"].as_str().and_then(|address| address.parse().ok()).expect("an admin listener")
     };
-    let mut wrong = Vec::new();
+    let mut differences = Vec::new();
     let mut compare = |old: std::net::SocketAddr, new: std::net::SocketAddr, requests: &[&str]| {
         for request in requests {
             let (old, new) = (send(old, request), send(new, request));
-            if let Some(why) = difference(request, &old, &new) {
-                wrong.push(format!("{request}: {why}\nbefore {old}\nnow    {new}"));
+            if let Some(reason) = difference(request, &old, &new) {
+                differences.push(format!("{request}: {reason}\nbefore {old}\nnow    {new}"));
             }
         }
     };
-    compare(old.address(1), new.address(1), &CLIENTS);
-    compare(operators(&old), operators(&new), &OPERATORS);
-    assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n\n"));
+    compare(old.address(1), new.address(1), &CLIENT_REQUESTS);
+    compare(operators(&old), operators(&new), &ADMIN_REQUESTS);
+    assert!(differences.is_empty(), "{} answers differ:\n{}", differences.len(), differences.join("\n\n"));
 }
 
 fn send(address: std::net::SocketAddr, request: &str) -> Response {
@@ -134,10 +134,10 @@ fn send(address: std::net::SocketAddr, request: &str) -> Response {
         None => body.into(),
     };
     // On a busy machine a node's disk may stall. Requests that it rejects meanwhile have no effect.
-    wait::until(&format!("{request} is answered"), START_WITHIN, || {
+    wait::until(&format!("{request} is answered"), START_TIMEOUT, || {
         // The admin listener takes one request for each connection.
-        let answer = Client::new(address).answer_within(START_WITHIN).request(method, path, &headers, &body);
-        Some(answer.unwrap_or_else(|e| panic!("{request}: {e:?}"))).filter(|answer| answer.status != 503)
+        let response = Client::new(address).response_timeout(START_TIMEOUT).request(method, path, &headers, &body);
+        Some(response.unwrap_or_else(|e| panic!("{request}: {e:?}"))).filter(|response| response.status != 503)
     })
 }
 
@@ -146,7 +146,7 @@ fn difference(request: &str, old: &Response, new: &Response) -> Option<String> {
     if old.status != new.status {
         return Some("another status".into());
     }
-    for (name, value) in old.headers.iter().filter(|(name, _)| !PASSING.contains(&&**name)) {
+    for (name, value) in old.headers.iter().filter(|(name, _)| !VOLATILE_HEADERS.contains(&&**name)) {
         match new.header(name) {
             None => return Some(format!("no header {name}")),
             Some(now) if name == "content-type" && now != value => return Some(format!("{name} is another one")),
@@ -158,7 +158,7 @@ fn difference(request: &str, old: &Response, new: &Response) -> Option<String> {
         return (!missing.is_empty()).then(|| format!("no metrics {missing:?}"));
     }
     match (serde_json::from_slice::<Value>(&old.body), serde_json::from_slice::<Value>(&new.body)) {
-        (Ok(old), Ok(new)) => lacking(&old, &new),
+        (Ok(old), Ok(new)) => json_incompatibility(&old, &new),
         // Pages for people, and backups.
         _ if request.contains(" /_/") => None,
         _ => (old.body != new.body).then(|| "another body".into()),
@@ -174,14 +174,18 @@ fn names(metrics: &Response) -> BTreeSet<String> {
 
 /// What a client of the old JSON would miss in the new one. Values such as times and digests may differ, but a
 /// problem's type may not.
-fn lacking(old: &Value, new: &Value) -> Option<String> {
+fn json_incompatibility(old: &Value, new: &Value) -> Option<String> {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => old.iter().find_map(|(name, old)| match new.get(name) {
             None => Some(format!("no member {name}")),
-            Some(new) if EXACT.contains(&&**name) && !old.is_object() && old != new => Some(format!("another {name}")),
-            Some(new) => lacking(old, new).map(|why| format!("{name}: {why}")),
+            Some(new) if STABLE_ERROR_FIELDS.contains(&&**name) && !old.is_object() && old != new => {
+                Some(format!("another {name}"))
+            }
+            Some(new) => json_incompatibility(old, new).map(|reason| format!("{name}: {reason}")),
         }),
-        (Value::Array(old), Value::Array(new)) => old.iter().zip(new).find_map(|(old, new)| lacking(old, new)),
+        (Value::Array(old), Value::Array(new)) => {
+            old.iter().zip(new).find_map(|(old, new)| json_incompatibility(old, new))
+        }
         // Nothing yet, or not any more.
         (Value::Null, _) | (_, Value::Null) => None,
         _ => (std::mem::discriminant(old) != std::mem::discriminant(new)).then(|| format!("{new} in place of {old}")),

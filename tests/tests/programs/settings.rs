@@ -56,19 +56,24 @@ fn commands_flags_variables_and_keys_are_understood() {
     if !released::can_run() {
         return;
     }
-    let commands = help::commands(&released::program(), &[]);
-    let wrong: Vec<String> = commands.iter().flat_map(wrong).collect();
-    assert!(commands.len() > 40 && wrong.is_empty(), "of {} commands:\n{}", commands.len(), wrong.join("\n"));
+    let commands = help::commands(&released::binary(), &[]);
+    let incompatibilities: Vec<String> = commands.iter().flat_map(incompatibilities).collect();
+    assert!(
+        commands.len() > 40 && incompatibilities.is_empty(),
+        "of {} commands:\n{}",
+        commands.len(),
+        incompatibilities.join("\n")
+    );
 }
 
 /// The parts of a command that the current binary doesn't accept.
-fn wrong(Command { words, flags }: &Command) -> Vec<String> {
-    let program = paths::raftlet();
+fn incompatibilities(Command { words, flags }: &Command) -> Vec<String> {
+    let binary = paths::raftlet();
     let name = words.join(" ");
-    let mut wrong = Vec::new();
-    let mut ask = |args: Vec<String>, about: &str| {
-        let said = help::ask(&program, words, &args);
-        wrong.extend(said.err().map(|said| format!("raftlet {name} {}\n{about}{said}", args.join(" "))));
+    let mut incompatibilities = Vec::new();
+    let mut try_help = |args: Vec<String>, about: &str| {
+        let error = help::try_help(&binary, words, &args);
+        incompatibilities.extend(error.err().map(|error| format!("raftlet {name} {}\n{about}{error}", args.join(" "))));
     };
     let with_value = |flag: &Flag, number| {
         let value = value(flag, number).map(|value| format!("={value}"));
@@ -76,7 +81,7 @@ fn wrong(Command { words, flags }: &Command) -> Vec<String> {
     };
     // Often enough to try every allowed value.
     for number in 0..flags.iter().map(|flag| flag.choices.len()).max().unwrap_or(0).max(1) {
-        ask(flags.iter().map(|flag| with_value(flag, number)).collect(), "");
+        try_help(flags.iter().map(|flag| with_value(flag, number)).collect(), "");
     }
     // What has a variable has a key, too.
     let settings: Vec<&Flag> = flags.iter().filter(|flag| flag.variable.is_some() && flag.name != "--config").collect();
@@ -85,11 +90,11 @@ fn wrong(Command { words, flags }: &Command) -> Vec<String> {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
         let text: String = settings.iter().map(key).collect();
         file.write_all(text.as_bytes()).expect("the file can be written");
-        ask(vec![format!("--config={}", file.path().display())], &text);
+        try_help(vec![format!("--config={}", file.path().display())], &text);
     }
-    let known: BTreeSet<_> = help::flags_of(&program, words).into_iter().filter_map(|flag| flag.variable).collect();
+    let known: BTreeSet<_> = help::flags_of(&binary, words).into_iter().filter_map(|flag| flag.variable).collect();
     let unknown =
         settings.iter().filter_map(|flag| flag.variable.as_ref()).filter(|variable| !known.contains(*variable));
-    wrong.extend(unknown.map(|variable| format!("raftlet {name} doesn't read {variable}")));
-    wrong
+    incompatibilities.extend(unknown.map(|variable| format!("raftlet {name} doesn't read {variable}")));
+    incompatibilities
 }

@@ -9,7 +9,7 @@
 //! | `etcd` | `METHOD PATH TOKEN BODY` | status and body; of its header only the revision |
 //! | `operators` | `METHOD PATH TOKEN BODY` | status and what lasts of the body |
 //! | `clients` | `METHOD PATH TOKEN BODY`; some write | status and body; of the host's own errors only the type |
-//! | `lasting` | as `clients`, but each can be repeated: it is sent again after `cluster upgrade`, and to the rebuilt shops | as there |
+//! | `stable_part` | as `clients`, but each can be repeated: it is sent again after `cluster upgrade`, and to the rebuilt shops | as there |
 //! | `finally` | as `clients`, after all of that: these end sessions and tasks | as there |
 //! | `certificates` | `PATH NAME`: a GET over TLS with that client certificate | as there |
 //! | `backup` | the command about `backup.snapshot` | what it prints |
@@ -41,7 +41,7 @@ const SECTIONS: &[&str] = &[
     "module",
 ];
 /// The stable part of a built-in endpoint's response: without the leader, tokens' last use and modules' descriptions.
-const LASTING: [(&str, &[&str]); 3] = [
+const STABLE_FIELDS: [(&str, &[&str]); 3] = [
     ("GET /_/modules ", &["path", "name", "version", "schema", "digest", "previous_digest", "limits", "migration"]),
     ("GET /_/nodes ", &["id"]),
     ("GET /_/tokens ", &["name", "path", "role", "groups", "prefix", "certificate_name", "created_ms"]),
@@ -50,7 +50,7 @@ const LASTING: [(&str, &[&str]); 3] = [
 pub struct Expected {
     path: PathBuf,
     lines: Vec<String>,
-    wrong: Vec<String>,
+    mismatches: Vec<String>,
 }
 
 impl Expected {
@@ -60,7 +60,7 @@ impl Expected {
         let lines: Vec<String> = text.lines().map(str::to_owned).collect();
         let unknown = lines.iter().filter_map(|line| line.strip_prefix(SECTION)).find(|name| !SECTIONS.contains(name));
         assert!(unknown.is_none(), "{}: no test asks what is in the section {unknown:?}", path.display());
-        Expected { path, lines, wrong: Vec::new() }
+        Expected { path, lines, mismatches: Vec::new() }
     }
 
     /// The requests of a section, each with the line number of its response. None if the file has no such section.
@@ -72,27 +72,27 @@ impl Expected {
         requests.map(|(number, request)| (title + 2 + 2 * number, request.clone())).collect()
     }
 
-    /// Checks the response that `who` returned to the request above that line.
-    pub fn check(&mut self, line: usize, who: &str, answer: &str) {
-        self.check_by(is_same, line, who, answer);
+    /// Checks the response that `source` returned to the request above that line.
+    pub fn check(&mut self, line: usize, source: &str, response: &str) {
+        self.check_with(is_same, line, source, response);
     }
 
     /// The same after a module was rebuilt: a later SDK may reword its errors and add members to its JSON.
-    pub fn check_rebuilt(&mut self, line: usize, who: &str, answer: &str) {
+    pub fn check_rebuilt(&mut self, line: usize, source: &str, response: &str) {
         let is_compatible = |_: &str, expected: &str, found: &str| {
-            let (expected, found) = (halves(expected), halves(found));
+            let (expected, found) = (status_and_body(expected), status_and_body(found));
             expected.0 == found.0 && (expected.0.starts_with('4') || includes(&found.1, &expected.1))
         };
-        self.check_by(is_compatible, line, who, answer);
+        self.check_with(is_compatible, line, source, response);
     }
 
-    fn check_by(&mut self, is_same: fn(&str, &str, &str) -> bool, line: usize, who: &str, answer: &str) {
+    fn check_with(&mut self, is_same: fn(&str, &str, &str) -> bool, line: usize, source: &str, response: &str) {
         let request = &self.lines[line - 1];
         let expected = &self.lines[line];
         if expected == UNKNOWN && std::env::var_os("BLESS").is_some() {
-            self.lines[line] = lasting(request, answer);
-        } else if !is_same(request, expected, answer) {
-            self.wrong.push(format!("{who}: {request}\nexpected {expected}\nfound    {answer}"));
+            self.lines[line] = stable_part(request, response);
+        } else if !is_same(request, expected, response) {
+            self.mismatches.push(format!("{source}: {request}\nexpected {expected}\nfound    {response}"));
         }
     }
 
@@ -100,7 +100,12 @@ impl Expected {
     /// If a response was wrong.
     #[track_caller]
     pub fn finish(self) {
-        assert!(self.wrong.is_empty(), "{} answers are wrong:\n{}", self.wrong.len(), self.wrong.join("\n\n"));
+        assert!(
+            self.mismatches.is_empty(),
+            "{} answers are wrong:\n{}",
+            self.mismatches.len(),
+            self.mismatches.join("\n\n")
+        );
         if std::env::var_os("BLESS").is_some() {
             fs::write(self.path, self.lines.join("\n") + "\n").expect("the file can be written");
         }
@@ -113,18 +118,18 @@ fn is_same(request: &str, expected: &str, found: &str) -> bool {
     if request.contains(" /") && !request.contains(" /_/") && !is_problem(found) {
         return expected == found;
     }
-    let (expected, found) = (halves(expected), halves(found));
+    let (expected, found) = (status_and_body(expected), status_and_body(found));
     expected.0 == found.0 && includes(&found.1, &expected.1)
 }
 
-fn is_problem(answer: &str) -> bool {
-    answer.contains("\"type\":\"/_/problems/")
+fn is_problem(response: &str) -> bool {
+    response.contains("\"type\":\"/_/problems/")
 }
 
 /// The status, and the rest as JSON.
-fn halves(answer: &str) -> (&str, Value) {
+fn status_and_body(response: &str) -> (&str, Value) {
     let (status, rest) =
-        answer.split_once(' ').filter(|(status, _)| status.parse::<u16>().is_ok()).unwrap_or(("", answer));
+        response.split_once(' ').filter(|(status, _)| status.parse::<u16>().is_ok()).unwrap_or(("", response));
     (status, serde_json::from_str(rest).unwrap_or_else(|_| rest.into()))
 }
 
@@ -142,36 +147,36 @@ fn includes(found: &Value, expected: &Value) -> bool {
 }
 
 /// A response of etcd's API as it is stored in the file, without the leader, the term and auth tokens.
-pub fn without_header(answer: &str) -> String {
-    let (status, mut said) = halves(answer);
-    if let Some(header) = said.get_mut("header") {
+pub fn without_header(response: &str) -> String {
+    let (status, mut body) = status_and_body(response);
+    if let Some(header) = body.get_mut("header") {
         *header = json!({ "revision": header["revision"] });
     }
-    if let Some(token) = said.get_mut("token") {
+    if let Some(token) = body.get_mut("token") {
         *token = token.as_str().is_some_and(|token| !token.is_empty()).into();
     }
-    format!("{status} {said}")
+    format!("{status} {body}")
 }
 
 /// The recorded part of a response.
-fn lasting(request: &str, answer: &str) -> String {
-    let (status, mut said) = halves(answer);
+fn stable_part(request: &str, response: &str) -> String {
+    let (status, mut body) = status_and_body(response);
     let keep = |value: &mut Value, names: &[&str]| {
         let Value::Object(members) = value else { return };
         *members =
             std::mem::take(members).into_iter().filter(|(name, _)| names.contains(&&**name)).collect::<Map<_, _>>();
     };
-    if is_problem(answer) {
-        keep(&mut said, &["type"]);
-    } else if let Some((_, names)) = LASTING.iter().find(|(page, _)| request.starts_with(page)) {
-        said.as_array_mut().into_iter().flatten().for_each(|one| keep(one, names));
+    if is_problem(response) {
+        keep(&mut body, &["type"]);
+    } else if let Some((_, names)) = STABLE_FIELDS.iter().find(|(page, _)| request.starts_with(page)) {
+        body.as_array_mut().into_iter().flatten().for_each(|one| keep(one, names));
     } else if request.starts_with("GET /_/schedule ") {
         // etcd's periodic compaction is overdue when the data is opened later, so it runs and gets a new id and time.
-        let modules = said["modules"].as_array_mut().into_iter().flatten();
+        let modules = body["modules"].as_array_mut().into_iter().flatten();
         let pending = modules.filter_map(|module| module["pending"].as_array_mut()).flatten();
         pending.filter(|request| request["name"] == "POST /retain").for_each(|request| keep(request, &["name"]));
     } else {
-        return answer.to_owned();
+        return response.to_owned();
     }
-    format!("{status} {said}")
+    format!("{status} {body}")
 }

@@ -16,7 +16,7 @@ use serde_json::Value;
 mod expected;
 mod nodes;
 
-const WITHIN: Duration = raftlet_tests::wait::LONG;
+const TIMEOUT: Duration = raftlet_tests::wait::LONG;
 
 #[test]
 fn directories_open_and_return_the_recorded_responses() {
@@ -51,7 +51,7 @@ fn directories_open_and_return_the_recorded_responses() {
 fn upgrade(nodes: &mut Nodes) {
     // Rejected while a member is slow to respond.
     nodes.wait(1, "it has raised the level", |nodes| {
-        nodes.insist(1, "POST", "/_/upgrade", "operator", b"").is_success().then_some(())
+        nodes.retry_request(1, "POST", "/_/upgrade", "operator", b"").is_success().then_some(())
     });
 }
 
@@ -59,7 +59,7 @@ fn upgrade(nodes: &mut Nodes) {
 fn deploy_rebuilt_shops(nodes: &Nodes) {
     for (at, module) in [("/shop", paths::guest("shop")), ("/shop-js", build_javascript_shop(nodes.directory()))] {
         let module = fs::read(module).expect("the module can be read");
-        let deployed = nodes.insist(1, "POST", &format!("/_/modules?at={at}"), "operator", &module);
+        let deployed = nodes.retry_request(1, "POST", &format!("/_/modules?at={at}"), "operator", &module);
         assert!(deployed.is_success(), "{at}: {deployed}");
     }
 }
@@ -68,7 +68,7 @@ fn deploy_rebuilt_shops(nodes: &Nodes) {
 fn build_javascript_shop(directory: &Path) -> PathBuf {
     raftlet_tests::needs::require(&[raftlet_tests::needs::NODE]);
     let project = directory.join("shop-js");
-    let created = run(&["module", "new", "shop-js", "--lang", "js", "--dir", project.to_str().expect("text")], WITHIN);
+    let created = run(&["module", "new", "shop-js", "--lang", "js", "--dir", project.to_str().expect("text")], TIMEOUT);
     assert!(created.status.success(), "{created:?}");
     fs::copy(released::directory("").join("shop.js"), project.join("src/index.js")).expect("the source can be copied");
     for args in [&["install", "--no-audit", "--no-fund", "--prefer-offline"][..], &["run", "build"]] {
@@ -102,7 +102,7 @@ fn start_all(nodes: &mut Nodes) {
 /// leftovers.
 fn leave_native_code(nodes: &mut Nodes) {
     if released::can_run() {
-        nodes.start(1, &released::program());
+        nodes.start(1, &released::binary());
         nodes.wait_state(1);
         nodes.kill(1);
     }
@@ -116,8 +116,8 @@ fn compare_alone(nodes: &mut Nodes, expected: &mut Expected) {
     if !alone.is_empty() {
         leave_native_code(nodes);
     }
-    for (line, who) in alone {
-        let id = who.strip_prefix("node ").and_then(|id| id.parse().ok()).expect("a node's id");
+    for (line, node_name) in alone {
+        let id = node_name.strip_prefix("node ").and_then(|id| id.parse().ok()).expect("a node's id");
         nodes.start(id, &paths::raftlet());
         let state = nodes.wait_state(id);
         nodes.stop(id);
@@ -129,10 +129,10 @@ fn compare_queries(nodes: &Nodes, expected: &mut Expected) {
     let requests = expected.requests("queries");
     let lines: String = requests.iter().map(|(_, request)| format!("{request}\n")).collect();
     for id in nodes.ids() {
-        let answers = nodes.batch(id, &lines);
-        assert_eq!(answers.len(), requests.len(), "{answers:?}");
-        for ((line, _), answer) in requests.iter().zip(answers) {
-            expected.check(*line, &format!("node {id}"), &answer);
+        let responses = nodes.batch(id, &lines);
+        assert_eq!(responses.len(), requests.len(), "{responses:?}");
+        for ((line, _), response) in requests.iter().zip(responses) {
+            expected.check(*line, &format!("node {id}"), &response);
         }
     }
 }
@@ -140,8 +140,8 @@ fn compare_queries(nodes: &Nodes, expected: &mut Expected) {
 /// Sends a section's requests to node 1.
 fn compare(nodes: &Nodes, expected: &mut Expected, section: &str) {
     for (line, request) in expected.requests(section) {
-        let answer = nodes.send(1, &request);
-        expected.check(line, section, &if section == "etcd" { without_header(&answer) } else { answer });
+        let response = nodes.send(1, &request);
+        expected.check(line, section, &if section == "etcd" { without_header(&response) } else { response });
     }
 }
 
@@ -153,15 +153,15 @@ fn a_backup_is_intact_and_returns_the_recorded_responses() {
         let mut expected = Expected::read(&cluster);
         let raftlet = |command: &[&str], more: &[OsString]| {
             let args: Vec<OsString> = command.iter().map(Into::into).chain(more.iter().cloned()).collect();
-            let done = run(&args, WITHIN);
+            let done = run(&args, TIMEOUT);
             assert!(done.status.success(), "{done:?}");
             done.stdout
         };
-        let said = raftlet(&["snapshot", "verify", "--json"], &[backup.clone().into()]);
-        let mut said: Value = serde_json::from_str(&said).expect("JSON");
-        said.as_object_mut().expect("an object").remove("file");
+        let summary = raftlet(&["snapshot", "verify", "--json"], &[backup.clone().into()]);
+        let mut summary: Value = serde_json::from_str(&summary).expect("JSON");
+        summary.as_object_mut().expect("an object").remove("file");
         let (line, _) = expected.requests("backup").remove(0);
-        expected.check(line, "backup", &said.to_string());
+        expected.check(line, "backup", &summary.to_string());
 
         let mut nodes = Nodes::new(&cluster, &[1]);
         let address = nodes.peer_address(1);
@@ -190,7 +190,7 @@ fn a_module_backup_returns_the_recorded_responses_in_a_new_cluster() {
         for (file, at) in [("module.snapshot", "/moved"), ("database.snapshot", "/books")] {
             // The requests fail if one is missing that the release had.
             let Ok(backup) = fs::read(directory.join(file)) else { continue };
-            let restored = nodes.insist(1, "POST", &format!("/_/modules/restore?at={at}"), "-", &backup);
+            let restored = nodes.retry_request(1, "POST", &format!("/_/modules/restore?at={at}"), "-", &backup);
             assert!(restored.is_success(), "{restored}");
         }
         compare(&nodes, &mut expected, "module");
@@ -206,16 +206,17 @@ fn the_first_releases_cluster_can_be_upgraded() {
     released::unpack(&cluster, nodes.directory());
     start_all(&mut nodes);
     let ranges = fs::read(paths::guest("ranges")).expect("the module can be read");
-    let deploy =
-        |nodes: &Nodes, how: &str| nodes.insist(1, "POST", &format!("/_/modules?at=/ranges{how}"), "operator", &ranges);
-    for how in ["", "&public=true", "&host=a.example"] {
-        let refusal = deploy(&nodes, how);
-        let is_refused = String::from_utf8_lossy(&refusal.body).contains("run `raftlet cluster upgrade` first");
-        assert!(is_refused && !refusal.is_success(), "{how}: {refusal}");
+    let deploy = |nodes: &Nodes, query: &str| {
+        nodes.retry_request(1, "POST", &format!("/_/modules?at=/ranges{query}"), "operator", &ranges)
+    };
+    for query in ["", "&public=true", "&host=a.example"] {
+        let rejection = deploy(&nodes, query);
+        let is_rejected = String::from_utf8_lossy(&rejection.body).contains("run `raftlet cluster upgrade` first");
+        assert!(is_rejected && !rejection.is_success(), "{query}: {rejection}");
     }
-    let groups = nodes.insist(1, "POST", "/_/tokens?name=ann&role=read&group=staff", "operator", b"");
-    let is_refused = String::from_utf8_lossy(&groups.body).contains("raftlet cluster upgrade");
-    assert!(is_refused && !groups.is_success(), "{groups}");
+    let groups = nodes.retry_request(1, "POST", "/_/tokens?name=ann&role=read&group=staff", "operator", b"");
+    let is_rejected = String::from_utf8_lossy(&groups.body).contains("raftlet cluster upgrade");
+    assert!(is_rejected && !groups.is_success(), "{groups}");
     upgrade(&mut nodes);
     let deployed = deploy(&nodes, "&public=true&host=a.example");
     assert!(deployed.is_success(), "{deployed}");

@@ -8,14 +8,14 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlet_tests::cluster::{START_WITHIN, STOP_WITHIN, Status};
+use raftlet_tests::cluster::{START_TIMEOUT, STOP_TIMEOUT, Status};
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::{Process, Signal, assert_no_panic, tail};
 use raftlet_tests::slots::{self, Slot};
 use raftlet_tests::{Client, Response, paths, wait};
 use tempfile::TempDir;
 
-const STATUS_WITHIN: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Nodes {
     nodes: BTreeMap<u64, Node>,
@@ -67,22 +67,22 @@ impl Nodes {
     }
 
     /// Starts a node, and doesn't wait. All of them keep native code in one directory, whichever program they run.
-    pub fn start(&mut self, id: u64, program: &Path) {
-        self.start_with(id, program, &["--tokens".into()]);
+    pub fn start(&mut self, id: u64, binary: &Path) {
+        self.start_with(id, binary, &["--tokens".into()]);
     }
 
     /// Starts a node that speaks TLS and trusts the client CA of the stored cluster. Only [`Nodes::get_with_certificate`] can reach it.
-    pub fn start_with_client_ca(&mut self, id: u64, program: &Path) {
+    pub fn start_with_client_ca(&mut self, id: u64, binary: &Path) {
         let ca = self.directory().join("certificates/ca.pem");
-        self.start_with(id, program, &["--tokens".into(), "--tls".into(), "--client-ca".into(), ca.into()]);
+        self.start_with(id, binary, &["--tokens".into(), "--tls".into(), "--client-ca".into(), ca.into()]);
     }
 
     /// Starts the only node of a new cluster, which needs no tokens.
-    pub fn bootstrap(&mut self, id: u64, program: &Path) {
-        self.start_with(id, program, &["--bootstrap".into()]);
+    pub fn bootstrap(&mut self, id: u64, binary: &Path) {
+        self.start_with(id, binary, &["--bootstrap".into()]);
     }
 
-    fn start_with(&mut self, id: u64, program: &Path, more: &[OsString]) {
+    fn start_with(&mut self, id: u64, binary: &Path, more: &[OsString]) {
         let peers: Vec<String> = self.nodes.keys().map(|id| format!("{id}={}", self.peer_address(*id))).collect();
         let node = &self.nodes[&id];
         let mut args: Vec<OsString> = ["node", "start", "--id"].map(Into::into).into();
@@ -95,8 +95,7 @@ impl Nodes {
         }
         args.extend(["--peers".into(), peers.join(",").into()]);
         args.extend_from_slice(more);
-        let process =
-            Process::start_program(program, &format!("node-{id}"), self.directory(), &args, &[], Signal::KILL);
+        let process = Process::start_binary(binary, &format!("node-{id}"), self.directory(), &args, &[], Signal::KILL);
         self.node(id).process = Some(process);
     }
 
@@ -112,8 +111,9 @@ impl Nodes {
     #[track_caller]
     pub fn wait_state(&mut self, id: u64) -> String {
         self.wait(id, "it has applied its log", |nodes| {
-            let status =
-                nodes.request(id, "GET", "/_/status", "operator", None, b"").filter(|answer| answer.status == 200)?;
+            let status = nodes
+                .request(id, "GET", "/_/status", "operator", None, b"")
+                .filter(|response| response.status == 200)?;
             let status: Status = serde_json::from_slice(&status.body).expect("the status has its form");
             let applied = status.applied_index.filter(|applied| status.last_log_index == Some(*applied))?;
             // It has none while modules are at work.
@@ -125,7 +125,7 @@ impl Nodes {
     /// Waits for a value from a node.
     #[track_caller]
     pub fn wait<T>(&mut self, id: u64, what: &str, mut probe: impl FnMut(&Nodes) -> Option<T>) -> T {
-        wait::until(&format!("node {id}: {what}"), START_WITHIN, || {
+        wait::until(&format!("node {id}: {what}"), START_TIMEOUT, || {
             let ended = self.process(id).exited();
             assert!(ended.is_none(), "node {id} ended: {ended:?}");
             probe(self)
@@ -136,7 +136,7 @@ impl Nodes {
     #[track_caller]
     pub fn stop(&mut self, id: u64) {
         self.process(id).signal(Signal::TERM);
-        let status = self.process(id).wait(STOP_WITHIN);
+        let status = self.process(id).wait(STOP_TIMEOUT);
         assert!(status.success(), "node {id}: {status}");
         self.node(id).process = None;
     }
@@ -154,9 +154,9 @@ impl Nodes {
         let (method, path, token, body) = (next(), next(), next(), next());
         let fill = |path: String, (name, value): (&String, &String)| path.replace(&format!("{{{name}}}"), value);
         let path = self.tokens.iter().fold(path.to_owned(), fill);
-        let answer = self.insist(id, method, &path, token, body.as_bytes());
-        let cookie = answer.header("set-cookie").filter(|_| token.contains('+')).unwrap_or_default();
-        format!("{} {} {cookie}", answer.status, String::from_utf8_lossy(&answer.body)).trim_end().to_owned()
+        let response = self.retry_request(id, method, &path, token, body.as_bytes());
+        let cookie = response.header("set-cookie").filter(|_| token.contains('+')).unwrap_or_default();
+        format!("{} {} {cookie}", response.status, String::from_utf8_lossy(&response.body)).trim_end().to_owned()
     }
 
     /// Sends `PATH NAME` as a GET with the stored client certificate of that name, and gives what [`Nodes::send`] does.
@@ -172,22 +172,22 @@ impl Nodes {
         self.wait(id, &format!("GET {request} is answered"), |_| {
             let output = curl.output().expect("curl starts");
             let (status, body) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
-            let is_answered = output.status.success() && !matches!(&*status, "503" | "504");
-            is_answered.then(|| format!("{status} {body}").trim_end().to_owned())
+            let has_response = output.status.success() && !matches!(&*status, "503" | "504");
+            has_response.then(|| format!("{status} {body}").trim_end().to_owned())
         })
     }
 
     /// Sends many queries at once, as lines of JSON, and gives the lines that come back.
     #[track_caller]
     pub fn batch(&self, id: u64, lines: &str) -> Vec<String> {
-        let answer = self.insist(id, "POST", "/_/batch", "writer", lines.as_bytes());
-        assert_eq!(answer.status, 200, "{answer}");
-        String::from_utf8(answer.body).expect("text").lines().map(str::to_owned).collect()
+        let response = self.retry_request(id, "POST", "/_/batch", "writer", lines.as_bytes());
+        assert_eq!(response.status, 200, "{response}");
+        String::from_utf8(response.body).expect("text").lines().map(str::to_owned).collect()
     }
 
     /// Retries until the node accepts it, because a busy machine can lose its leader at any time.
     #[track_caller]
-    pub fn insist(&self, id: u64, method: &str, path: &str, token: &str, body: &[u8]) -> Response {
+    pub fn retry_request(&self, id: u64, method: &str, path: &str, token: &str, body: &[u8]) -> Response {
         static SENT: AtomicU64 = AtomicU64::new(0);
         // A command happens once, however often it is retried.
         let (token, key) = match token.split_once('+') {
@@ -195,8 +195,8 @@ impl Nodes {
             None => (token, format!("test-{}", SENT.fetch_add(1, Ordering::Relaxed))),
         };
         let key = (method != "GET" && !path.starts_with("/_/")).then_some(&*key);
-        wait::until(&format!("{method} {path} is answered"), START_WITHIN, || {
-            self.request(id, method, path, token, key, body).filter(|answer| !matches!(answer.status, 503 | 504))
+        wait::until(&format!("{method} {path} is answered"), START_TIMEOUT, || {
+            self.request(id, method, path, token, key, body).filter(|response| !matches!(response.status, 503 | 504))
         })
     }
 
@@ -210,12 +210,12 @@ impl Nodes {
         key: Option<&str>,
         body: &[u8],
     ) -> Option<Response> {
-        let is_operators = path.starts_with("/_/") && !matches!(path, "/_/batch" | "/_/ready" | "/_/status");
+        let is_admin = path.starts_with("/_/") && !matches!(path, "/_/batch" | "/_/ready" | "/_/status");
         let node = &self.nodes[&id];
-        let port = if is_operators { &node.operators } else { &node.clients };
+        let port = if is_admin { &node.operators } else { &node.clients };
         let mut client = Client::new(port.address());
         if path == "/_/status" || path == "/_/ready" {
-            client = client.answer_within(STATUS_WITHIN);
+            client = client.response_timeout(STATUS_TIMEOUT);
         }
         let credential = self.tokens.get(token).map(|value| match value.contains('=') {
             true => ("Cookie", value.clone()),

@@ -8,7 +8,7 @@ const UNAUTHENTICATED: u8 = 16;
 
 impl Node<'_> {
     fn create(&self, name: &str, options: &str) -> Finished {
-        self.must(&format!("token create --name {name} --role write {options}"))
+        self.run_ok(&format!("token create --name {name} --role write {options}"))
     }
 
     /// The name of the token that the certificate matches. The admin port names it when it rejects a caller who is no operator.
@@ -30,7 +30,7 @@ impl Node<'_> {
         let mut watch = watch.args(["--no-buffer", "--output", &output]).spawn().expect("curl starts");
         let seen = || fs::read(&output).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
         wait::until("the watch is open", wait::LONG, || seen().contains("\r\n\r\n\0").then_some(()));
-        self.must(command);
+        self.run_ok(command);
         assert_eq!(self.put("writer", &[]), 0);
         wait::until("the watch ends", wait::LONG, || watch.try_wait().expect("it is our child"));
         assert_eq!(grpc_status(&seen()), Some(UNAUTHENTICATED), "{command}: {}", seen());
@@ -115,7 +115,7 @@ fn the_most_specific_token_wins_and_revoking_it_ends_open_calls() {
 }
 
 #[test]
-fn operators_learn_of_tokens_that_trust_every_ca() {
+fn tokens_that_trust_every_ca_cause_warnings() {
     let pki = Pki::new();
     pki.root("second");
     pki.issue("first-k8s", "apiserver", "ca", EC);
@@ -128,14 +128,14 @@ fn operators_learn_of_tokens_that_trust_every_ca() {
     node.assert_tokens(&[("first-k8s", Some("k8s")), ("second-k8s", None)]);
     let warning = "the token \"k8s\" has no issuer";
     assert!(!node.process.stderr().contains(warning));
-    assert_eq!(node.must("token list").stderr, "");
+    assert_eq!(node.run_ok("token list").stderr, "");
 
     pki.bundle("clients", &["ca", "second"]);
     wait::until("the node trusts the second CA", wait::LONG, || (node.put("second-k8s", &[]) == 0).then_some(()));
     node.assert_tokens(&[("first-k8s", Some("k8s")), ("second-k8s", Some("k8s"))]);
     wait::until("the node warns", wait::LONG, || node.process.stderr().contains(warning).then_some(()));
     node.create("rotating", "--certificate-name rotating --any-issuer");
-    let note = node.must("token list").stderr;
+    let note = node.run_ok("token list").stderr;
     assert!(note.contains("k8s, rotating, unused") && !note.contains("bound"), "{note}");
     assert_eq!(node.process.stderr().matches(warning).count(), 1);
 }
@@ -156,14 +156,14 @@ fn tokens_of_feature_level_3_keep_working_and_issuers_need_level_4() {
     let bind = "token create --name bound --role write --certificate-name app --certificate-issuer ca.pem";
     let rejected = node.raftlet(bind);
     assert!(!rejected.status.success() && rejected.stderr.contains("cluster upgrade"), "{rejected:?}");
-    node.must("cluster upgrade");
+    node.run_ok("cluster upgrade");
     node.assert_tokens(&tokens);
-    node.must(bind);
+    node.run_ok(bind);
     node.assert_tokens(&[("named", Some("bound"))]);
 }
 
 #[test]
-fn a_token_for_all_names_yields_to_a_closer_one_even_after_that_is_revoked() {
+fn wildcard_token_yields_to_more_specific_token_even_after_its_revocation() {
     let pki = Pki::new();
     pki.intermediate("sub", "ca");
     for (name, issuer) in [("writer", "ca"), ("app", "ca"), ("team", "sub")] {
@@ -172,7 +172,7 @@ fn a_token_for_all_names_yields_to_a_closer_one_even_after_that_is_revoked() {
     pki.bundle("clients", &["ca", "sub"]);
     let node = Node::start(&pki);
     node.create("all", "--certificate-name * --certificate-issuer ca.pem");
-    assert!(node.must("token list").stderr.contains("accept every certificate of their CA: all\n"));
+    assert!(node.run_ok("token list").stderr.contains("accept every certificate of their CA: all\n"));
     assert!(node.create("pattern", "--certificate-name t* --certificate-issuer ca.pem").stderr.contains("literally"));
     for (client, closer) in [("app", "app --certificate-issuer ca.pem"), ("team", "* --certificate-issuer sub.pem")] {
         let create = format!("token create --name closer --role write --certificate-name {closer}");
@@ -192,6 +192,6 @@ fn a_certificate_can_be_scoped_to_a_service_of_the_etcd_module() {
     for (path, status) in [("/etcdserverpb.KV/", 0), ("/etcdserverpb.KV/Put", 0), ("/etcdserverpb.Lease/", 7)] {
         node.create("app", &format!("--certificate-name app --path {path}"));
         assert_eq!(node.put("app", &[]), status, "{path}");
-        node.must("token revoke app");
+        node.run_ok("token revoke app");
     }
 }

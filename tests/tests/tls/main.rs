@@ -78,7 +78,7 @@ impl<'p> Node<'p> {
     }
 
     #[track_caller]
-    fn must(&self, command: &str) -> Finished {
+    fn run_ok(&self, command: &str) -> Finished {
         let done = self.raftlet(command);
         assert!(done.status.success(), "{command}: {done:?}");
         done

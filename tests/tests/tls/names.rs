@@ -5,7 +5,7 @@ use std::process::Stdio;
 use super::*;
 
 #[test]
-fn a_generated_certificate_has_the_name_that_the_client_asks_for_and_no_other_modules() {
+fn generated_certificate_covers_requested_name_and_no_other_modules() {
     let pki = Pki::new();
     let dir = format!("--dir={}", pki.path("data"));
     let [port, peer] = [(); 2].map(|()| Reserved::any().expect("a free port"));

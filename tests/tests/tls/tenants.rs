@@ -13,7 +13,7 @@ impl Node<'_> {
 }
 
 fn operator(node: &Node<'_>) -> String {
-    let created = node.must("token create --name operator2 --role admin").stdout;
+    let created = node.run_ok("token create --name operator2 --role admin").stdout;
     created.split_whitespace().find(|word| word.starts_with("raftlet_")).expect("a token").into()
 }
 
@@ -29,13 +29,13 @@ fn every_certificate_of_a_trusted_ca_is_an_etcd_user_of_one_tenant() {
     }
     pki.bundle("clients", &["ca", "other"]);
     let node = Node::start(&pki);
-    node.must("module deploy etcd --at /kamaji");
-    node.must("module deploy etcd --at /other");
+    node.run_ok("module deploy etcd --at /kamaji");
+    node.run_ok("module deploy etcd --at /other");
     let grant = "token create --name kamaji --role write --path /kamaji --certificate-name *";
     let too_wide = node.raftlet(&format!("{grant} --any-issuer"));
     assert!(too_wide.stderr.contains("needs --certificate-issuer"), "{too_wide:?}");
     for _ in 0..2 {
-        node.must(&format!("{grant} --certificate-issuer ca.pem"));
+        node.run_ok(&format!("{grant} --certificate-issuer ca.pem"));
     }
 
     let as_root = |path: &str, request: Value| {
@@ -60,19 +60,19 @@ fn every_certificate_of_a_trusted_ca_is_an_etcd_user_of_one_tenant() {
     for (port, path) in [(0, "/other/version"), (0, "/not-of-etcd"), (1, "/_/modules")] {
         assert_eq!(node.status(node.curl("root", port, path)), 403, "{path}");
     }
-    let modules: Value = serde_json::from_str(&node.must("module list --json").stdout).expect("JSON");
+    let modules: Value = serde_json::from_str(&node.run_ok("module list --json").stdout).expect("JSON");
     let keys = |at: usize| modules[at]["keys"].as_u64().expect("a number");
     assert!(keys(1) > keys(0) && keys(0) == keys(2), "only the tenant has data: {modules}");
 
     // Revoking a certificate's own token grants it nothing.
     let own = "token create --role write --path /other --certificate-name default_a --certificate-issuer ca.pem --name";
     for _ in 0..2 {
-        node.must(&format!("{own} a"));
+        node.run_ok(&format!("{own} a"));
         assert!(
             node.raftlet(&format!("{own} again")).stderr.contains("the token \"a\" is already for this certificate")
         );
         assert_eq!(node.put("a", &[]), 0);
-        node.must("token revoke a");
+        node.run_ok("token revoke a");
         assert_eq!(["a", "root"].map(|client| node.put(client, &[])), [UNAUTHENTICATED, 0]);
     }
 
@@ -87,10 +87,10 @@ fn every_certificate_of_a_trusted_ca_is_an_etcd_user_of_one_tenant() {
         metrics.lines().find_map(|line| line.strip_prefix("raftlet_tls_certificate_expiry_timestamp_seconds "));
     assert!(expiry.is_some_and(|seconds| seconds.len() >= 10), "{metrics}");
 
-    node.must("module remove --at /kamaji");
+    node.run_ok("module remove --at /kamaji");
     let removed = text(&node.grpc("root", "KV/Put", b"").output().expect("curl starts"));
     assert!(removed.contains("for /kamaji, where no module is deployed"), "{removed}");
-    node.must("token revoke kamaji");
+    node.run_ok("token revoke kamaji");
     assert_eq!(node.put("root", &[]), UNAUTHENTICATED);
 }
 
@@ -100,8 +100,8 @@ fn a_large_write_beyond_the_quota_gets_the_error_of_etcd() {
     pki.issue("app", "app", "ca", EC);
     pki.bundle("clients", &["ca"]);
     let node = Node::start(&pki);
-    node.must("module deploy etcd --at /small --limit store_bytes_max=1MiB");
-    node.must("token create --name app --role write --path /small --certificate-name app");
+    node.run_ok("module deploy etcd --at /small --limit store_bytes_max=1MiB");
+    node.run_ok("token create --name app --role write --path /small --certificate-name app");
     // A value of 2^20 bytes.
     let request = [&b"\x0a\x01k\x12\x80\x80\x40"[..], &vec![7; 1 << 20]].concat();
     let response = text(&node.grpc("app", "KV/Put", &request).output().expect("curl starts"));

@@ -22,7 +22,7 @@ fn clients_and_operators_may_use_tls_1_2_and_peers_may_not() {
     pki.issue("ed25519", "app", "ca", "ed25519");
     pki.issue("stranger", "stranger", "ca", EC);
     let node = Node::start(&pki);
-    node.must("token create --name app --role admin --certificate-name app");
+    node.run_ok("token create --name app --role admin --certificate-name app");
 
     let only_12 = ["--tls-max", "1.2"];
     for (client, http, grpc) in [("ecdsa", 200, 0), ("rsa", 200, 0), ("ed25519", 200, 0), ("stranger", 401, 16)] {
@@ -65,7 +65,7 @@ fn etcd_sources_and_s3_stores_may_use_tls_1_2() {
     pki.bundle("clients", &["ca"]);
     pki.issue("mirror", "mirror", "ca", "rsa:2048");
     let args = ["--eval", OLD_SERVER, &pki.path("")].map(Into::into);
-    let server = Process::start_program(Path::new("node"), "server", pki.0.path(), &args, &[], Signal::KILL);
+    let server = Process::start_binary(Path::new("node"), "server", pki.0.path(), &args, &[], Signal::KILL);
     let port: u16 = wait::until("the server listens", wait::LONG, || server.stdout().trim().parse().ok());
     let url = format!("https://127.0.0.1:{port}");
 

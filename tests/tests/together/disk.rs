@@ -3,19 +3,19 @@
 use std::fs;
 use std::time::Duration;
 
-use raftlet_tests::cluster::{CALM, Options};
-use raftlet_tests::snapshots::{assert_values, files, leave_behind, metric};
-use raftlet_tests::{Cluster, Fate, wait};
+use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
+use raftlet_tests::snapshots::{assert_values, files, metric, write_until_purged};
+use raftlet_tests::{Cluster, WriteOutcome, wait};
 
-use super::{SEEN_WITHIN, start, status};
+use super::{DETECTION_TIMEOUT, start, status};
 
 const QUOTA: u64 = 96 << 20;
 /// A write that has to wait until the disk has free space again.
-const WRITTEN_WITHIN: Duration = wait::LONG;
+const WRITE_TIMEOUT: Duration = wait::LONG;
 
 #[track_caller]
 fn wait_low(cluster: &Cluster, id: u64, low: bool) {
-    wait::until(&format!("node {id} says low: {low}"), SEEN_WITHIN, || {
+    wait::until(&format!("node {id} says low: {low}"), DETECTION_TIMEOUT, || {
         (status(cluster, id)["disk"]["low"] == low).then_some(())
     });
 }
@@ -32,9 +32,9 @@ fn a_quota_that_fits_the_state_is_never_exhausted() {
     let mut most = 0;
     // Some times the quota, in a state of a few megabytes.
     for number in 0..6 * QUOTA as usize / BYTES {
-        wait::until("a write is acknowledged", WRITTEN_WITHIN, || {
+        wait::until("a write is acknowledged", WRITE_TIMEOUT, || {
             let result = client.put(&format!("/kv/k{}", number % KEYS), &value);
-            (Fate::of(&result) == Fate::Acknowledged).then_some(())
+            (WriteOutcome::of(&result) == WriteOutcome::Acknowledged).then_some(())
         });
         if number % 20 == 0 {
             most = most.max(metric(&cluster, 1, "raftlet_disk_used_bytes"));
@@ -47,13 +47,13 @@ fn a_quota_that_fits_the_state_is_never_exhausted() {
 #[test]
 fn a_follower_fetches_no_snapshot_until_it_has_disk_space() {
     let quota = format!("--disk-quota={QUOTA}");
-    let cluster = start(&[&CALM[..], &[&quota]].concat());
+    let cluster = start(&[&LONG_TIMEOUTS[..], &[&quota]].concat());
     let (leader, full) = cluster.leader_and_follower();
     let ballast = cluster.data(full).join("ballast");
     fs::write(&ballast, vec![7; QUOTA as usize]).expect("there is room for it");
     wait_low(&cluster, full, true);
-    let count = leave_behind(&cluster, full, leader, 0);
-    cluster.wait_said(leader, 0, &format!("node {full} did not install the snapshot: not enough disk space"));
+    let count = write_until_purged(&cluster, full, leader, 0);
+    cluster.wait_for_log(leader, 0, &format!("node {full} did not install the snapshot: not enough disk space"));
     let log = cluster.log(leader);
     assert!(log.matches("did not install the snapshot").count() < 4, "each reason is told once");
     assert!(files(&cluster.data(full), |name| name.ends_with(".partial")).is_empty());
@@ -61,7 +61,7 @@ fn a_follower_fetches_no_snapshot_until_it_has_disk_space() {
     assert_eq!(cluster.client(full).get("/_/health").expect("an answer").status, 200);
     fs::remove_file(ballast).expect("it is there");
     wait_low(&cluster, full, false);
-    cluster.wait_said(full, 0, "is installed");
+    cluster.wait_for_log(full, 0, "is installed");
     cluster.wait_converged();
     assert_values(&mut cluster.client(full), count);
 }

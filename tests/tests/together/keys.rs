@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Outcome;
-use raftlet_tests::keyed::{REPLAYED, essence, insist};
-use raftlet_tests::snapshots::{PROGRESS_WITHIN, leave_behind, purged};
+use raftlet_tests::keyed::{REPLAYED, replayed_parts, retry_request};
+use raftlet_tests::snapshots::{PROGRESS_TIMEOUT, purged, write_until_purged};
 use raftlet_tests::{Client, Cluster, Launcher, Response, paths, wait};
 
-use super::{SEEN_WITHIN, admin, done, options, start, text};
+use super::{DETECTION_TIMEOUT, admin, assert_succeeds, options, start, text};
 
 #[track_caller]
-fn repeat(nodes: &[SocketAddr], first: &Response, when: &str) {
+fn assert_replayed(nodes: &[SocketAddr], first: &Response, when: &str) {
     for node in 0..nodes.len() {
-        let again = insist(nodes, node, "PUT", "/kv/once", "the-key", b"first");
-        assert_eq!(essence(&again), essence(first), "{when}: {again}");
+        let again = retry_request(nodes, node, "PUT", "/kv/once", "the-key", b"first");
+        assert_eq!(replayed_parts(&again), replayed_parts(first), "{when}: {again}");
         assert_eq!(again.header(REPLAYED), Some("true"), "{when}: {again}");
         let read = Client::new(nodes[node]).get("/kv/once").expect("an answer");
         assert_eq!(read.body, b"second", "{when}: the repetition had an effect");
@@ -27,13 +27,13 @@ fn repeat(nodes: &[SocketAddr], first: &Response, when: &str) {
 fn idempotency_keys_survive_snapshots_transfers_and_restores() {
     let mut cluster = start(&[]);
     let nodes = cluster.addresses();
-    let first = insist(&nodes, 0, "PUT", "/kv/once", "the-key", b"first");
+    let first = retry_request(&nodes, 0, "PUT", "/kv/once", "the-key", b"first");
     assert_eq!((first.status, first.header(REPLAYED)), (201, None), "{first}");
-    insist(&nodes, 1, "PUT", "/kv/once", "another-key", b"second");
+    retry_request(&nodes, 1, "PUT", "/kv/once", "another-key", b"second");
     cluster.wait_converged();
     let (up, down) = cluster.leader_and_follower();
     cluster.kill(down);
-    leave_behind(&cluster, down, up, 0);
+    write_until_purged(&cluster, down, up, 0);
     // Now the key exists only in snapshots.
     let entry = first.number("raftlet-index");
     for id in cluster.ids().filter(|id| *id != down) {
@@ -42,47 +42,47 @@ fn idempotency_keys_survive_snapshots_transfers_and_restores() {
     let from = cluster.log(down).len();
     cluster.restart(down);
     cluster.wait_ready(down);
-    cluster.wait_said(down, from, "is installed");
-    repeat(&nodes[down as usize - 1..][..1], &first, "on the node that was sent the state");
+    cluster.wait_for_log(down, from, "is installed");
+    assert_replayed(&nodes[down as usize - 1..][..1], &first, "on the node that was sent the state");
     cluster.wait_converged();
     cluster.kill_all();
     cluster.restart_all();
-    repeat(&nodes, &first, "after a restart of all");
+    assert_replayed(&nodes, &first, "after a restart of all");
     cluster.wait_converged();
 
     let directory = tempfile::tempdir().expect("a directory");
     let file = text(&directory.path().join("all.snapshot"));
-    done(&["snapshot", "save", &file, "--admin", &admin(&cluster, down)]);
+    assert_succeeds(&["snapshot", "save", &file, "--admin", &admin(&cluster, down)]);
     // It has the slot that the launcher takes.
     drop(cluster);
     let mut launcher = Launcher::new(3);
     launcher.start(&["--restore", &file]);
     let restored: Vec<SocketAddr> = launcher.ids().map(|id| launcher.client(id).address()).collect();
-    repeat(&restored, &first, "in a new cluster");
+    assert_replayed(&restored, &first, "in a new cluster");
 }
 
 /// The responses that one client got while it repeatedly incremented its own counter.
 #[derive(Default)]
-struct Told {
+struct Outcomes {
     done: u64,
     unknown: u64,
     replaced: u64,
 }
 
-fn add(client: &mut Client, path: &str, told: &mut Told) {
+fn add(client: &mut Client, path: &str, outcomes: &mut Outcomes) {
     match client.request("POST", path, &[], b"1") {
-        Ok(answer) if answer.is_success() => {
-            told.done += 1;
-            let total: u64 = String::from_utf8_lossy(&answer.body).trim().parse().expect("a number");
-            let most = told.done + told.unknown;
-            assert!((told.done..=most).contains(&total), "{path} is {total}, not from {} to {most}", told.done);
+        Ok(response) if response.is_success() => {
+            outcomes.done += 1;
+            let total: u64 = String::from_utf8_lossy(&response.body).trim().parse().expect("a number");
+            let most = outcomes.done + outcomes.unknown;
+            assert!((outcomes.done..=most).contains(&total), "{path} is {total}, not from {} to {most}", outcomes.done);
         }
-        Ok(refused) => match refused.refusal().expect("a problem with an outcome") {
+        Ok(rejected) => match rejected.problem_outcome().expect("a problem with an outcome") {
             Outcome::Rejected => std::thread::sleep(Duration::from_millis(20)),
             Outcome::Unknown => {
-                assert_eq!(refused.status, 504, "{refused}");
-                told.unknown += 1;
-                told.replaced += u64::from(refused.json()["type"] == "/_/problems/replaced");
+                assert_eq!(rejected.status, 504, "{rejected}");
+                outcomes.unknown += 1;
+                outcomes.replaced += u64::from(rejected.json()["type"] == "/_/problems/replaced");
             }
         },
         Err(e) => panic!("a node that is only paused answers in the end: {e:?}"),
@@ -101,18 +101,18 @@ fn clients_get_a_correct_outcome_while_their_follower_installs_a_snapshot() {
     let address = cluster.address(slow);
     let more = |writes| {
         let goal = added.load(Ordering::Acquire) + writes;
-        wait::until("more is added", PROGRESS_WITHIN, || (added.load(Ordering::Acquire) >= goal).then_some(()));
+        wait::until("more is added", PROGRESS_TIMEOUT, || (added.load(Ordering::Acquire) >= goal).then_some(()));
     };
-    let told: Vec<Told> = std::thread::scope(|scope| {
+    let outcomes: Vec<Outcomes> = std::thread::scope(|scope| {
         let one = |number| {
-            let mut client = Client::new(address).answer_within(SEEN_WITHIN);
-            let mut told = Told::default();
+            let mut client = Client::new(address).response_timeout(DETECTION_TIMEOUT);
+            let mut outcomes = Outcomes::default();
             while !stop.load(Ordering::Acquire) {
-                let before = told.done;
-                add(&mut client, &format!("/counter/{number}"), &mut told);
-                added.fetch_add(told.done - before, Ordering::AcqRel);
+                let before = outcomes.done;
+                add(&mut client, &format!("/counter/{number}"), &mut outcomes);
+                added.fetch_add(outcomes.done - before, Ordering::AcqRel);
             }
-            told
+            outcomes
         };
         let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || one(number))).collect();
         // However the rest ends, the clients do.
@@ -124,9 +124,9 @@ fn clients_get_a_correct_outcome_while_their_follower_installs_a_snapshot() {
         clients.into_iter().map(|c| c.join().expect("a client did not panic")).collect()
     });
     cluster.wait_converged();
-    let replaced: u64 = told.iter().map(|t| t.replaced).sum();
+    let replaced: u64 = outcomes.iter().map(|t| t.replaced).sum();
     println!("{replaced} were told that the state was replaced");
-    for (number, Told { done, unknown, .. }) in told.iter().enumerate() {
+    for (number, Outcomes { done, unknown, .. }) in outcomes.iter().enumerate() {
         for id in cluster.ids() {
             let read = cluster.client(id).get(&format!("/counter/{number}")).expect("an answer");
             let total: u64 = String::from_utf8_lossy(&read.body).trim().parse().expect("a number");
@@ -143,14 +143,14 @@ fn replace_state(cluster: &mut Cluster, leader: u64, slow: u64) {
     const PADDING: usize = 60_000;
     let from = cluster.log(slow).len();
     cluster.pause(slow);
-    let there = cluster.status(leader).and_then(|s| s.last_log_index).expect("the leader has a log");
+    let last_index = cluster.status(leader).and_then(|s| s.last_log_index).expect("the leader has a log");
     let body = format!("1{}", " ".repeat(PADDING));
     let mut client = cluster.client(leader);
-    wait::until("the others have purged their logs", PROGRESS_WITHIN, || {
-        let answer = client.request("POST", "/counter/filler", &[], body.as_bytes());
-        assert!(answer.is_ok(), "{answer:?}");
-        cluster.ids().filter(|id| *id != slow).all(|id| purged(cluster, id) > there).then_some(())
+    wait::until("the others have purged their logs", PROGRESS_TIMEOUT, || {
+        let response = client.request("POST", "/counter/filler", &[], body.as_bytes());
+        assert!(response.is_ok(), "{response:?}");
+        cluster.ids().filter(|id| *id != slow).all(|id| purged(cluster, id) > last_index).then_some(())
     });
     cluster.resume(slow);
-    cluster.wait_said(slow, from, "is installed");
+    cluster.wait_for_log(slow, from, "is installed");
 }

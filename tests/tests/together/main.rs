@@ -18,9 +18,9 @@ use raftlet_tests::{Cluster, wait};
 use serde_json::Value;
 
 /// How long a command of the command line may take.
-const COMMAND_WITHIN: Duration = wait::LONG;
+const COMMAND_TIMEOUT: Duration = wait::LONG;
 /// How long a node may take to find or do something by itself.
-const SEEN_WITHIN: Duration = wait::LONG;
+const DETECTION_TIMEOUT: Duration = wait::LONG;
 
 /// Frequent snapshots and audits, and an admin listener.
 fn options(more: &[&str]) -> Options {
@@ -39,8 +39,8 @@ fn text(path: &Path) -> String {
 
 #[track_caller]
 fn status(cluster: &Cluster, id: u64) -> Value {
-    wait::until(&format!("node {id} gives its status"), SEEN_WITHIN, || {
-        Some(cluster.client(id).answer_within(Duration::from_secs(5)).get("/_/status").ok()?.json())
+    wait::until(&format!("node {id} gives its status"), DETECTION_TIMEOUT, || {
+        Some(cluster.client(id).response_timeout(Duration::from_secs(5)).get("/_/status").ok()?.json())
     })
 }
 
@@ -51,8 +51,8 @@ fn admin(cluster: &Cluster, id: u64) -> String {
 }
 
 #[track_caller]
-fn done<A: Into<OsString> + Clone>(args: &[A]) -> Finished {
-    let finished = run(args, COMMAND_WITHIN);
+fn assert_succeeds<A: Into<OsString> + Clone>(args: &[A]) -> Finished {
+    let finished = run(args, COMMAND_TIMEOUT);
     assert!(finished.status.success(), "{} {}", finished.status, finished.stderr);
     finished
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use raftlet_tests::Cluster;
 use raftlet_tests::process::run;
-use raftlet_tests::snapshots::{assert_values, index_of, leave_behind, whole, write};
+use raftlet_tests::snapshots::{assert_values, index_of, usable_snapshots, write, write_until_purged};
 use raftlet_tests::{slots, wait};
 use serde_json::Value;
 
-use super::{COMMAND_WITHIN, SEEN_WITHIN, admin, done, options, status, text};
+use super::{COMMAND_TIMEOUT, DETECTION_TIMEOUT, admin, assert_succeeds, options, status, text};
 
-const WRONG: &str = "apply.corrupt-write=return";
+const CORRUPT: &str = "apply.corrupt-write=return";
 const POISON: &str = "apply.poison=return";
 /// openraft gives entries to the state machine through a channel of this length.
 const CHANNEL: usize = 1024;
@@ -20,48 +20,48 @@ const CHANNEL: usize = 1024;
 /// Three ready nodes, the third with a fault that a command can trigger.
 fn with_fault(fault: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, options(&[]), Some(slots::take()));
-    cluster.set_variable(3, "FAILPOINTS", fault);
+    cluster.set_env(3, "FAILPOINTS", fault);
     cluster.restart_all();
     cluster
 }
 
 /// Sends a command that triggers the fault. Ignores the response, because the node may crash.
-fn call_for(cluster: &Cluster, fault: &str) {
-    let client = cluster.client(1).answer_within(Duration::from_secs(5));
+fn trigger_fault(cluster: &Cluster, fault: &str) {
+    let client = cluster.client(1).response_timeout(Duration::from_secs(5));
     let _ = { client }.put(&format!("/kv/fault/{fault}"), format!("failpoint:{fault}").as_bytes());
 }
 
 #[track_caller]
-fn wait_member(cluster: &Cluster, id: u64, member: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-    wait::until(&format!("the status of node {id} shows its {member}"), SEEN_WITHIN, || {
-        Some(status(cluster, id)).filter(|s| is_so(&s[member]))
+fn wait_for_status_field(cluster: &Cluster, id: u64, field: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    wait::until(&format!("the status of node {id} shows its {field}"), DETECTION_TIMEOUT, || {
+        Some(status(cluster, id)).filter(|s| condition(&s[field]))
     })
 }
 
 #[test]
 fn a_quarantined_node_serves_no_snapshot_and_recovers_by_rejoining() {
-    let mut cluster = with_fault(WRONG);
+    let mut cluster = with_fault(CORRUPT);
     write(&cluster, 1, 0..30);
-    call_for(&cluster, "corrupt-write");
-    let quarantined = wait_member(&cluster, 3, "quarantine", Value::is_object);
-    let stands_at = quarantined["applied_index"].as_u64().expect("an index");
-    let leader = wait::until("a sound node leads", SEEN_WITHIN, || Some(cluster.leader()).filter(|id| *id != 3));
-    let count = leave_behind(&cluster, 3, leader, 30);
+    trigger_fault(&cluster, "corrupt-write");
+    let quarantined = wait_for_status_field(&cluster, 3, "quarantine", Value::is_object);
+    let stopped_at = quarantined["applied_index"].as_u64().expect("an index");
+    let leader = wait::until("a sound node leads", DETECTION_TIMEOUT, || Some(cluster.leader()).filter(|id| *id != 3));
+    let count = write_until_purged(&cluster, 3, leader, 30);
 
     // While the others have made snapshots and purged, it has made none, and gives out none. If this takes long, it has
     // fetched one.
-    let snapshots = whole(&cluster.data(3));
-    for path in snapshots.iter().filter(|path| index_of(path) > stands_at) {
+    let snapshots = usable_snapshots(&cluster.data(3));
+    for path in snapshots.iter().filter(|path| index_of(path) > stopped_at) {
         let name = path.file_name().unwrap_or_default().display();
-        cluster.wait_said(3, 0, &format!("the snapshot {name} from node"));
+        cluster.wait_for_log(3, 0, &format!("the snapshot {name} from node"));
     }
     let file = text(&cluster.directory().join("wrong.snapshot"));
-    let refused = run(&["snapshot", "save", &file, "--admin", &admin(&cluster, 3)], COMMAND_WITHIN);
-    assert!(!refused.status.success() && refused.stderr.contains("quarantine"), "{}", refused.stderr);
+    let rejected = run(&["snapshot", "save", &file, "--admin", &admin(&cluster, 3)], COMMAND_TIMEOUT);
+    assert!(!rejected.status.success() && rejected.stderr.contains("quarantine"), "{}", rejected.stderr);
 
     assert!(cluster.terminate(3).success());
     assert!(cluster.data(3).join("quarantine.json").exists());
-    done(&["node", "rejoin", "--dir", &text(&cluster.data(3))]);
+    assert_succeeds(&["node", "rejoin", "--dir", &text(&cluster.data(3))]);
     cluster.restart(3);
     cluster.wait_ready(3);
     cluster.wait_converged();
@@ -77,24 +77,24 @@ fn a_quarantined_node_serves_no_snapshot_and_recovers_by_rejoining() {
 }
 
 #[test]
-fn a_state_from_the_leader_does_not_end_a_quarantine() {
-    let mut cluster = with_fault(WRONG);
+fn installed_snapshot_does_not_end_quarantine() {
+    let mut cluster = with_fault(CORRUPT);
     write(&cluster, 1, 0..30);
-    call_for(&cluster, "corrupt-write");
-    wait_member(&cluster, 3, "quarantine", Value::is_object);
+    trigger_fault(&cluster, "corrupt-write");
+    wait_for_status_field(&cluster, 3, "quarantine", Value::is_object);
     assert!(cluster.terminate(3).success());
     let leader = cluster.leader();
-    let count = leave_behind(&cluster, 3, leader, 30);
+    let count = write_until_purged(&cluster, 3, leader, 30);
     // It receives the leader's correct state, but stays in quarantine.
     let from = cluster.log(3).len();
     cluster.restart(3);
-    cluster.wait_said(3, from, "is installed");
+    cluster.wait_for_log(3, from, "is installed");
     for target in ["/kv/k1", "/kv/k1?consistency=stale"] {
-        let answer = cluster.client(3).get(target).expect("an answer");
-        assert_eq!((answer.status, &answer.json()["type"]), (503, &"/_/problems/quarantined".into()), "{answer}");
+        let response = cluster.client(3).get(target).expect("an answer");
+        assert_eq!((response.status, &response.json()["type"]), (503, &"/_/problems/quarantined".into()), "{response}");
     }
     assert!(cluster.terminate(3).success());
-    done(&["node", "rejoin", "--dir", &text(&cluster.data(3))]);
+    assert_succeeds(&["node", "rejoin", "--dir", &text(&cluster.data(3))]);
     cluster.restart(3);
     cluster.wait_ready(3);
     cluster.wait_converged();
@@ -105,14 +105,14 @@ fn a_state_from_the_leader_does_not_end_a_quarantine() {
 fn held(count: usize) -> Cluster {
     let mut cluster = with_fault(POISON);
     write(&cluster, 1, 0..count);
-    call_for(&cluster, "poison");
-    let held = wait::until("node 3 holds the entry", SEEN_WITHIN, || {
+    trigger_fault(&cluster, "poison");
+    let held = wait::until("node 3 holds the entry", DETECTION_TIMEOUT, || {
         if cluster.exited(3).is_some() {
             cluster.wait_exit(3);
-            cluster.set_variable(3, "FAILPOINTS", POISON);
+            cluster.set_env(3, "FAILPOINTS", POISON);
             cluster.restart(3);
         }
-        let client = cluster.client(3).answer_within(Duration::from_secs(2));
+        let client = cluster.client(3).response_timeout(Duration::from_secs(2));
         let status = { client }.get("/_/status").ok()?.json();
         status["hold"].is_object().then_some(status)
     });
@@ -124,14 +124,16 @@ fn held(count: usize) -> Cluster {
 fn a_node_catches_up_from_the_log_after_a_long_hold() {
     let mut cluster = held(5);
     let held_at = status(&cluster, 3)["applied_index"].clone();
-    let leader = wait::until("a sound node leads", SEEN_WITHIN, || Some(cluster.leader()).filter(|id| *id != 3));
+    let leader = wait::until("a sound node leads", DETECTION_TIMEOUT, || Some(cluster.leader()).filter(|id| *id != 3));
     let mut client = cluster.client(leader);
     for number in 0..CHANNEL + 200 {
         let written = client.put("/kv/small", number.to_string().as_bytes()).expect("an answer");
         assert!(written.is_success(), "{written}");
     }
     let last = cluster.status(leader).and_then(|s| s.last_log_index);
-    wait::until("the held node has the log", SEEN_WITHIN, || (cluster.status(3)?.last_log_index >= last).then_some(()));
+    wait::until("the held node has the log", DETECTION_TIMEOUT, || {
+        (cluster.status(3)?.last_log_index >= last).then_some(())
+    });
     assert_eq!(status(&cluster, 3)["applied_index"], held_at);
     assert!(cluster.terminate(3).success());
     // As its message says: to try it again.
@@ -147,26 +149,26 @@ fn a_snapshot_that_is_past_a_held_entry_ends_the_hold() {
     let mut cluster = held(5);
     assert!(cluster.terminate(3).success());
     let leader = cluster.leader();
-    let count = leave_behind(&cluster, 3, leader, 5);
+    let count = write_until_purged(&cluster, 3, leader, 5);
     let from = cluster.log(3).len();
     // With the fault, so that applying the entry would crash the node.
-    cluster.set_variable(3, "FAILPOINTS", POISON);
+    cluster.set_env(3, "FAILPOINTS", POISON);
     cluster.restart(3);
     cluster.wait_ready(3);
-    cluster.wait_said(3, from, "is installed");
+    cluster.wait_for_log(3, from, "is installed");
     cluster.wait_converged();
     assert!(status(&cluster, 3)["hold"].is_null());
     assert_values(&mut cluster.client(3), count);
 }
 
 #[test]
-fn a_node_that_holds_an_entry_rejoins_with_a_state_that_is_past_it() {
+fn held_node_rejoins_with_snapshot_past_held_entry() {
     // Snapshots of the peers that are older than the entry must not do.
     let mut cluster = held(40);
     write(&cluster, cluster.leader(), 40..42);
     assert!(cluster.terminate(3).success());
-    done(&["node", "rejoin", "--dir", &text(&cluster.data(3))]);
-    cluster.set_variable(3, "FAILPOINTS", POISON);
+    assert_succeeds(&["node", "rejoin", "--dir", &text(&cluster.data(3))]);
+    cluster.set_env(3, "FAILPOINTS", POISON);
     cluster.restart(3);
     cluster.wait_ready(3);
     cluster.wait_converged();

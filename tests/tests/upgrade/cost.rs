@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftlet_tests::cluster::Options;
-use raftlet_tests::steady::Steady;
-use raftlet_tests::{Cluster, Fate, released, seed, wait};
+use raftlet_tests::steady::SteadyLoad;
+use raftlet_tests::{Cluster, WriteOutcome, released, seed, wait};
 
 use super::{Release, length};
 
@@ -15,21 +15,21 @@ const VALUE_BYTES: usize = 256;
 /// A round takes about so long.
 const ROUND: Duration = Duration::from_secs(15);
 /// Acknowledged after each node, so that its clients are back before the next one goes.
-const BETWEEN: usize = 500;
+const WRITES_BETWEEN_NODES: usize = 500;
 /// As the host's `LAST_REQUEST`.
 const LAST_REQUEST: Duration = Duration::from_millis(300);
-const PROGRESS_WITHIN: Duration = raftlet_tests::wait::LONG;
+const PROGRESS_TIMEOUT: Duration = raftlet_tests::wait::LONG;
 
 /// The responses that clients got during some rounds.
 #[derive(Debug, Default)]
-struct Told {
+struct Outcomes {
     acknowledged: usize,
     rejected: usize,
     unknown: usize,
     reads: usize,
     slowest: Duration,
     /// The errors with an unknown outcome whose clients hadn't been idle.
-    what: Vec<String>,
+    unknown_errors: Vec<String>,
 }
 
 #[test]
@@ -46,12 +46,12 @@ fn clients_notice_an_upgrade_no_more_than_a_restart() {
         None => (20, 1),
         Some(length) => (50, (length.as_secs() / (ROUND.as_secs() * steps.len() as u64)).max(1)),
     };
-    let mut told: Vec<Told> = steps.iter().map(|_| Told::default()).collect();
+    let mut outcomes: Vec<Outcomes> = steps.iter().map(|_| Outcomes::default()).collect();
     for _ in 0..times {
-        let mut cluster = Cluster::start_with(NODES, Options { program: Some(Old.program()), ..Options::default() });
-        let load = Steady::start(&cluster, clients, VALUE_BYTES, &mut rng);
-        for ((_, to), told) in steps.iter().zip(&mut told) {
-            round(&mut cluster, &load, *to, told, &mut rng);
+        let mut cluster = Cluster::start_with(NODES, Options { binary: Some(Old.binary()), ..Options::default() });
+        let load = SteadyLoad::start(&cluster, clients, VALUE_BYTES, &mut rng);
+        for ((_, to), outcomes) in steps.iter().zip(&mut outcomes) {
+            round(&mut cluster, &load, *to, outcomes, &mut rng);
         }
         let expected = load.stop();
         cluster.wait_converged();
@@ -60,49 +60,50 @@ fn clients_notice_an_upgrade_no_more_than_a_restart() {
     }
     println!("{clients} clients, {NODES} nodes, one after the other replaced or restarted, {times} times");
     println!("from  to   writes  rejected  unknown  unanswered reads  slowest write");
-    for ((from, to), told) in steps.iter().zip(&told) {
-        let Told { acknowledged, rejected, unknown, reads, slowest, .. } = told;
+    for ((from, to), outcomes) in steps.iter().zip(&outcomes) {
+        let Outcomes { acknowledged, rejected, unknown, reads, slowest, .. } = outcomes;
         println!("{from:?}   {to:?}  {acknowledged:6}  {rejected:8}  {unknown:7}  {reads:16}  {slowest:.0?}");
     }
-    for ((from, to), told) in steps.iter().zip(&told) {
+    for ((from, to), outcomes) in steps.iter().zip(&outcomes) {
         // On a busy machine a write may take longer than its node waits.
-        let unanswered: Vec<_> = told.what.iter().filter(|what| !what.contains("/_/problems/timeout")).collect();
+        let unanswered: Vec<_> =
+            outcomes.unknown_errors.iter().filter(|error| !error.contains("/_/problems/timeout")).collect();
         assert!(unanswered.is_empty(), "from the {from:?} program to the {to:?} one: {unanswered:#?}");
     }
 }
 
 /// All nodes, in any order.
-fn round(cluster: &mut Cluster, load: &Steady, to: Release, told: &mut Told, rng: &mut Rng) {
+fn round(cluster: &mut Cluster, load: &SteadyLoad, to: Release, outcomes: &mut Outcomes, rng: &mut Rng) {
     let mut order: Vec<u64> = cluster.ids().collect();
     rng.shuffle(&mut order);
     for id in order {
         let status = cluster.terminate(id);
         assert!(status.success(), "SIGTERM ended node {id} with {status}");
-        cluster.set_program(id, &to.program());
+        cluster.set_binary(id, &to.binary());
         cluster.restart(id);
         cluster.wait_ready(id);
-        let goal = told.acknowledged + BETWEEN;
-        wait::until("the clients write", PROGRESS_WITHIN, || {
-            told.add(load);
-            (told.acknowledged >= goal).then_some(())
+        let goal = outcomes.acknowledged + WRITES_BETWEEN_NODES;
+        wait::until("the clients write", PROGRESS_TIMEOUT, || {
+            outcomes.add(load);
+            (outcomes.acknowledged >= goal).then_some(())
         });
     }
 }
 
-impl Told {
-    fn add(&mut self, load: &Steady) {
-        let tally = load.take();
-        self.acknowledged += tally.latencies.len();
-        self.slowest = tally.latencies.into_iter().fold(self.slowest, Duration::max);
-        for trouble in tally.troubles {
-            match trouble.fate {
-                Some(Fate::Unknown) => self.unknown += 1,
+impl Outcomes {
+    fn add(&mut self, load: &SteadyLoad) {
+        let stats = load.take();
+        self.acknowledged += stats.latencies.len();
+        self.slowest = stats.latencies.into_iter().fold(self.slowest, Duration::max);
+        for failure in stats.failures {
+            match failure.outcome {
+                Some(WriteOutcome::Unknown) => self.unknown += 1,
                 Some(_) => self.rejected += 1,
                 None => self.reads += 1,
             }
             // On a busy machine a client may be silent for longer than a node that stops waits for it.
-            if trouble.fate == Some(Fate::Unknown) && trouble.silence < LAST_REQUEST {
-                self.what.push(trouble.what);
+            if failure.outcome == Some(WriteOutcome::Unknown) && failure.idle < LAST_REQUEST {
+                self.unknown_errors.push(failure.description);
             }
         }
     }

@@ -4,25 +4,25 @@
 use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
-use raftlet_tests::newcomer::Newcomer;
-use raftlet_tests::process::{Finished, run, run_program};
+use raftlet_tests::newcomer::JoiningNode;
+use raftlet_tests::process::{Finished, run, run_binary};
 use raftlet_tests::{Cluster, released, slots, wait};
 use serde_json::Value;
 
 use super::Release;
 
-const WITHIN: Duration = raftlet_tests::wait::LONG;
+const TIMEOUT: Duration = raftlet_tests::wait::LONG;
 
 /// The version and the feature level that a binary reports.
-fn version(of: Release) -> (String, String) {
-    let said = run_program(&of.program(), &["--version"], WITHIN).stdout;
+fn version(release: Release) -> (String, String) {
+    let output = run_binary(&release.binary(), &["--version"], TIMEOUT).stdout;
     let after =
-        |name| said.split_whitespace().skip_while(|word| *word != name).nth(1).expect("it says that").to_owned();
+        |name| output.split_whitespace().skip_while(|word| *word != name).nth(1).expect("it says that").to_owned();
     (after("raftlet"), after("level"))
 }
 
 /// Whether both binaries are available and have different feature levels. If not, reports the test as skipped.
-fn is_raised() -> bool {
+fn feature_levels_differ() -> bool {
     if !released::can_run() {
         return false;
     }
@@ -33,58 +33,58 @@ fn is_raised() -> bool {
     old.1 != new.1
 }
 
-fn options(program: Release) -> Options {
+fn options(binary: Release) -> Options {
     let args = ["--admin-listen", "127.0.0.1:0"].map(Into::into).into();
-    Options { args, program: Some(program.program()), ..Options::default() }
+    Options { args, binary: Some(binary.binary()), ..Options::default() }
 }
 
-fn raftlet(cluster: &Cluster, asked: u64, command: &[&str]) -> Finished {
-    let status: Value = cluster.client(asked).get("/_/status").expect("a status").json();
+fn raftlet(cluster: &Cluster, via: u64, command: &[&str]) -> Finished {
+    let status: Value = cluster.client(via).get("/_/status").expect("a status").json();
     let admin = status["admin_address"].as_str().expect("an admin listener").to_owned();
-    run(&[command, &["--admin", &admin]].concat(), WITHIN)
+    run(&[command, &["--admin", &admin]].concat(), TIMEOUT)
 }
 
 /// The upgrade is rejected with these words, and changes nothing.
 #[track_caller]
-fn refused(cluster: &Cluster, words: &str) {
-    let refusal = raftlet(cluster, 1, &["cluster", "upgrade"]);
-    assert!(!refusal.status.success() && refusal.stderr.contains(words), "no {words:?} in {refusal:?}");
-    assert!(refusal.stderr.contains("nothing has changed"), "{}", refusal.stderr);
+fn assert_upgrade_rejected(cluster: &Cluster, expected: &str) {
+    let rejection = raftlet(cluster, 1, &["cluster", "upgrade"]);
+    assert!(!rejection.status.success() && rejection.stderr.contains(expected), "no {expected:?} in {rejection:?}");
+    assert!(rejection.stderr.contains("nothing has changed"), "{}", rejection.stderr);
 }
 
-fn replace(cluster: &mut Cluster, id: u64, by: Release) {
+fn replace(cluster: &mut Cluster, id: u64, release: Release) {
     assert!(cluster.terminate(id).success());
-    cluster.set_program(id, &by.program());
+    cluster.set_binary(id, &release.binary());
     cluster.restart(id);
     cluster.wait_ready(id);
 }
 
 /// A node with the old binary exits with this message.
 #[track_caller]
-fn ends(cluster: &mut Cluster, id: u64, words: &str) {
-    let said = cluster.log(id).len();
-    cluster.set_program(id, &Release::Old.program());
+fn assert_old_binary_exits(cluster: &mut Cluster, id: u64, expected: &str) {
+    let log_len = cluster.log(id).len();
+    cluster.set_binary(id, &Release::Old.binary());
     cluster.restart(id);
     assert!(!cluster.wait_exit(id).success());
-    cluster.wait_said(id, said, words);
-    cluster.set_program(id, &Release::New.program());
+    cluster.wait_for_log(id, log_len, expected);
+    cluster.set_binary(id, &Release::New.binary());
 }
 
 #[test]
 fn an_upgrade_needs_all_members_and_prevents_a_downgrade() {
-    if !is_raised() {
+    if !feature_levels_differ() {
         return;
     }
     let ((before, _), (_, level)) = (version(Release::Old), version(Release::New));
     let mut cluster = Cluster::start_with(3, options(Release::Old));
     replace(&mut cluster, 1, Release::New);
     replace(&mut cluster, 2, Release::New);
-    refused(&cluster, &format!("node 3 runs raftlet {before}"));
+    assert_upgrade_rejected(&cluster, &format!("node 3 runs raftlet {before}"));
     replace(&mut cluster, 3, Release::New);
     cluster.kill(2);
-    refused(&cluster, "node 2 is unreachable");
+    assert_upgrade_rejected(&cluster, "node 2 is unreachable");
     // Until here, every node can be downgraded, including one that was down.
-    cluster.set_program(2, &Release::Old.program());
+    cluster.set_binary(2, &Release::Old.binary());
     cluster.restart(2);
     cluster.wait_ready(2);
     replace(&mut cluster, 2, Release::New);
@@ -96,20 +96,20 @@ fn an_upgrade_needs_all_members_and_prevents_a_downgrade() {
     cluster.wait_converged();
     for id in cluster.ids() {
         cluster.kill(id);
-        ends(&mut cluster, id, &format!("its cluster was upgraded to feature level {level}"));
+        assert_old_binary_exits(&mut cluster, id, &format!("its cluster was upgraded to feature level {level}"));
         cluster.restart(id);
         cluster.wait_ready(id);
     }
     // With an invitation.
     let printed = raftlet(&cluster, 3, &["node", "invite"]).stdout;
     let invitation = printed.split_whitespace().last().expect("an invitation");
-    let mut old = Newcomer::start_program(&Release::Old.program(), cluster.directory(), "old", invitation);
-    assert!(!old.process().wait(WITHIN).success());
-    let why = old.process().stderr();
+    let mut old = JoiningNode::start_binary(&Release::Old.binary(), cluster.directory(), "old", invitation);
+    assert!(!old.process().wait(TIMEOUT).success());
+    let stderr = old.process().stderr();
     let reason = format!("it runs raftlet {before}, but this cluster was upgraded to feature level {level}");
-    assert!(why.contains(&reason), "{why}");
+    assert!(stderr.contains(&reason), "{stderr}");
     // It hasn't used the invitation up.
-    let mut new = Newcomer::start(&cluster, "new", invitation);
+    let mut new = JoiningNode::start(&cluster, "new", invitation);
     new.wait_ready();
     new.assert_same(cluster.address(1));
 }
@@ -117,26 +117,26 @@ fn an_upgrade_needs_all_members_and_prevents_a_downgrade() {
 /// The nodes start on empty directories, with `--peers`.
 #[test]
 fn a_new_cluster_waits_for_a_node_with_the_old_binary() {
-    if !is_raised() {
+    if !feature_levels_differ() {
         return;
     }
     let mut cluster = Cluster::prepare(3, options(Release::New), Some(slots::take()));
-    cluster.set_program(3, &Release::Old.program());
+    cluster.set_binary(3, &Release::Old.binary());
     cluster.ids().for_each(|id| cluster.restart(id));
     let old = format!("raftlet {}", version(Release::Old).0);
-    wait::until("the founder says what it waits for", WITHIN, || {
+    wait::until("the founder says what it waits for", TIMEOUT, || {
         let ready = cluster.client(1).get("/_/ready").ok()?;
         String::from_utf8_lossy(&ready.body).contains(&old).then_some(())
     });
     cluster.kill(3);
-    cluster.set_program(3, &Release::New.program());
+    cluster.set_binary(3, &Release::New.binary());
     cluster.restart_all();
     assert!(cluster.client(3).put("/kv/a", b"1").expect("an answer").is_success());
 }
 
 #[test]
 fn new_commands_keep_an_old_cluster_usable() {
-    if !is_raised() {
+    if !feature_levels_differ() {
         return;
     }
     let mut cluster = Cluster::start_with(3, options(Release::Old));
@@ -149,9 +149,10 @@ fn new_commands_keep_an_old_cluster_usable() {
     replace(&mut cluster, 1, Release::New);
     assert!(raftlet(&cluster, 1, &["module", "restore", &file, "--at=/copy"]).status.success());
     cluster.ids().for_each(|id| cluster.kill(id));
-    let recovered = run(&["node", "recover", "--accept-loss", "--dir", &cluster.data(1).display().to_string()], WITHIN);
+    let recovered =
+        run(&["node", "recover", "--accept-loss", "--dir", &cluster.data(1).display().to_string()], TIMEOUT);
     assert!(recovered.status.success(), "{recovered:?}");
-    cluster.set_program(1, &Release::Old.program());
+    cluster.set_binary(1, &Release::Old.binary());
     cluster.restart(1);
     cluster.wait_ready(1);
     assert_eq!(cluster.client(1).get("/copy/kv/a").expect("an answer").body, b"1");

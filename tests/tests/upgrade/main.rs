@@ -23,9 +23,9 @@ enum Release {
 }
 
 impl Release {
-    fn program(self) -> PathBuf {
+    fn binary(self) -> PathBuf {
         match self {
-            Release::Old => released::program(),
+            Release::Old => released::binary(),
             Release::New => paths::raftlet(),
         }
     }

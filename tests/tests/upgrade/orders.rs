@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::nemesis::{BASIC, Fault, Nemesis};
-use raftlet_tests::process::{Signal, run_program};
+use raftlet_tests::process::{Signal, run_binary};
 use raftlet_tests::report::Report;
-use raftlet_tests::workload::{Plan, Workload};
+use raftlet_tests::workload::{Workload, WorkloadConfig};
 use raftlet_tests::{Cluster, released, seed, settings, slots, snapshots, wait};
 
 use super::operator::Operator;
@@ -20,8 +20,8 @@ use super::{Release, length};
 
 const CLIENTS: u32 = 8;
 const FIRST_OPERATIONS: u64 = 50;
-const PROGRESS_WITHIN: Duration = raftlet_tests::wait::LONG;
-const RESTORED_WITHIN: Duration = raftlet_tests::wait::LONG;
+const PROGRESS_TIMEOUT: Duration = raftlet_tests::wait::LONG;
+const RESTORE_TIMEOUT: Duration = raftlet_tests::wait::LONG;
 /// A node that is killed while it starts has run for so long, at most.
 const STARTING_MS_MAX: u64 = 1_000;
 /// The last message of a node that is stopped too early for a graceful shutdown.
@@ -37,7 +37,7 @@ fn nodes_switch_binaries_in_any_order() {
         None => {
             Upgrade::start("any_order", Cluster::start_with(3, options(Release::Old)), Release::Old, &mut rng).short()
         }
-        Some(length) => again_and_again("any_order", length, &mut rng, |_, nodes| {
+        Some(length) => repeat_for("any_order", length, &mut rng, |_, nodes| {
             (Cluster::start_with(nodes, options(Release::Old)), Release::Old)
         }),
     }
@@ -53,39 +53,39 @@ fn nodes_of_a_restored_cluster_switch_binaries() {
         return;
     }
     let mut rng = seed::rng("restored");
-    again_and_again("restored", length, &mut rng, |rng, nodes| {
-        let by = if rng.bool() { Release::Old } else { Release::New };
-        (restored(nodes, options(by), by), by)
+    repeat_for("restored", length, &mut rng, |rng, nodes| {
+        let release = if rng.bool() { Release::Old } else { Release::New };
+        (restored(nodes, options(release), release), release)
     });
 }
 
-fn again_and_again(name: &str, length: Duration, rng: &mut Rng, start: impl Fn(&mut Rng, u64) -> (Cluster, Release)) {
-    let began = Instant::now();
+fn repeat_for(name: &str, length: Duration, rng: &mut Rng, start: impl Fn(&mut Rng, u64) -> (Cluster, Release)) {
+    let started = Instant::now();
     for number in 1.. {
         let nodes = if rng.u8(0..3) == 0 { 5 } else { 3 };
-        let (cluster, founder) = start(rng, nodes);
-        println!("{name}: cluster {number} has {nodes} nodes and begins with the {founder:?} program");
-        Upgrade::start(name, cluster, founder, rng).long();
-        if began.elapsed() > length {
+        let (cluster, initial_release) = start(rng, nodes);
+        println!("{name}: cluster {number} has {nodes} nodes and begins with the {initial_release:?} program");
+        Upgrade::start(name, cluster, initial_release, rng).long();
+        if started.elapsed() > length {
             return;
         }
     }
 }
 
-fn options(program: Release) -> Options {
+fn options(binary: Release) -> Options {
     let mut args = settings::frequent_snapshots("64KiB");
     let more = ["--request-timeout", "3s", "--admin-listen", "127.0.0.1:0", "--checkpoint-interval", "1s"];
     args.extend(more.map(Into::into));
-    Options { args, proxied: true, program: Some(program.program()), ..Options::default() }
+    Options { args, proxied: true, binary: Some(binary.binary()), ..Options::default() }
 }
 
-fn restored(nodes: u64, options: Options, by: Release) -> Cluster {
+fn restored(nodes: u64, options: Options, release: Release) -> Cluster {
     let mut cluster = Cluster::prepare(nodes, options, Some(slots::take()));
     let backup = released::directory(&released::versions().pop().expect("there is a release")).join("backup.snapshot");
     let (dir, address) = (cluster.data(1), cluster.peer_address(1).to_string());
     let mut args: Vec<OsString> = ["snapshot", "restore", "--id", "1", "--address", &address].map(Into::into).into();
     args.extend([backup.into(), "--dir".into(), dir.into()]);
-    let done = run_program(&by.program(), &args, RESTORED_WITHIN);
+    let done = run_binary(&release.binary(), &args, RESTORE_TIMEOUT);
     assert!(done.status.success(), "{}", done.stderr);
     cluster.restart_all();
     cluster
@@ -93,7 +93,7 @@ fn restored(nodes: u64, options: Options, by: Release) -> Cluster {
 
 struct Upgrade<'a> {
     name: &'a str,
-    began: Instant,
+    started: Instant,
     rng: Rng,
     cluster: Cluster,
     load: Workload,
@@ -108,19 +108,19 @@ struct Upgrade<'a> {
 }
 
 impl<'a> Upgrade<'a> {
-    fn start(name: &'a str, cluster: Cluster, founder: Release, rng: &mut Rng) -> Upgrade<'a> {
-        let load = Workload::start(&cluster, Plan { clients: CLIENTS, retries: true, stale: false }, rng);
-        load.wait_for_more(FIRST_OPERATIONS, PROGRESS_WITHIN);
+    fn start(name: &'a str, cluster: Cluster, initial_release: Release, rng: &mut Rng) -> Upgrade<'a> {
+        let load = Workload::start(&cluster, WorkloadConfig { clients: CLIENTS, retries: true, stale: false }, rng);
+        load.wait_for_more(FIRST_OPERATIONS, PROGRESS_TIMEOUT);
         // Of three voters that became two, none can be away.
         let more: &[Fault] = if cluster.ids().count() > 3 { &[Fault::Lag, Fault::Member] } else { &[Fault::Lag] };
         let kinds = [&BASIC[..], more].concat();
         Upgrade {
             name,
-            began: Instant::now(),
+            started: Instant::now(),
             operator: Operator::start(&cluster, load.clock(), rng.fork()),
             nemesis: Nemesis::new(rng.fork(), &kinds),
             rng: rng.fork(),
-            runs: cluster.ids().map(|id| (id, founder)).collect(),
+            runs: cluster.ids().map(|id| (id, initial_release)).collect(),
             read: BTreeMap::new(),
             installed: BTreeMap::new(),
             cluster,
@@ -130,12 +130,12 @@ impl<'a> Upgrade<'a> {
 
     /// Upgrades all nodes and downgrades one, without faults but with a snapshot transfer in each direction.
     fn short(mut self) {
-        let (founder, mut order) = (self.runs[&1], self.order());
-        for (place, id) in order.iter().enumerate() {
-            self.replace(*id, founder.other(), place == 0);
+        let (initial_release, mut order) = (self.runs[&1], self.order());
+        for (position, id) in order.iter().enumerate() {
+            self.replace(*id, initial_release.other(), position == 0);
         }
         self.rng.shuffle(&mut order);
-        self.replace(order[0], founder, true);
+        self.replace(order[0], initial_release, true);
         // Under load, others may need one, too.
         let is_there = |from: Release| self.installed.contains_key(&(from, from.other()));
         assert!(is_there(Release::Old) && is_there(Release::New), "a snapshot in each direction: {:?}", self.installed);
@@ -143,26 +143,26 @@ impl<'a> Upgrade<'a> {
     }
 
     fn long(mut self) {
-        let founder = self.runs[&1];
-        for to in [founder.other(), founder, founder.other()] {
+        let initial_release = self.runs[&1];
+        for to in [initial_release.other(), initial_release, initial_release.other()] {
             let mut order = self.order();
-            let away = self.rng.bool().then(|| order.pop()).flatten();
-            if let Some(id) = away {
-                self.nemesis.away.insert(id);
+            let kept_down = self.rng.bool().then(|| order.pop()).flatten();
+            if let Some(id) = kept_down {
+                self.nemesis.kept_down.insert(id);
                 self.stop(id);
             }
-            let outrun = self.rng.usize(0..order.len());
-            for (place, id) in order.into_iter().enumerate() {
+            let snapshot_position = self.rng.usize(0..order.len());
+            for (position, id) in order.into_iter().enumerate() {
                 if self.rng.bool() {
-                    self.nemesis.disturb(&mut self.cluster, &self.load);
+                    self.nemesis.inject_faults(&mut self.cluster, &self.load);
                 }
                 // Without the one that is away, the others may be no majority, and make no snapshots.
-                self.replace(id, to, place == outrun && away.is_none());
+                self.replace(id, to, position == snapshot_position && kept_down.is_none());
             }
-            if let Some(id) = away {
-                self.nemesis.away.remove(&id);
-                self.begin(id, to);
-                self.settle(id);
+            if let Some(id) = kept_down {
+                self.nemesis.kept_down.remove(&id);
+                self.start_node(id, to);
+                self.heal_and_wait(id);
             }
             self.nemesis.round(&mut self.cluster, &self.load);
         }
@@ -175,20 +175,20 @@ impl<'a> Upgrade<'a> {
         order
     }
 
-    /// `outrun`: the node stays away until it needs a snapshot.
-    fn replace(&mut self, id: u64, to: Release, outrun: bool) {
+    /// `force_snapshot`: the node stays away until it needs a snapshot.
+    fn replace(&mut self, id: u64, to: Release, force_snapshot: bool) {
         self.stop(id);
-        if outrun {
-            self.nemesis.away.insert(id);
-            self.nemesis.settle(&mut self.cluster, &self.load);
-            self.outrun(id);
-            self.nemesis.away.remove(&id);
+        if force_snapshot {
+            self.nemesis.kept_down.insert(id);
+            self.nemesis.heal_and_wait(&mut self.cluster, &self.load);
+            self.force_snapshot(id);
+            self.nemesis.kept_down.remove(&id);
         }
         let before: u32 = self.installed.values().sum();
-        self.begin(id, to);
-        self.settle(id);
-        if outrun {
-            wait::until("the node tells of its snapshot", PROGRESS_WITHIN, || {
+        self.start_node(id, to);
+        self.heal_and_wait(id);
+        if force_snapshot {
+            wait::until("the node tells of its snapshot", PROGRESS_TIMEOUT, || {
                 self.count_installed();
                 (self.installed.values().sum::<u32>() > before).then_some(())
             });
@@ -196,18 +196,19 @@ impl<'a> Upgrade<'a> {
     }
 
     /// Writes until the others have purged what a stopped node lacks.
-    fn outrun(&mut self, id: u64) {
-        const AT_ONCE: usize = 5;
+    fn force_snapshot(&mut self, id: u64) {
+        const WRITES_PER_ROUND: usize = 5;
         let others: Vec<u64> =
             self.cluster.ids().filter(|other| *other != id && self.cluster.is_running(*other)).collect();
         let leader = self.cluster.leader();
-        let there = self.cluster.status(leader).and_then(|status| status.last_log_index).expect("a leader has a log");
-        wait::until("the others have purged their logs", PROGRESS_WITHIN, || {
+        let last_index =
+            self.cluster.status(leader).and_then(|status| status.last_log_index).expect("a leader has a log");
+        wait::until("the others have purged their logs", PROGRESS_TIMEOUT, || {
             // Reuse the keys: a state that grew with the log would keep postponing the next snapshot.
-            snapshots::write(&self.cluster, leader, 0..AT_ONCE);
-            others.iter().all(|other| snapshots::purged(&self.cluster, *other) > there).then_some(())
+            snapshots::write(&self.cluster, leader, 0..WRITES_PER_ROUND);
+            others.iter().all(|other| snapshots::purged(&self.cluster, *other) > last_index).then_some(())
         });
-        self.nemesis.note(&self.load, format!("node {id} lacks what the others have purged"));
+        self.nemesis.record_event(&self.load, format!("node {id} lacks what the others have purged"));
     }
 
     /// Stops a node as an operator does, or as a power cut does.
@@ -218,21 +219,21 @@ impl<'a> Upgrade<'a> {
         if is_up && self.rng.bool() {
             let status = self.cluster.terminate(id);
             // SIGTERM kills a process that hasn't installed its signal handler yet.
-            let is_new = status.signal() == Some(Signal::TERM.as_raw()) && !self.cluster.has_spoken(id);
+            let is_new = status.signal() == Some(Signal::TERM.as_raw()) && !self.cluster.has_logged(id);
             let is_good = status.success() || is_new || self.cluster.log(id).ends_with(WHILE_STARTING);
             assert!(is_good, "SIGTERM ended node {id} with {status}");
-            self.nemesis.note(&self.load, format!("node {id} was stopped"));
+            self.nemesis.record_event(&self.load, format!("node {id} was stopped"));
         } else if self.cluster.is_running(id) {
             self.cluster.kill(id);
-            self.nemesis.note(&self.load, format!("node {id} was killed"));
+            self.nemesis.record_event(&self.load, format!("node {id} was killed"));
         }
     }
 
     /// Starts the node with this binary. Sometimes it is killed during startup, and started again.
-    fn begin(&mut self, id: u64, to: Release) {
-        self.cluster.set_program(id, &to.program());
+    fn start_node(&mut self, id: u64, to: Release) {
+        self.cluster.set_binary(id, &to.binary());
         self.runs.insert(id, to);
-        self.nemesis.note(&self.load, format!("node {id} runs the {to:?} program"));
+        self.nemesis.record_event(&self.load, format!("node {id} runs the {to:?} program"));
         self.cluster.restart(id);
         if self.rng.u8(0..4) == 0 {
             std::thread::sleep(Duration::from_millis(self.rng.u64(0..STARTING_MS_MAX)));
@@ -241,8 +242,8 @@ impl<'a> Upgrade<'a> {
         }
     }
 
-    fn settle(&mut self, id: u64) {
-        self.nemesis.settle(&mut self.cluster, &self.load);
+    fn heal_and_wait(&mut self, id: u64) {
+        self.nemesis.heal_and_wait(&mut self.cluster, &self.load);
         self.cluster.wait_ready(id);
         self.count_installed();
     }
@@ -262,29 +263,29 @@ impl<'a> Upgrade<'a> {
     }
 
     fn finish(mut self) {
-        self.nemesis.settle(&mut self.cluster, &self.load);
+        self.nemesis.heal_and_wait(&mut self.cluster, &self.load);
         self.cluster.restart_all();
         let done = self.operator.finish();
-        self.load.wait_for_more(FIRST_OPERATIONS, PROGRESS_WITHIN);
+        self.load.wait_for_more(FIRST_OPERATIONS, PROGRESS_TIMEOUT);
         let (history, generations) = self.load.stop();
         done.verify(&self.cluster);
         let digest = self.cluster.wait_converged();
-        self.nemesis.diary.extend(done.diary);
-        self.nemesis.diary.sort();
+        self.nemesis.timeline.extend(done.timeline);
+        self.nemesis.timeline.sort();
         let report = Report { name: self.name, cluster: &self.cluster, nemesis: &self.nemesis, history: &history };
-        report.print(self.began.elapsed(), generations, &digest);
+        report.print(self.started.elapsed(), generations, &digest);
         println!("{}: the operator's work {:?}, snapshots {:?}", self.name, done.count, self.installed);
-        let effort = report.judge(generations);
-        println!("{}: linearizable; {effort:?}", self.name);
-        all_go_back(self.cluster);
+        let stats = report.assert_linearizable(generations);
+        println!("{}: linearizable; {stats:?}", self.name);
+        downgrade_all(self.cluster);
     }
 }
 
 /// The old binary can read everything that was written.
-fn all_go_back(mut cluster: Cluster) {
+fn downgrade_all(mut cluster: Cluster) {
     cluster.kill_all();
     for id in cluster.ids() {
-        cluster.set_program(id, &Release::Old.program());
+        cluster.set_binary(id, &Release::Old.binary());
     }
     cluster.restart_all();
     cluster.wait_converged();

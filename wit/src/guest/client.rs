@@ -11,7 +11,7 @@ use crate::{Header, Method, Reply, Request};
 
 thread_local! {
     /// The hint about missing cookies is printed once per test.
-    static IS_EXPLAINED: Cell<bool> = const { Cell::new(false) };
+    static HINT_PRINTED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A response in a test.
@@ -56,7 +56,7 @@ pub(super) struct Clients {
 #[derive(Clone)]
 struct Cookie {
     value: String,
-    ends_ms: u64,
+    expires_ms: u64,
 }
 
 /// Sends requests to a [`TestHost`] with extra headers or a cookie jar. See [`TestHost::browser`] and
@@ -108,7 +108,7 @@ impl<M: Machine> TestHost<M> {
         let mut client = Client { host: self, browser: browser.map(str::to_owned), headers: Vec::new() };
         let request = client.complete(request);
         let reply = client.host.send(request.clone());
-        client.keep_cookies(&reply);
+        client.store_cookies(&reply);
         (request, reply)
     }
 }
@@ -134,7 +134,7 @@ impl<M: Machine> Client<'_, M> {
     pub fn send(&mut self, request: Request) -> Reply {
         let request = self.complete(request);
         let reply = self.host.send(request);
-        self.keep_cookies(&reply);
+        self.store_cookies(&reply);
         reply
     }
 
@@ -142,16 +142,16 @@ impl<M: Machine> Client<'_, M> {
     fn complete(&self, mut request: Request) -> Request {
         request.headers.extend(self.headers.iter().cloned());
         let now_ms = self.host.context.time_ms;
-        let kept = self.browser.as_ref().and_then(|name| self.host.clients.browsers.get(name)).into_iter().flatten();
-        let cookies: Vec<String> = kept
-            .filter(|(_, kept)| kept.ends_ms > now_ms)
-            .map(|(name, kept)| format!("{name}={}", kept.value))
+        let stored = self.browser.as_ref().and_then(|name| self.host.clients.browsers.get(name)).into_iter().flatten();
+        let cookies: Vec<String> = stored
+            .filter(|(_, stored)| stored.expires_ms > now_ms)
+            .map(|(name, stored)| format!("{name}={}", stored.value))
             .collect();
         if cookies.is_empty() {
             return request;
         }
         if !M::REQUEST_HEADERS.iter().any(|name| name.eq_ignore_ascii_case("cookie")) {
-            if !IS_EXPLAINED.replace(true) {
+            if !HINT_PRINTED.replace(true) {
                 eprintln!(
                     "the module receives no cookies unless it requests the header: serve!(router, headers = [\"cookie\"])"
                 );
@@ -161,20 +161,20 @@ impl<M: Machine> Client<'_, M> {
         request.with_header("cookie", cookies.join("; "))
     }
 
-    fn keep_cookies(&mut self, reply: &Reply) {
+    fn store_cookies(&mut self, reply: &Reply) {
         let Some(browser) = &self.browser else { return };
-        let kept = self.host.clients.browsers.entry(browser.clone()).or_default();
+        let stored = self.host.clients.browsers.entry(browser.clone()).or_default();
         for header in reply.headers.iter().filter(|header| header.name.eq_ignore_ascii_case("set-cookie")) {
             let text = String::from_utf8_lossy(&header.value);
             let mut parts = text.split(';').map(|part| part.trim().split_once('=').unwrap_or((part.trim(), "")));
             let Some((name, value)) = parts.next() else { continue };
             let seconds =
                 parts.find(|(name, _)| name.eq_ignore_ascii_case("max-age")).map(|(_, age)| age.parse::<i64>());
-            let ends_ms = match seconds {
+            let expires_ms = match seconds {
                 Some(Ok(seconds)) => self.host.context.time_ms.saturating_add_signed(seconds.saturating_mul(1_000)),
                 _ => u64::MAX,
             };
-            kept.insert(name.into(), Cookie { value: value.into(), ends_ms });
+            stored.insert(name.into(), Cookie { value: value.into(), expires_ms });
         }
     }
 }
@@ -236,11 +236,11 @@ mod tests {
     }
 
     #[test]
-    fn a_command_with_a_key_happens_once() {
+    fn command_with_idempotency_key_is_applied_once() {
         let mut host = TestHost::<Service>::default();
         let count = |host: &mut TestHost<Service>, key: &str, body: &str| {
-            let answer = host.with_header("idempotency-key", key).call("POST /count", body);
-            (answer.status(), answer.text(), answer.header("idempotent-replayed").is_some())
+            let response = host.with_header("idempotency-key", key).call("POST /count", body);
+            (response.status(), response.text(), response.header("idempotent-replayed").is_some())
         };
         assert_eq!(count(&mut host, "a", ""), (200, "1".into(), false));
         assert_eq!(count(&mut host, "a", ""), (200, "1".into(), true));

@@ -59,7 +59,7 @@ impl Map {
     }
 
     pub fn set_block(&self, number: u32, block: Option<Arc<[u8]>>) {
-        self.to_write().database.blocks.put(number, block);
+        self.state_for_write().database.blocks.put(number, block);
     }
 
     pub fn has_connection(&self) -> bool {
@@ -131,7 +131,7 @@ impl Table<Vec<u8>, Vec<u8>> {
 }
 
 #[cfg(feature = "axum")]
-fn different<'a, K: Ord, V: PartialEq>(one: &'a BTreeMap<K, V>, other: &'a BTreeMap<K, V>) -> Option<&'a K> {
+fn first_difference<'a, K: Ord, V: PartialEq>(one: &'a BTreeMap<K, V>, other: &'a BTreeMap<K, V>) -> Option<&'a K> {
     let missing = |of: &'a BTreeMap<K, V>, in_: &BTreeMap<K, V>| {
         of.iter().find(|(key, value)| in_.get(key) != Some(value)).map(|(key, _)| key)
     };
@@ -151,15 +151,15 @@ impl Map {
     /// Describes a key or a scheduled request in which the two maps differ.
     #[cfg(feature = "axum")]
     pub fn difference(&self, other: &Map) -> Option<String> {
-        let (ours, theirs) = (self.state(), other.state());
-        let key = different(&ours.entries.now, &theirs.entries.now).map(|key| String::from_utf8_lossy(key));
+        let (left, right) = (self.state(), other.state());
+        let key = first_difference(&left.entries.now, &right.entries.now).map(|key| String::from_utf8_lossy(key));
         let key = key.map(|key| format!("the key {key:?}"));
         #[cfg(feature = "sql")]
         let key = key.or_else(|| {
-            different(&ours.database.blocks.now, &theirs.database.blocks.now).map(|_| "the SQL database".into())
+            first_difference(&left.database.blocks.now, &right.database.blocks.now).map(|_| "the SQL database".into())
         });
         key.or_else(|| {
-            different(&ours.scheduled.now, &theirs.scheduled.now).map(|(_, name)| format!("the scheduled {name}"))
+            first_difference(&left.scheduled.now, &right.scheduled.now).map(|(_, name)| format!("the scheduled {name}"))
         })
     }
 
@@ -188,7 +188,7 @@ impl Map {
         state.verified.get_or_insert_default().push(table);
     }
 
-    fn to_write(&self) -> MutexGuard<'_, State> {
+    fn state_for_write(&self) -> MutexGuard<'_, State> {
         let state = self.state();
         assert!(!state.is_query, "a query tried to write to the store");
         state
@@ -216,12 +216,12 @@ impl Map {
         let next = || if range.order == Order::Descending { all.next_back() } else { all.next() };
         let found = std::iter::from_fn(next).map(|(key, value)| (key, &value[..value.len().min(head_bytes as usize)]));
         let mut bytes = 0;
-        let fits = |(at, (key, value)): &(usize, (&Vec<u8>, &[u8]))| {
+        let is_within_budget = |(at, (key, value)): &(usize, (&Vec<u8>, &[u8]))| {
             bytes += key.len() + value.len();
             *at == 0 || bytes <= bytes_max as usize
         };
-        let fitting = found.take(limit as usize).enumerate().take_while(fits);
-        fitting.map(|(_, (key, value))| Entry { key: key.clone(), value: value.to_vec() }).collect()
+        let page = found.take(limit as usize).enumerate().take_while(is_within_budget);
+        page.map(|(_, (key, value))| Entry { key: key.clone(), value: value.to_vec() }).collect()
     }
 
     pub fn replace(&mut self, key: &[u8], value: &[u8]) -> Option<u64> {
@@ -231,17 +231,17 @@ impl Map {
             "a value has {} bytes, but the limit is {VALUE_BYTES_MAX}",
             value.len()
         );
-        let old = self.to_write().entries.put(key.to_vec(), Some(value.to_vec()))?;
+        let old = self.state_for_write().entries.put(key.to_vec(), Some(value.to_vec()))?;
         let head = old.iter().take(size_of::<u64>()).rev().fold(0, |head, byte| head << 8 | u64::from(*byte));
         Some(head)
     }
 
     pub fn delete(&mut self, key: &[u8]) -> bool {
-        self.to_write().entries.put(key.to_vec(), None).is_some()
+        self.state_for_write().entries.put(key.to_vec(), None).is_some()
     }
 
     pub fn delete_range(&mut self, range: &ScanRange) -> u64 {
-        let mut state = self.to_write();
+        let mut state = self.state_for_write();
         let keys: Vec<Vec<u8>> = state.entries.range(range).map(|(key, _)| key.clone()).collect();
         let count = keys.len() as u64;
         keys.into_iter().for_each(|key| drop(state.entries.put(key, None)));
@@ -276,13 +276,13 @@ impl Map {
     pub fn schedule(&mut self, name: String, time_ms: u64, request: Request) {
         assert!(!request.method.is_query(), "a scheduled request is a POST, PUT, PATCH or DELETE, not {name}");
         self.cancel_scheduled(&name);
-        let mut state = self.to_write();
+        let mut state = self.state_for_write();
         state.times.put(name.clone(), Some(time_ms));
         state.scheduled.put((time_ms, name), Some(request));
     }
 
     pub fn cancel_scheduled(&mut self, name: &str) -> bool {
-        let mut state = self.to_write();
+        let mut state = self.state_for_write();
         let Some(time_ms) = state.times.put(name.into(), None) else { return false };
         state.scheduled.put((time_ms, name.into()), None).is_some()
     }

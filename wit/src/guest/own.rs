@@ -18,8 +18,8 @@ thread_local! {
 
 /// Derives a command's seed from its number.
 pub(super) fn seed(cluster: u64, number: u64) -> u64 {
-    let seed = match SEED_KEY.with(|key| *key.get_or_init(|| of_host("seed"))) {
-        Some(key) => keyed(key, number),
+    let seed = match SEED_KEY.with(|key| *key.get_or_init(|| from_host("seed"))) {
+        Some(key) => keyed_hash(key, number),
         None => mix(cluster ^ mix(number)),
     };
     // A test may execute a command again, and must get the same numbers.
@@ -29,7 +29,7 @@ pub(super) fn seed(cluster: u64, number: u64) -> u64 {
 }
 
 /// A keyed hash, so that known seeds don't reveal others.
-fn keyed(key: [u8; 16], number: u64) -> u64 {
+fn keyed_hash(key: [u8; 16], number: u64) -> u64 {
     use std::hash::Hasher as _;
     let half = |at: usize| u64::from_le_bytes(key[at..at + 8].try_into().expect("8 bytes"));
     #[expect(deprecated, reason = "what replaces it draws its own keys, and has no fixed result")]
@@ -49,7 +49,7 @@ pub(super) fn fill(ctx: &Context, bytes: &mut [u8]) {
 pub(super) fn fill_for_current(bytes: &mut [u8]) {
     for part in bytes.chunks_mut(CALL_BYTES_MAX) {
         match host_setting(&format!("random/{}", part.len())) {
-            Some(text) => read(&text, part).expect("the host returns the requested number of bytes"),
+            Some(text) => decode_hex(&text, part).expect("the host returns the requested number of bytes"),
             None => part.chunks_mut(8).for_each(|part| part.copy_from_slice(&next().to_le_bytes()[..part.len()])),
         }
     }
@@ -72,7 +72,7 @@ pub(super) fn key(name: &str) -> Option<[u8; 32]> {
     #[cfg(not(target_arch = "wasm32"))]
     return Some(test_key(name));
     #[cfg(target_arch = "wasm32")]
-    of_host(&format!("key/{name}"))
+    from_host(&format!("key/{name}"))
 }
 
 /// In tests, keys are always available.
@@ -87,9 +87,9 @@ fn test_key(name: &str) -> [u8; 32] {
     key
 }
 
-fn of_host<const N: usize>(name: &str) -> Option<[u8; N]> {
+fn from_host<const N: usize>(name: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
-    read(&host_setting(name)?, &mut bytes)?;
+    decode_hex(&host_setting(name)?, &mut bytes)?;
     Some(bytes)
 }
 
@@ -105,7 +105,7 @@ fn host_setting(_: &str) -> Option<String> {
 }
 
 /// Decodes hexadecimal text of exactly the length of `bytes`.
-fn read(text: &str, bytes: &mut [u8]) -> Option<()> {
+fn decode_hex(text: &str, bytes: &mut [u8]) -> Option<()> {
     let digit = |digit: u8| char::from(digit).to_digit(16).map(|digit| digit as u8);
     let (pairs, _) = text.as_bytes().as_chunks::<2>();
     for (byte, pair) in bytes.iter_mut().zip(pairs) {
@@ -115,9 +115,9 @@ fn read(text: &str, bytes: &mut [u8]) -> Option<()> {
 }
 
 fn next() -> u64 {
-    let (seed, drawn) = FALLBACK.get();
-    FALLBACK.set((seed, drawn + 1));
-    mix(seed ^ mix(drawn + 1))
+    let (seed, generated) = FALLBACK.get();
+    FALLBACK.set((seed, generated + 1));
+    mix(seed ^ mix(generated + 1))
 }
 
 /// The finalizer of SplitMix64 (Steele, Lea, Flood 2014): neighbouring inputs give unrelated outputs.
@@ -133,19 +133,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_host_says_is_read() {
+    fn hex_is_decoded_only_at_exact_length() {
         let mut bytes = [0; 2];
-        assert_eq!((read("0aff", &mut bytes), bytes), (Some(()), [10, 255]));
-        for wrong in ["", "0a", "0aff00", "0axy"] {
-            assert_eq!(read(wrong, &mut [0; 2]), None, "{wrong}");
+        assert_eq!((decode_hex("0aff", &mut bytes), bytes), (Some(()), [10, 255]));
+        for invalid in ["", "0a", "0aff00", "0axy"] {
+            assert_eq!(decode_hex(invalid, &mut [0; 2]), None, "{invalid}");
         }
     }
 
     #[test]
-    fn seeds_follow_from_key_and_number() {
-        assert_eq!(keyed([0; 16], 1), keyed([0; 16], 1));
-        assert_ne!(keyed([0; 16], 1), keyed([1; 16], 1));
-        assert_ne!(keyed([0; 16], 1), keyed([0; 16], 2));
+    fn seeds_depend_on_key_and_number() {
+        assert_eq!(keyed_hash([0; 16], 1), keyed_hash([0; 16], 1));
+        assert_ne!(keyed_hash([0; 16], 1), keyed_hash([1; 16], 1));
+        assert_ne!(keyed_hash([0; 16], 1), keyed_hash([0; 16], 2));
         assert_ne!(test_key("a"), test_key("b"));
     }
 }

@@ -56,7 +56,7 @@ impl Store {
             crate::sql::end_savepoint(self, result.is_ok());
         }
         match result {
-            Ok(_) => done.keep(self),
+            Ok(_) => done.release(self),
             Err(_) => done.undo(self),
         }
         result
@@ -97,7 +97,7 @@ impl Drop for Running {
 
 impl Savepoint {
     /// Merges the savepoint into the enclosing one, or into the command.
-    fn keep(self, store: &mut Store) {
+    fn release(self, store: &mut Store) {
         for (name, time_ms, request) in self.scheduled {
             store.schedule(name, time_ms, request);
         }
@@ -120,11 +120,11 @@ pub(crate) fn is_open() -> bool {
     RUNNING.load(Relaxed) > 0 && SAVEPOINTS.with_borrow(|savepoints| !savepoints.is_empty())
 }
 
-pub(super) fn remember(store: &StoreView, key: &[u8]) {
+pub(super) fn record_undo(store: &StoreView, key: &[u8]) {
     with_innermost(|savepoint| savepoint.before.push((key.to_vec(), store.get(key))));
 }
 
-pub(super) fn remember_range(store: &StoreView, range: &KeyRange) {
+pub(super) fn record_undo_range(store: &StoreView, range: &KeyRange) {
     let entries = store.scan(range, u32::MAX, u32::MAX).into_iter();
     with_innermost(|savepoint| savepoint.before.extend(entries.map(|entry| (entry.key, Some(entry.value)))));
 }
@@ -149,7 +149,7 @@ pub(super) fn suspended(work: impl FnOnce()) {
 }
 
 /// Clears all undo logs after the whole command was rolled back.
-pub(super) fn forget() {
+pub(super) fn clear_undo_logs() {
     SAVEPOINTS
         .with_borrow_mut(|savepoints| savepoints.iter_mut().for_each(|savepoint| *savepoint = Savepoint::default()));
 }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_scheduled_when_all_went_well() {
+    fn requests_are_scheduled_only_on_success() {
         let mut store = Store::new();
         schedule(&mut store, "/a", 1);
         let _ = store.savepoint(|store| {

@@ -124,9 +124,9 @@ impl Sandbox {
             memory.write(&mut *store, at as usize, &call)?;
             instance.get_typed_func::<(), u64>(&*store, "run")?.call(&mut *store, ())
         };
-        let place = run().unwrap_or_else(|error| panic!("SQLite has trapped: {error}"));
+        let packed = run().unwrap_or_else(|error| panic!("SQLite has trapped: {error}"));
         store.data_mut().map = None;
-        let response = &memory.data(&*store)[(place >> 32) as usize..][..place as u32 as usize];
+        let response = &memory.data(&*store)[(packed >> 32) as usize..][..packed as u32 as usize];
         Response::from_bytes(response).expect("the module has encoded it")
     }
 }

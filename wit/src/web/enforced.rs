@@ -51,7 +51,7 @@ fn rejection_by_host(ctx: &Context, reply: &Reply) -> Option<(u16, Problem)> {
     if ctx.store_usage().is_some_and(|usage| usage.bytes > usage.bytes_max) {
         return Some((507, logins_disabled()));
     }
-    invalid_response(reply).map(|why| (500, Problem::new(500, why)))
+    invalid_response(reply).map(|reason| (500, Problem::new(500, reason)))
 }
 
 pub(super) fn logins_disabled() -> Problem {

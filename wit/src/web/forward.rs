@@ -63,10 +63,10 @@ impl Forward {
     }
 
     fn replace(mut self, name: &str, value: Option<String>) -> Self {
-        let is_free = |name: &HeaderName| {
+        let is_replaceable = |name: &HeaderName| {
             name != CONTENT_TYPE && name != IDEMPOTENCY_KEY && !name.as_str().starts_with("raftlet-")
         };
-        let parsed = HeaderName::try_from(name).ok().filter(is_free);
+        let parsed = HeaderName::try_from(name).ok().filter(is_replaceable);
         let name = parsed.unwrap_or_else(|| panic!("a hook can't replace the header {name:?}"));
         self.headers.retain(|(earlier, _)| *earlier != name);
         self.headers.push((name, value));
@@ -96,8 +96,9 @@ impl IntoResponse for Forward {
         for (name, value) in headers.iter().filter_map(|(name, value)| Some((name, value.as_ref()?))) {
             // HTTP trims spaces, which would turn one user's name into another's.
             if !value.bytes().all(|byte| matches!(byte, b' '..=b'~')) || value.trim() != value {
-                let why = format!("the value for the header {name} must be printable ASCII without surrounding spaces");
-                return Problem::bad_request(why).into_response();
+                let reason =
+                    format!("the value for the header {name} must be printable ASCII without surrounding spaces");
+                return Problem::bad_request(reason).into_response();
             }
             let name = HeaderName::try_from(format!("{SET}{name}")).expect("both parts are names");
             response.headers_mut().insert(name, HeaderValue::try_from(value).expect("it is printable"));
@@ -107,12 +108,12 @@ impl IntoResponse for Forward {
 }
 
 /// Moves the header changes of a hook's response into its body.
-pub(super) fn wrap(mut made: Reply) -> Reply {
-    if made.status >= 400 {
-        return made;
+pub(super) fn wrap(mut hook_reply: Reply) -> Reply {
+    if hook_reply.status >= 400 {
+        return hook_reply;
     }
     let mut lines = Vec::new();
-    for header in &made.headers {
+    for header in &hook_reply.headers {
         if let Some(name) = header.name.strip_prefix(SET) {
             lines.extend([name.as_bytes(), b":", &header.value, b"\n"].concat());
         } else if header.name == OMIT_HEADERS {
@@ -122,11 +123,11 @@ pub(super) fn wrap(mut made: Reply) -> Reply {
             }
         }
     }
-    made.headers.retain(|header| !header.name.starts_with(SET));
-    if !lines.is_empty() || made.body.starts_with(MAGIC) {
-        made.body = [MAGIC, &lines, b"\n", &made.body].concat();
+    hook_reply.headers.retain(|header| !header.name.starts_with(SET));
+    if !lines.is_empty() || hook_reply.body.starts_with(MAGIC) {
+        hook_reply.body = [MAGIC, &lines, b"\n", &hook_reply.body].concat();
     }
-    made
+    hook_reply
 }
 
 /// A request's body and header changes, as its hook returned them.
@@ -193,13 +194,16 @@ mod tests {
 
     /// The command that a node logs. One of 0.3.0 omits no headers.
     fn logged(host: &mut TestHost<Service>, request: &Request, omits: bool) -> Request {
-        let made = host.query(vec![request.clone().with_header(BEFORE, "")]).remove(0);
-        assert_eq!(made.status, 200);
-        let omitted = made.headers.iter().filter(|header| omits && header.name == OMIT_HEADERS);
+        let hook_reply = host.query(vec![request.clone().with_header(BEFORE, "")]).remove(0);
+        assert_eq!(hook_reply.status, 200);
+        let omitted = hook_reply.headers.iter().filter(|header| omits && header.name == OMIT_HEADERS);
         let omitted: Vec<_> = omitted.flat_map(|header| str::from_utf8(&header.value).unwrap().split(", ")).collect();
         let mut logged = request.clone();
         logged.headers.retain(|header| header.name != "content-type" && !omitted.contains(&&*header.name));
-        logged.with_header(BEFORE, "mark").with_header("content-type", made.content_type).with_body(made.body)
+        logged
+            .with_header(BEFORE, "mark")
+            .with_header("content-type", hook_reply.content_type)
+            .with_body(hook_reply.body)
     }
 
     fn seen(host: &mut TestHost<Service>, request: Request) -> Seen {

@@ -31,7 +31,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::password::sent;
+use super::password::decoded_body;
 use super::session::{cookies, is_local};
 use super::{Paging, Problem, Record};
 use crate::crypto::{self, Hash};
@@ -116,16 +116,16 @@ impl Record for Used {
     }
 }
 
-/// Returns a required setting. `what` describes it in the panic message.
-fn setting(ctx: &Context, name: &str, what: &str) -> String {
-    ctx.setting(name).unwrap_or_else(|| panic!("the setting {name} is missing; set it to {what}"))
+/// Returns a required setting. `description` describes it in the panic message.
+fn setting(ctx: &Context, name: &str, description: &str) -> String {
+    ctx.setting(name).unwrap_or_else(|| panic!("the setting {name} is missing; set it to {description}"))
 }
 
 fn client(ctx: &Context, issuer: &str) -> String {
     setting(ctx, &format!("{issuer}_CLIENT"), "the client ID from the issuer")
 }
 
-fn about(ctx: &Context, issuer: &str) -> Discovery {
+fn discovery(ctx: &Context, issuer: &str) -> Discovery {
     let text = setting(ctx, issuer, "the document at the issuer's /.well-known/openid-configuration");
     serde_json::from_str(&text)
         .unwrap_or_else(|error| panic!("the setting {issuer} is not a valid OpenID configuration: {error}"))
@@ -142,14 +142,14 @@ fn about(ctx: &Context, issuer: &str) -> Discovery {
 /// `GOOGLE_KEYS` (the document at its `jwks_uri`) and `GOOGLE_CLIENT` (the client ID).
 pub fn oidc_login_page(issuer: &'static str, scope: &'static str) -> MethodRouter {
     get(async move |ctx: Context| {
-        let Discovery { authorization_endpoint, token_endpoint, .. } = about(&ctx, issuer);
-        let own = serde_json::json!({
+        let Discovery { authorization_endpoint, token_endpoint, .. } = discovery(&ctx, issuer);
+        let config = serde_json::json!({
             "authorization_endpoint": authorization_endpoint,
             "token_endpoint": token_endpoint,
             "client_id": client(&ctx, issuer),
             "scope": format!("openid {scope}").trim_end(),
         });
-        Html(PAGE.replace("ISSUER", &own.to_string().replace('<', "\\u003c")))
+        Html(PAGE.replace("ISSUER", &config.to_string().replace('<', "\\u003c")))
     })
 }
 
@@ -182,7 +182,7 @@ impl<T: Serialize + DeserializeOwned + 'static> Handler<(), ()> for Hook<T> {
         Box::pin(async move {
             let (mut parts, body) = request.into_parts();
             let Ok(ctx) = Context::from_request_parts(&mut parts, &()).await;
-            match sent::<Sent>(Request::from_parts(parts.clone(), body)).await {
+            match decoded_body::<Sent>(Request::from_parts(parts.clone(), body)).await {
                 Ok(Sent { id_token }) => check::<T>(&ctx, self.issuer, &parts, &id_token).map(Json).into_response(),
                 Err(rejection) => rejection,
             }
@@ -190,8 +190,8 @@ impl<T: Serialize + DeserializeOwned + 'static> Handler<(), ()> for Hook<T> {
     }
 }
 
-fn refused(why: &str) -> Problem {
-    Problem::new(401, why)
+fn unauthorized(reason: &str) -> Problem {
+    Problem::new(401, reason)
 }
 
 fn check<T: Serialize + DeserializeOwned>(
@@ -200,31 +200,31 @@ fn check<T: Serialize + DeserializeOwned>(
     parts: &Parts,
     token: &str,
 ) -> Result<Checked, Problem> {
-    let known = setting(ctx, &format!("{issuer}_KEYS"), "the document at the issuer's jwks_uri");
-    let payload = keys::signed(&known, token)?;
-    let claims: Claims = serde_json::from_slice(&payload).map_err(|_| refused("the ID token is malformed"))?;
+    let key_set = setting(ctx, &format!("{issuer}_KEYS"), "the document at the issuer's jwks_uri");
+    let payload = keys::verify_signature(&key_set, token)?;
+    let claims: Claims = serde_json::from_slice(&payload).map_err(|_| unauthorized("the ID token is malformed"))?;
     if claims.sub.as_ref().is_none_or(String::is_empty) {
-        return Err(refused("the token has no subject (sub)"));
+        return Err(unauthorized("the token has no subject (sub)"));
     }
-    if claims.iss != about(ctx, issuer).issuer {
-        return Err(refused("the token is from another issuer"));
+    if claims.iss != discovery(ctx, issuer).issuer {
+        return Err(unauthorized("the token is from another issuer"));
     }
     if !claims.is_for(&client(ctx, issuer)) {
-        return Err(refused("the token is for another client (aud)"));
+        return Err(unauthorized("the token is for another client (aud)"));
     }
     let now = ctx.time_ms as f64 / 1_000.0;
     if claims.iat.max(claims.nbf.unwrap_or(claims.iat)) > now + AHEAD_SECONDS_MAX {
-        return Err(refused("the token isn't valid yet"));
+        return Err(unauthorized("the token isn't valid yet"));
     }
     let ends_ms = (claims.exp.min(claims.iat + AGE_SECONDS_MAX) * 1_000.0) as u64;
     if ends_ms <= ctx.time_ms {
-        return Err(refused("the token has expired; log in again"));
+        return Err(unauthorized("the token has expired; log in again"));
     }
-    let mut asked = verifiers(parts)
+    let mut nonces = verifiers(parts)
         .into_iter()
         .map(|verifier| URL_SAFE_NO_PAD.encode(crypto::digest(Hash::Sha256, verifier.as_ref())));
-    let Some(nonce) = asked.find(|nonce| claims.nonce.as_ref() == Some(nonce)) else {
-        return Err(refused("the token was not requested by this browser; log in again"));
+    let Some(nonce) = nonces.find(|nonce| claims.nonce.as_ref() == Some(nonce)) else {
+        return Err(unauthorized("the token was not requested by this browser; log in again"));
     };
     let customer: T = serde_json::from_slice(&payload)
         .map_err(|error| Problem::bad_request(format!("the token lacks a required claim: {error}")))?;
@@ -235,14 +235,14 @@ fn check<T: Serialize + DeserializeOwned>(
 
 impl Claims {
     fn is_for(&self, client: &str) -> bool {
-        let is_meant = match &self.aud {
+        let is_audience = match &self.aud {
             Audience::One(one) => one == client,
             // With several audiences, `azp` must name the client.
             Audience::Several(several) => {
                 several.iter().any(|one| one == client) && (several.len() == 1 || self.azp.is_some())
             }
         };
-        is_meant && self.azp.as_ref().is_none_or(|azp| azp == client)
+        is_audience && self.azp.as_ref().is_none_or(|azp| azp == client)
     }
 }
 
@@ -267,22 +267,21 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for IdToken<T> {
         let Ok(ctx) = request.extract_parts::<Context>().await;
         let (parts, body) = request.into_parts();
         let checked = Json::<Checked>::from_request(Request::from_parts(parts.clone(), body), state).await;
-        let Json(Checked { customer, nonce, ends_ms, proof: shown }) =
+        let Json(Checked { customer, nonce, ends_ms, proof: presented }) =
             checked.map_err(|error| error.into_response())?;
-        if shown != proof(&ctx, &parts, (&customer, &nonce, ends_ms)) {
-            return Err(
-                refused("the token was not verified: this route needs the before hook check_id_token").into_response()
-            );
+        if presented != proof(&ctx, &parts, (&customer, &nonce, ends_ms)) {
+            return Err(unauthorized("the token was not verified: this route needs the before hook check_id_token")
+                .into_response());
         }
         let used = Used { ends_ms, nonce };
         if ends_ms <= ctx.time_ms || store.load::<Used>(used.key()).is_some() {
-            return Err(refused("the token was used already; log in again").into_response());
+            return Err(unauthorized("the token was used already; log in again").into_response());
         }
         let first = store.list::<Used>().page(&Paging { limit: Some(EXPIRED_PER_LOGIN), after: None });
-        for over in
+        for expired in
             first.expect("the first page needs no cursor").items.into_iter().filter(|used| used.ends_ms <= ctx.time_ms)
         {
-            store.remove::<Used>(over.key());
+            store.remove::<Used>(expired.key());
         }
         store.save(&used).expect("no index is unique");
         let customer = serde_json::from_str(&customer).map_err(|error| Problem::bad_request(error).into_response())?;

@@ -201,8 +201,9 @@ impl TryFrom<String> for PasswordHash {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let is_ours = password_hash::PasswordHash::new(&text).is_ok_and(|hash| hash.algorithm.as_str() == "argon2id");
-        is_ours
+        let is_argon2id =
+            password_hash::PasswordHash::new(&text).is_ok_and(|hash| hash.algorithm.as_str() == "argon2id");
+        is_argon2id
             .then_some(PasswordHash(text))
             .ok_or("the password is not hashed: this route needs the `before` hook hash_password")
     }
@@ -216,8 +217,8 @@ impl TryFrom<String> for PasswordHash {
 pub async fn hash_password(ctx: Context, request: Request) -> Result<Json<Map<String, Value>>, Response> {
     let (mut fields, password) = with_password(request).await?;
     if password.nfc().count() < CHARACTERS_MIN {
-        let why = format!("a password must have at least {CHARACTERS_MIN} characters");
-        return Err(Problem::bad_request(why).into_response());
+        let reason = format!("a password must have at least {CHARACTERS_MIN} characters");
+        return Err(Problem::bad_request(reason).into_response());
     }
     let hash = Value::from(PasswordHash::new(&ctx, &password).0);
     // A field such as `password_confirmation` would be logged. A handler that compares the two still can.
@@ -253,7 +254,7 @@ pub async fn check_password<T: HasPassword>(
 }
 
 async fn with_password(request: Request) -> Result<(Map<String, Value>, String), Response> {
-    let mut fields: Map<String, Value> = sent(request).await?;
+    let mut fields: Map<String, Value> = decoded_body(request).await?;
     let password = take_text(&mut fields, PASSWORD).map_err(Problem::into_response)?;
     Ok((fields, password))
 }
@@ -270,12 +271,18 @@ fn take_text(fields: &mut Map<String, Value>, field: &str) -> Result<String, Pro
 }
 
 /// Parses a JSON or form body.
-pub(super) async fn sent<T: DeserializeOwned>(request: Request) -> Result<T, Response> {
+pub(super) async fn decoded_body<T: DeserializeOwned>(request: Request) -> Result<T, Response> {
     let content_type = request.headers().get(CONTENT_TYPE).map_or(&b""[..], |value| value.as_bytes());
     if content_type.starts_with(b"application/x-www-form-urlencoded") {
-        Form::from_request(request, &()).await.map(|Form(sent)| sent).map_err(|error| error.into_response())
+        Form::from_request(request, &())
+            .await
+            .map(|Form(decoded_body)| decoded_body)
+            .map_err(|error| error.into_response())
     } else {
-        Json::from_request(request, &()).await.map(|Json(sent)| sent).map_err(|error| error.into_response())
+        Json::from_request(request, &())
+            .await
+            .map(|Json(decoded_body)| decoded_body)
+            .map_err(|error| error.into_response())
     }
 }
 
@@ -304,7 +311,7 @@ impl<S: Send + Sync, T: HasPassword> FromRequest<S> for LoggedIn<T> {
         let Ok(mut store) = Store::from_request_parts(&mut parts, state).await;
         let Ok(ctx) = Context::from_request_parts(&mut parts, state).await;
         let checked = Json::<Checked>::from_request(Request::from_parts(parts, body), state).await;
-        let Json(Checked { name, proof: shown }) = checked.map_err(|error| error.into_response())?;
+        let Json(Checked { name, proof: presented }) = checked.map_err(|error| error.into_response())?;
         let account = T::find_by_name(&store, &name);
         let counters = counters(&name, account.as_ref());
         for counter in &counters {
@@ -313,12 +320,13 @@ impl<S: Send + Sync, T: HasPassword> FromRequest<S> for LoggedIn<T> {
         // A wrong password that can't be counted must look the same as the right one, or guesses would be unlimited.
         let needed: usize = counters.iter().map(|counter| COUNT_BYTES + COUNT_BYTES_PER_BYTE * counter.len()).sum();
         if ctx.store_usage().is_some_and(|usage| usage.bytes + needed as u64 > usage.bytes_max) {
-            let forget = move |store: &mut Store| super::rate_limit::forget_expired(store, &ctx);
-            super::enforced::keep(&mut store, forget).map_err(Problem::into_response)?;
+            let clean_up = move |store: &mut Store| super::rate_limit::remove_expired(store, &ctx);
+            super::enforced::keep(&mut store, clean_up).map_err(Problem::into_response)?;
             return Err(([(KEEP, "1")], super::enforced::logins_disabled()).into_response());
         }
-        let is_proven =
-            |account: &T| shown.is_some_and(|shown| crypto::constant_time_eq(&shown, &proof(&ctx, &name, account)));
+        let is_proven = |account: &T| {
+            presented.is_some_and(|presented| crypto::constant_time_eq(&presented, &proof(&ctx, &name, account)))
+        };
         account.filter(is_proven).map(LoggedIn).ok_or_else(|| {
             let counted = counters
                 .iter()
@@ -440,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn no_guarantee_depends_on_the_response() {
+    fn lockout_and_no_store_survive_replaced_response() {
         let mut host = with_ann();
         let log_in = |host: &mut TestHost<Service>, password| {
             host.call("POST /replaced/login", json!({ "name": "ann", "password": password }))
@@ -481,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_password_is_refused() {
+    fn invalid_passwords_are_rejected() {
         let mut host = with_ann();
         for (path, body) in [
             ("/signup", json!({ "name": "bob" })),
@@ -496,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_without_its_step_takes_nobody_in() {
+    fn route_without_its_hook_rejects_requests() {
         let mut host = with_ann();
         let bob = json!({ "name": "bob", "password": "correct horse" });
         assert_eq!(host.call("POST /careless", bob).status(), 422);
@@ -506,11 +514,11 @@ mod tests {
     }
 
     #[test]
-    fn a_log_in_is_void_if_the_password_changes_meanwhile() {
+    fn login_fails_if_password_changes_after_hook() {
         let mut host = with_ann();
         let ann = json!({ "name": "ann", "password": "correct horse" }).to_string();
-        let asked = Request::new(Method::Post, "/login").with_header("content-type", "application/json").with_body(ann);
-        let checked = host.query(vec![asked.with_header(crate::BEFORE, "")]).remove(0);
+        let login = Request::new(Method::Post, "/login").with_header("content-type", "application/json").with_body(ann);
+        let checked = host.query(vec![login.with_header(crate::BEFORE, "")]).remove(0);
         let logged = |host: &mut TestHost<Service>| {
             let request = Request::new(Method::Post, "/login").with_header("content-type", "application/json");
             host.send(request.with_header(crate::BEFORE, "mark").with_body(checked.body.clone())).status

@@ -19,14 +19,14 @@ use crate::guest::{Context, Store, StoreView};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RateLimit {
-    most: u32,
+    limit: u32,
     per_ms: u64,
 }
 
 /// How many expired counters each call of `count` removes.
 const EXPIRED_PER_CALL: u32 = 4;
 /// A counter's name often comes from a request and must fit into a key, so longer names are truncated.
-const WHAT_CHARACTERS_MAX: usize = 900;
+const NAME_CHARACTERS_MAX: usize = 900;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Count {
@@ -46,18 +46,18 @@ impl Record for Count {
 }
 
 /// Removes a few expired counters.
-pub(super) fn forget_expired(store: &mut Store, ctx: &Context) -> Result<(), Problem> {
+pub(super) fn remove_expired(store: &mut Store, ctx: &Context) -> Result<(), Problem> {
     let first = store.list::<Count>().page(&Paging { limit: Some(EXPIRED_PER_CALL), after: None })?;
-    for over in first.items.into_iter().filter(|count| count.ends_ms <= ctx.time_ms) {
-        store.remove::<Count>(over.key());
+    for expired in first.items.into_iter().filter(|count| count.ends_ms <= ctx.time_ms) {
+        store.remove::<Count>(expired.key());
     }
     Ok(())
 }
 
 impl RateLimit {
-    /// Allows `most` events in each window of length `per`, which must be at least a millisecond.
-    pub const fn new(most: u32, per: Duration) -> Self {
-        RateLimit { most, per_ms: per.as_millis() as u64 }
+    /// Allows `limit` events in each window of length `per`, which must be at least a millisecond.
+    pub const fn new(limit: u32, per: Duration) -> Self {
+        RateLimit { limit, per_ms: per.as_millis() as u64 }
     }
 
     /// Checks the counter named `what` without incrementing it, so it also works in queries and `before` hooks.
@@ -65,7 +65,7 @@ impl RateLimit {
     /// # Errors
     /// Status 429 if the limit is reached.
     pub fn check(&self, store: &StoreView, ctx: &Context, what: &str) -> Result<(), Problem> {
-        self.so_far(store, ctx, what).map(|_| ())
+        self.current_count(store, ctx, what).map(|_| ())
     }
 
     /// Increments the counter named `what`. If the handler then returns an error, the increment is rolled back too.
@@ -73,26 +73,26 @@ impl RateLimit {
     /// # Errors
     /// Status 429 if the limit is already reached.
     pub fn count(&self, store: &mut Store, ctx: &Context, what: &str) -> Result<(), Problem> {
-        let so_far = self.so_far(store, ctx, what)?;
-        forget_expired(store, ctx)?;
-        Ok(store.save(&Count { count: so_far.count + 1, ..so_far })?)
+        let current_count = self.current_count(store, ctx, what)?;
+        remove_expired(store, ctx)?;
+        Ok(store.save(&Count { count: current_count.count + 1, ..current_count })?)
     }
 
     /// Like [`RateLimit::count`], but no rollback undoes it.
     pub(super) fn count_despite_rollback(&self, store: &mut Store, ctx: &Context, what: &str) -> Result<(), Problem> {
-        let (so_far, ctx) = (self.so_far(store, ctx, what)?, *ctx);
-        let counted = Count { count: so_far.count + 1, ..so_far };
+        let (current_count, ctx) = (self.current_count(store, ctx, what)?, *ctx);
+        let counted = Count { count: current_count.count + 1, ..current_count };
         super::enforced::keep(store, move |store| {
-            forget_expired(store, &ctx)?;
+            remove_expired(store, &ctx)?;
             Ok(store.save(&counted)?)
         })
     }
 
-    fn so_far(&self, store: &StoreView, ctx: &Context, what: &str) -> Result<Count, Problem> {
+    fn current_count(&self, store: &StoreView, ctx: &Context, what: &str) -> Result<Count, Problem> {
         let ends_ms = (ctx.time_ms / self.per_ms + 1) * self.per_ms;
-        let what: String = what.chars().take(WHAT_CHARACTERS_MAX).collect();
+        let what: String = what.chars().take(NAME_CHARACTERS_MAX).collect();
         let count = store.load::<Count>((ends_ms, what.clone())).map_or(0, |count| count.count);
-        if count >= self.most {
+        if count >= self.limit {
             let minutes = (ends_ms - ctx.time_ms).div_ceil(60_000);
             return Err(Problem::new(429, format!("too many attempts; try again in {minutes} minutes")));
         }

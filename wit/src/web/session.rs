@@ -131,12 +131,12 @@ fn end_all(store: &mut Store, owner: &str) {
 
 impl Sessions {
     /// Starts a cookie session for the account `of`, and replaces the browser's previous session. It expires after
-    /// `lives` without use. Include the returned cookie in the response.
+    /// `lifetime` without use. Include the returned cookie in the response.
     ///
     /// # Panics
     /// On a cluster below feature level 3.
-    pub fn begin<T: Record<Key: Serialize>>(&mut self, of: &T, lives: Duration) -> SessionCookie {
-        let id = self.insert(of, lives, false);
+    pub fn begin<T: Record<Key: Serialize>>(&mut self, of: &T, lifetime: Duration) -> SessionCookie {
+        let id = self.insert(of, lifetime, false);
         let signature = signature(&self.context, self.name, id);
         self.cookie(&format!("{id:032x}{signature:032x}"), COOKIE_SECONDS)
     }
@@ -146,8 +146,8 @@ impl Sessions {
     ///
     /// # Panics
     /// On a cluster below feature level 3.
-    pub fn begin_bearer<T: Record<Key: Serialize>>(&mut self, of: &T, lives: Duration) -> SessionToken {
-        let id = self.insert(of, lives, true);
+    pub fn begin_bearer<T: Record<Key: Serialize>>(&mut self, of: &T, lifetime: Duration) -> SessionToken {
+        let id = self.insert(of, lifetime, true);
         let signature = signature(&self.context, BEARER, id);
         super::enforced::forbid_caching();
         SessionToken(format!("{SESSION_TOKEN_PREFIX}{id:032x}{signature:032x}"))
@@ -156,13 +156,13 @@ impl Sessions {
     /// Logs the user out: revokes the request's cookie and bearer sessions. Include the returned cookie in the
     /// response.
     pub fn end(&mut self) -> SessionCookie {
-        self.forget(|_| true);
+        self.revoke(|_| true);
         self.cookie("", 0)
     }
 
     /// Revokes only the request's bearer session.
     pub fn end_bearer(&mut self) {
-        self.forget(|session| session.is_bearer);
+        self.revoke(|session| session.is_bearer);
     }
 
     /// Revokes all sessions of an account, for example after a password change. Call [`Sessions::begin`] afterwards to
@@ -171,8 +171,8 @@ impl Sessions {
         end_all(&mut self.store, &owner::<T>(&of.key()));
     }
 
-    fn insert<T: Record<Key: Serialize>>(&mut self, of: &T, lives: Duration, is_bearer: bool) -> u128 {
-        self.forget(|session| session.is_bearer == is_bearer);
+    fn insert<T: Record<Key: Serialize>>(&mut self, of: &T, lifetime: Duration, is_bearer: bool) -> u128 {
+        self.revoke(|session| session.is_bearer == is_bearer);
         accounts::end_marked(&mut self.store, of);
         let (id, now_ms) = (u128::from_be_bytes(self.context.random()), self.context.time_ms);
         let next = Paging { limit: Some(EXPIRY_CHECKS), after: Some(format!("{id:032x}")) };
@@ -180,7 +180,7 @@ impl Sessions {
         for ended in others.iter().filter(|other| other.ends_ms <= now_ms) {
             self.store.remove::<StoredSession>(ended.id);
         }
-        let (customer, lives_ms) = (owner::<T>(&of.key()), lives.as_millis() as u64);
+        let (customer, lives_ms) = (owner::<T>(&of.key()), lifetime.as_millis() as u64);
         let precedes_account = T::load_for_session(&self.store, of.key()).is_none();
         let stamp = stamp_of(&self.context, of);
         let session =
@@ -190,8 +190,8 @@ impl Sessions {
         id
     }
 
-    fn forget(&mut self, is_meant: impl Fn(&StoredSession) -> bool) {
-        for session in self.current.extract_if(.., |session| is_meant(session)) {
+    fn revoke(&mut self, predicate: impl Fn(&StoredSession) -> bool) {
+        for session in self.current.extract_if(.., |session| predicate(session)) {
             self.store.remove::<StoredSession>(session.id);
         }
     }
@@ -228,9 +228,9 @@ fn signed(ctx: &Context, parts: &Parts) -> impl Iterator<Item = u128> {
     let signed = credentials.filter_map(|(name, value)| {
         // The host recognizes no other spelling, and would have logged it.
         let is_hex = value.len() == 64 && value.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let (id, shown) = is_hex.then(|| value.split_at(32))?;
-        let (id, shown) = (u128::from_str_radix(id, 16).ok()?, u128::from_str_radix(shown, 16).ok()?);
-        (signature(ctx, name, id) == shown).then_some(id)
+        let (id, presented) = is_hex.then(|| value.split_at(32))?;
+        let (id, presented) = (u128::from_str_radix(id, 16).ok()?, u128::from_str_radix(presented, 16).ok()?);
+        (signature(ctx, name, id) == presented).then_some(id)
     });
     named.chain(signed)
 }
@@ -352,26 +352,26 @@ impl Used {
 }
 
 /// Handles the deferred write. Returns `None` for any other request.
-pub(super) fn used(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Option<Reply> {
+pub(super) fn handle_deferred_write(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Option<Reply> {
     if request.path() != USED || request.header(AGAIN).is_none() {
         return None;
     }
-    note(ctx, &request.query, &mut store.share());
+    extend_session(ctx, &request.query, &mut store.share());
     Some(Reply::text(200, ""))
 }
 
 /// Extends the session directly after a command, which needs no deferred write.
-pub(super) fn note_of_command(ctx: &Context, reply: &Reply, store: &mut Store) {
+pub(super) fn extend_after_command(ctx: &Context, reply: &Reply, store: &mut Store) {
     let then = reply.headers.iter().filter(|header| header.name == THEN);
     for then in then.filter_map(|header| str::from_utf8(&header.value).ok()) {
         if let Some((USED, id)) = then.split_once('?') {
-            note(ctx, id, store);
+            extend_session(ctx, id, store);
         }
     }
 }
 
 /// Extends a session, unless it has been revoked.
-fn note(ctx: &Context, id: &str, store: &mut Store) {
+fn extend_session(ctx: &Context, id: &str, store: &mut Store) {
     let session = u128::from_str_radix(id, 16).ok().and_then(|id| store.load::<StoredSession>(id));
     if let Some(session) = session.filter(|session| session.ends_ms > ctx.time_ms) {
         let ends_ms = ctx.time_ms + session.lives_ms;
@@ -458,7 +458,7 @@ mod tests {
     struct Browser(std::collections::BTreeMap<String, String>);
 
     impl Browser {
-        fn ask(&mut self, host: &mut TestHost<Service>, line: &str, headers: &[(&str, &str)]) -> (u16, String) {
+        fn request(&mut self, host: &mut TestHost<Service>, line: &str, headers: &[(&str, &str)]) -> (u16, String) {
             let (method, path) = line.split_once(' ').unwrap();
             let cookies = self.0.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>();
             let request = Request::new(Method::of_name(method).unwrap(), path);
@@ -478,7 +478,7 @@ mod tests {
         }
 
         fn name(&mut self, host: &mut TestHost<Service>) -> Option<String> {
-            let (status, name) = self.ask(host, "GET /mine", &[]);
+            let (status, name) = self.request(host, "GET /mine", &[]);
             assert!(status == 200 || status == 401, "{status} {name}");
             (status == 200).then_some(name)
         }
@@ -486,22 +486,22 @@ mod tests {
 
     fn logged_in(host: &mut TestHost<Service>, name: &str) -> Browser {
         let mut browser = Browser::default();
-        assert_eq!(browser.ask(host, &format!("POST /in/{name}"), &[]).0, 200);
+        assert_eq!(browser.request(host, &format!("POST /in/{name}"), &[]).0, 200);
         browser
     }
 
     #[test]
-    fn a_session_is_one_customers_until_it_ends() {
+    fn session_belongs_to_one_account_until_it_ends() {
         let mut host = TestHost::<Service>::default();
         assert_eq!(Browser::default().name(&mut host), None);
         let (mut ann, mut bob) = (logged_in(&mut host, "ann"), logged_in(&mut host, "bob"));
         assert_eq!((ann.name(&mut host).as_deref(), bob.name(&mut host).as_deref()), (Some("ann"), Some("bob")));
-        assert_eq!(ann.ask(&mut host, "GET /anybody", &[]).1, "true false");
+        assert_eq!(ann.request(&mut host, "GET /anybody", &[]).1, "true false");
         let mut copy = ann.clone();
-        ann.ask(&mut host, "POST /out", &[]);
+        ann.request(&mut host, "POST /out", &[]);
         assert!(!ann.0.contains_key("__Host-session"));
         assert_eq!((copy.name(&mut host), bob.name(&mut host).as_deref()), (None, Some("bob")));
-        bob.ask(&mut host, "DELETE /mine", &[]);
+        bob.request(&mut host, "DELETE /mine", &[]);
         assert_eq!(bob.name(&mut host), None, "without a customer");
     }
 
@@ -510,39 +510,39 @@ mod tests {
         let mut host = TestHost::<Service>::default();
         let (mut ann, mut phone) = (logged_in(&mut host, "ann"), logged_in(&mut host, "ann"));
         let mut bob = logged_in(&mut host, "bob");
-        ann.ask(&mut host, "POST /everywhere", &[]);
+        ann.request(&mut host, "POST /everywhere", &[]);
         assert_eq!((ann.name(&mut host), phone.name(&mut host)), (None, None));
         assert_eq!(bob.name(&mut host).as_deref(), Some("bob"));
     }
 
     #[test]
-    fn another_log_in_ends_the_session_before() {
+    fn new_login_ends_previous_session() {
         let mut host = TestHost::<Service>::default();
         let mut ann = logged_in(&mut host, "ann");
         let mut copy = ann.clone();
-        ann.ask(&mut host, "POST /in/bob", &[]);
+        ann.request(&mut host, "POST /in/bob", &[]);
         assert_eq!((copy.name(&mut host), ann.name(&mut host).as_deref()), (None, Some("bob")));
     }
 
     #[test]
-    fn a_session_that_is_used_lives_on_with_few_writes() {
+    fn active_session_is_extended_with_few_writes() {
         let mut host = TestHost::<Service>::default();
         let mut ann = logged_in(&mut host, "ann");
-        for ask in ["GET /mine", "POST /mine"] {
+        for request in ["GET /mine", "POST /mine"] {
             let before = host.context.first_command;
             for _ in 0..120 {
                 host.advance(Duration::from_secs(60));
-                assert_eq!(ann.ask(&mut host, ask, &[]).0, 200, "{ask}");
+                assert_eq!(ann.request(&mut host, request, &[]).0, 200, "{request}");
             }
             let commands = host.context.first_command - before;
-            assert!(ask != "GET /mine" || (20..=30).contains(&commands), "{commands} notes in two hours");
+            assert!(request != "GET /mine" || (20..=30).contains(&commands), "{commands} notes in two hours");
         }
         host.advance(HOUR);
         assert_eq!(ann.name(&mut host), None);
     }
 
     #[test]
-    fn sessions_that_have_ended_are_forgotten() {
+    fn expired_sessions_are_removed() {
         let mut host = TestHost::<Service>::default();
         for _ in 0..200 {
             logged_in(&mut host, "ann");
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_module_has_signed_counts() {
+    fn forged_cookies_are_rejected() {
         let mut host = TestHost::<Service>::default();
         let ann = logged_in(&mut host, "ann");
         let cookie = &ann.0["__Host-session"];
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cookie_is_as_narrow_as_its_module() {
+    fn cookie_is_scoped_to_its_module() {
         let mut host = TestHost::<Service>::default();
         let local = ("origin", "http://localhost:8080");
         for (headers, name, attributes) in [
@@ -589,11 +589,11 @@ mod tests {
             (&[("x-forwarded-prefix", "/shop"), local], "session", "Path=/shop; HttpOnly; SameSite=Lax"),
         ] {
             let mut browser = Browser::default();
-            browser.ask(&mut host, "POST /in/ann", headers);
+            browser.request(&mut host, "POST /in/ann", headers);
             assert!(browser.0.contains_key(name), "{headers:?}");
             assert_eq!(browser.0["last"], format!("Max-Age=34560000; {attributes}"), "{headers:?}");
             assert_eq!(browser.name(&mut host).as_deref(), Some("ann"));
-            browser.ask(&mut host, "POST /out", headers);
+            browser.request(&mut host, "POST /out", headers);
             assert!(!browser.0.contains_key(name), "{headers:?}");
         }
     }

@@ -252,7 +252,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Task<T> {
         let Some(task) = parts.extensions.get::<Arc<StoredTask>>() else {
             return Err(Problem::new(500, "only the handler that is passed to `Tasks::router` can extract a `Task`"));
         };
-        Task::parse(&task.id, task.state.attempt(), task.data()).map_err(|why| Problem::new(500, why))
+        Task::parse(&task.id, task.state.attempt(), task.data()).map_err(|reason| Problem::new(500, reason))
     }
 }
 

@@ -25,7 +25,7 @@ struct Signed<'a> {
     /// What is signed before the body.
     prefix: String,
     keys: Vec<Vec<u8>>,
-    shown: Vec<String>,
+    presented: Vec<String>,
     encode: fn(&[u8]) -> String,
 }
 
@@ -47,18 +47,18 @@ pub fn verify_webhook<T: DeserializeOwned>(
 ) -> Result<T, Problem> {
     let secret = ctx.setting(setting).unwrap_or_default();
     if ["", PREFIX].contains(&cleaned(&secret)) {
-        let why = format!("the setting {setting} is missing or empty: raftlet module deploy --set {setting}=...");
-        guest::log(Level::Error, &why);
-        return Err(Problem::new(500, why));
+        let reason = format!("the setting {setting} is missing or empty: raftlet module deploy --set {setting}=...");
+        guest::log(Level::Error, &reason);
+        return Err(Problem::new(500, reason));
     }
-    let Signed { time, prefix, keys, shown, encode } = match header(headers, "stripe-signature")? {
-        "" => of_standard(headers, &secret, setting)?,
-        value => of_stripe(value, &secret),
+    let Signed { time, prefix, keys, presented, encode } = match header(headers, "stripe-signature")? {
+        "" => parse_standard(headers, &secret, setting)?,
+        value => parse_stripe(value, &secret),
     };
     let signed = prefix + body;
     let has_signed = |key: &Vec<u8>| {
         let expected = encode(&crypto::hmac(Hash::Sha256, key, signed.as_bytes()));
-        shown.iter().any(|shown| crypto::constant_time_eq(expected.as_bytes(), shown.as_bytes()))
+        presented.iter().any(|presented| crypto::constant_time_eq(expected.as_bytes(), presented.as_bytes()))
     };
     if !keys.iter().any(has_signed) {
         return Err(unsigned());
@@ -87,7 +87,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Problem> {
 
 /// `t=TIME,v1=SIGNATURE`, with two signatures while the secret is rotated. Stripe's key is the whole secret, including its prefix. Other
 /// senders use this format with any text as the key.
-fn of_stripe<'a>(value: &'a str, secret: &str) -> Signed<'a> {
+fn parse_stripe<'a>(value: &'a str, secret: &str) -> Signed<'a> {
     let values = |name| value.split(',').filter_map(move |part| part.trim().strip_prefix(name));
     let time = values("t=").next().unwrap_or_default();
     let clean = cleaned(secret);
@@ -98,23 +98,23 @@ fn of_stripe<'a>(value: &'a str, secret: &str) -> Signed<'a> {
         time,
         prefix: format!("{time}."),
         keys: keys.into_iter().map(String::into_bytes).collect(),
-        shown: values("v1=").map(str::to_ascii_lowercase).collect(),
+        presented: values("v1=").map(str::to_ascii_lowercase).collect(),
         encode: |tag| tag.iter().map(|byte| format!("{byte:02x}")).collect(),
     }
 }
 
-fn of_standard<'a>(headers: &'a HeaderMap, secret: &str, setting: &str) -> Result<Signed<'a>, Problem> {
+fn parse_standard<'a>(headers: &'a HeaderMap, secret: &str, setting: &str) -> Result<Signed<'a>, Problem> {
     let (id, time) = (header(headers, "webhook-id")?, header(headers, "webhook-timestamp")?);
     let signatures = header(headers, "webhook-signature")?.split(' ');
-    let shown: Vec<String> = signatures.filter_map(|one| one.strip_prefix("v1,")).map(str::to_owned).collect();
-    if shown.is_empty() {
+    let presented: Vec<String> = signatures.filter_map(|one| one.strip_prefix("v1,")).map(str::to_owned).collect();
+    if presented.is_empty() {
         return Err(unsigned());
     }
     // Not a 500: the secret may be right for Stripe, and anybody can send these headers.
     let key = standard_key(secret).ok_or_else(|| {
         Problem::new(401, format!("the setting {setting} is not base64, so it cannot verify a Standard Webhook"))
     })?;
-    Ok(Signed { time, prefix: format!("{id}.{time}."), keys: vec![key], shown, encode: |tag| STANDARD.encode(tag) })
+    Ok(Signed { time, prefix: format!("{id}.{time}."), keys: vec![key], presented, encode: |tag| STANDARD.encode(tag) })
 }
 
 /// Reads the standard or the URL-safe alphabet, with or without padding.

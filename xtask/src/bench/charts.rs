@@ -7,7 +7,7 @@ use plotters::prelude::*;
 
 use super::report::median;
 use super::scenarios::{Run, Scenario};
-use super::{Measured, Results};
+use super::{Measurement, Results};
 
 const SIZE: (u32, u32) = (900, 520);
 const THOUSANDS: &str = "thousands per second";
@@ -21,10 +21,10 @@ const COLORS: [RGBColor; 6] = [
 ];
 
 /// The name and the points of one series.
-type Line = (String, Vec<(f64, f64)>);
+type Series = (String, Vec<(f64, f64)>);
 
 pub fn draw(directory: &Path, scenarios: &[Scenario], results: &Results) -> Result<()> {
-    let rate = |m: &Measured| m.ops_per_second / 1e3;
+    let rate = |m: &Measurement| m.ops_per_second / 1e3;
     let by_clients = |run: &Run| f64::from(run.clients);
     let throughput =
         |name: &str| lines(scenarios, results, name, |run, rounds| (by_clients(run), median(rounds, rate)));
@@ -47,14 +47,14 @@ pub fn draw(directory: &Path, scenarios: &[Scenario], results: &Results) -> Resu
     for scenario in scenarios.iter().filter(|scenario| scenario.name == "writes") {
         for (number, run) in scenario.runs.iter().enumerate().filter(|(_, run)| run.clients == 50) {
             let Some(rounds) = results.get(&(scenario.name, number)) else { continue };
-            let ms = |pick: fn(&Measured) -> u64| median(rounds, |m| pick(m) as f64 / 1e3);
+            let ms = |pick: fn(&Measurement) -> u64| median(rounds, |m| pick(m) as f64 / 1e3);
             let points = vec![
                 (2.0, ms(|m| m.latency_us.p50)),
                 (10.0, ms(|m| m.latency_us.p90)),
                 (100.0, ms(|m| m.latency_us.p99)),
                 (1_000.0, ms(|m| m.latency_us.p999)),
             ];
-            distribution.push((run.line.to_owned(), points));
+            distribution.push((run.series.to_owned(), points));
         }
     }
     let title = "Write latency with 50 clients";
@@ -66,16 +66,16 @@ fn lines(
     scenarios: &[Scenario],
     results: &Results,
     name: &str,
-    point: impl Fn(&Run, &[Measured]) -> (f64, f64),
-) -> Vec<Line> {
-    let mut lines: Vec<Line> = Vec::new();
+    point: impl Fn(&Run, &[Measurement]) -> (f64, f64),
+) -> Vec<Series> {
+    let mut lines: Vec<Series> = Vec::new();
     for scenario in scenarios.iter().filter(|scenario| scenario.name == name) {
         for (number, run) in scenario.runs.iter().enumerate() {
             let Some(rounds) = results.get(&(scenario.name, number)) else { continue };
             let point = point(run, rounds);
-            match lines.iter_mut().find(|(line, _)| line == run.line) {
+            match lines.iter_mut().find(|(series, _)| series == run.series) {
                 Some((_, points)) => points.push(point),
-                None => lines.push((run.line.to_owned(), vec![point])),
+                None => lines.push((run.series.to_owned(), vec![point])),
             }
         }
     }
@@ -83,7 +83,7 @@ fn lines(
 }
 
 /// Both axes are logarithmic, so equal distances are equal ratios.
-fn chart(path: &Path, title: &str, x_label: &str, y_label: &str, lines: &[Line]) -> Result<()> {
+fn chart(path: &Path, title: &str, x_label: &str, y_label: &str, lines: &[Series]) -> Result<()> {
     let all = || lines.iter().flat_map(|(_, points)| points);
     if all().next().is_none() {
         return Ok(());

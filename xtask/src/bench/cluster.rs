@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use xshell::{Shell, cmd};
 
-use super::scenarios::Side;
+use super::scenarios::System;
 
-const READY_WITHIN: Duration = Duration::from_secs(600);
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const STOP_WITHIN: Duration = Duration::from_secs(15);
-const THREE: u16 = 3;
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const NODES: u16 = 3;
 
 /// The binaries under test.
-pub struct Programs {
+pub struct Binaries {
     pub raftlet: PathBuf,
     pub etcd: Option<PathBuf>,
     /// None with `--ratios`, which doesn't use it.
@@ -97,9 +97,9 @@ impl Drop for Process {
         // SIGTERM, so that `raftlet cluster start` stops its nodes too.
         self.signal(libc::SIGTERM);
         self.signal(libc::SIGCONT);
-        let begun = Instant::now();
+        let started = Instant::now();
         while matches!(self.0.try_wait(), Ok(None)) {
-            if begun.elapsed() > STOP_WITHIN {
+            if started.elapsed() > STOP_TIMEOUT {
                 drop(self.0.kill());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -115,10 +115,10 @@ pub fn free_ports(count: u16) -> Result<u16> {
 }
 
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !condition() {
-        if begun.elapsed() > READY_WITHIN {
-            bail!("{what}: not within {READY_WITHIN:?}");
+        if started.elapsed() > READY_TIMEOUT {
+            bail!("{what}: not within {READY_TIMEOUT:?}");
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -128,45 +128,45 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()>
 pub struct Cluster {
     commands: Vec<Command>,
     processes: Vec<Process>,
-    ready_page: &'static str,
+    ready_path: &'static str,
     pub directory: PathBuf,
     pub urls: Vec<String>,
 }
 
 impl Cluster {
     /// Starts the cluster and waits until all nodes are ready. Returns None if its binary was not built.
-    pub fn start(programs: &Programs, side: Side, home: &Path) -> Result<Option<Cluster>> {
-        let directory = tempfile::Builder::new().prefix("cluster-").tempdir_in(home)?.keep();
-        let (mut commands, port, nodes, ready_page) = match side {
-            Side::Raftlet { nodes, settings } => {
+    pub fn start(binaries: &Binaries, system: System, work_dir: &Path) -> Result<Option<Cluster>> {
+        let directory = tempfile::Builder::new().prefix("cluster-").tempdir_in(work_dir)?.keep();
+        let (mut commands, port, nodes, ready_path) = match system {
+            System::Raftlet { nodes, settings } => {
                 // `cluster start` derives the peer and admin ports from the client ports.
                 let port = free_ports(nodes)?;
-                let mut command = Command::new(&programs.raftlet);
+                let mut command = Command::new(&binaries.raftlet);
                 command.args(["cluster", "start", "--nodes", &nodes.to_string(), "--port", &port.to_string(), "--dir"]);
                 command.arg(&directory).args(settings);
                 (vec![command], port, nodes, "/_/ready")
             }
-            Side::Etcd => {
-                let Some(etcd) = &programs.etcd else { return Ok(None) };
-                let port = free_ports(2 * THREE)?;
-                ((0..THREE).map(|node| etcd_node(etcd, &directory, port, node)).collect(), port, THREE, "/health")
+            System::Etcd => {
+                let Some(etcd) = &binaries.etcd else { return Ok(None) };
+                let port = free_ports(2 * NODES)?;
+                ((0..NODES).map(|node| etcd_node(etcd, &directory, port, node)).collect(), port, NODES, "/health")
             }
-            Side::Baseline => {
-                let Some(baseline) = &programs.baseline else { return Ok(None) };
-                let port = free_ports(THREE)?;
+            System::Baseline => {
+                let Some(baseline) = &binaries.baseline else { return Ok(None) };
+                let port = free_ports(NODES)?;
                 let node = |node: u16| {
                     let mut command = Command::new(baseline);
                     command.arg(format!("127.0.0.1:{}", port + node)).arg(directory.join(node.to_string()));
                     command
                 };
-                ((0..THREE).map(node).collect(), port, THREE, "/")
+                ((0..NODES).map(node).collect(), port, NODES, "/")
             }
         };
         for (node, command) in (0..).zip(&mut commands) {
-            log_to(command, &home.join(format!("{}.log", port + node)))?;
+            log_to(command, &work_dir.join(format!("{}.log", port + node)))?;
         }
         let urls = (0..nodes).map(|node| format!("http://127.0.0.1:{}", port + node)).collect();
-        let mut cluster = Cluster { commands, processes: Vec::new(), ready_page, directory, urls };
+        let mut cluster = Cluster { commands, processes: Vec::new(), ready_path, directory, urls };
         cluster.resume()?;
         Ok(Some(cluster))
     }
@@ -179,7 +179,7 @@ impl Cluster {
     pub fn resume(&mut self) -> Result<()> {
         self.processes = self.commands.iter_mut().map(Process::start).collect::<Result<_>>()?;
         for url in &self.urls {
-            let page = format!("{url}{}", self.ready_page);
+            let page = format!("{url}{}", self.ready_path);
             let is_ready = || {
                 let ready = Command::new("curl").args(["-fsS", "-m", "1", &page]).output();
                 ready.is_ok_and(|ready| ready.status.success())
@@ -194,14 +194,14 @@ impl Cluster {
         self.urls.iter().map(|url| url.trim_start_matches("http://"))
     }
 
-    pub fn deploy(&self, sh: &Shell, programs: &Programs, module: &Path, path: &str) -> Result<()> {
-        let (raftlet, directory) = (&programs.raftlet, &self.directory);
+    pub fn deploy(&self, sh: &Shell, binaries: &Binaries, module: &Path, path: &str) -> Result<()> {
+        let (raftlet, directory) = (&binaries.raftlet, &self.directory);
         Ok(cmd!(sh, "{raftlet} module deploy {module} --at {path} --dir {directory}").read().map(drop)?)
     }
 
     /// Deploys etcd modules with the host names `etcd-0.localhost`, `etcd-1.localhost` and so on.
-    pub fn deploy_etcd_modules(&self, sh: &Shell, programs: &Programs, numbers: Range<u32>) -> Result<()> {
-        let (raftlet, directory) = (&programs.raftlet, &self.directory);
+    pub fn deploy_etcd_modules(&self, sh: &Shell, binaries: &Binaries, numbers: Range<u32>) -> Result<()> {
+        let (raftlet, directory) = (&binaries.raftlet, &self.directory);
         for name in numbers.map(|number| format!("etcd-{number}")) {
             let deploy =
                 cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --dir {directory}");
@@ -238,15 +238,15 @@ impl Cluster {
     /// Disk space that all nodes use together.
     pub fn disk_bytes(&self, sh: &Shell) -> Result<u64> {
         let directory = &self.directory;
-        let taken = cmd!(sh, "du --summarize --block-size=1 {directory}").quiet().read()?;
-        taken.split_whitespace().next().unwrap_or_default().parse().context("can't parse the output of du")
+        let usage = cmd!(sh, "du --summarize --block-size=1 {directory}").quiet().read()?;
+        usage.split_whitespace().next().unwrap_or_default().parse().context("can't parse the output of du")
     }
 }
 
 fn etcd_node(binary: &Path, directory: &Path, port: u16, node: u16) -> Command {
-    let peer = |node: u16| format!("http://127.0.0.1:{}", port + THREE + node);
+    let peer = |node: u16| format!("http://127.0.0.1:{}", port + NODES + node);
     let client = |node: u16| format!("http://127.0.0.1:{}", port + node);
-    let members: Vec<String> = (0..THREE).map(|node| format!("n{node}={}", peer(node))).collect();
+    let members: Vec<String> = (0..NODES).map(|node| format!("n{node}={}", peer(node))).collect();
     let mut command = Command::new(binary);
     command.args(["--name", &format!("n{node}"), "--initial-cluster", &members.join(",")]);
     command.args(["--initial-cluster-state", "new", "--log-level", "warn", "--data-dir"]);

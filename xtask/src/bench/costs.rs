@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use xshell::{Shell, cmd};
 
-use super::cluster::{self, Cluster, Programs};
+use super::cluster::{self, Binaries, Cluster};
 use super::parallel::HONO;
-use super::report::{Setup, grouped, median_and_range};
-use super::scenarios::{ONE, Side};
+use super::report::{Setup, format_number, median_and_range};
+use super::scenarios::{ONE_NODE, System};
 
 /// The interval that Kubernetes distributions configure. `cluster.rs` gives etcd the same one.
-const WITH_PROGRESS: Side =
-    Side::Raftlet { nodes: 3, settings: &["--module", "etcd", "--set", "WATCH_PROGRESS_NOTIFY_SECONDS=5"] };
+const WITH_PROGRESS: System =
+    System::Raftlet { nodes: 3, settings: &["--module", "etcd", "--set", "WATCH_PROGRESS_NOTIFY_SECONDS=5"] };
 /// Two progress intervals.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 const WATCHES_PER_IDLE_STREAM: u32 = 50;
@@ -51,17 +51,17 @@ fn restart_megabytes(modules: u32) -> u32 {
 }
 
 /// Measures all costs, and prints the table. `other` is a second Raftlet binary to compare with.
-pub fn run(sh: &Shell, programs: &Programs, other: Option<&Path>, rounds: usize, scale: f64) -> Result<()> {
+pub fn run(sh: &Shell, binaries: &Binaries, other: Option<&Path>, rounds: usize, scale: f64) -> Result<()> {
     let load = cluster::build_go(sh, "load", "./load")?;
-    let other = other.map(|raftlet| Programs { raftlet: raftlet.into(), etcd: None, baseline: None });
-    let mut systems = vec![("Raftlet".to_owned(), programs, false)];
-    if let Some(other @ Programs { raftlet, .. }) = &other {
+    let other = other.map(|raftlet| Binaries { raftlet: raftlet.into(), etcd: None, baseline: None });
+    let mut systems = vec![("Raftlet".to_owned(), binaries, false)];
+    if let Some(other @ Binaries { raftlet, .. }) = &other {
         let version = cmd!(sh, "{raftlet} --version").read()?;
         systems.push((version.lines().next().unwrap_or_default().into(), other, false));
     }
-    systems.push(("etcd".into(), programs, true));
+    systems.push(("etcd".into(), binaries, true));
 
-    print!("{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, programs));
+    print!("{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, binaries));
     let names: Vec<&str> = systems.iter().map(|(name, ..)| name.as_str()).collect();
     println!("| Cost | {} |\n|---|{}", names.join(" | "), "---|".repeat(names.len()));
     for cost in costs(scale) {
@@ -71,9 +71,9 @@ pub fn run(sh: &Shell, programs: &Programs, other: Option<&Path>, rounds: usize,
             if round.is_multiple_of(2) {
                 turns.reverse();
             }
-            for ((name, programs, is_etcd), samples) in turns {
-                let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-                let bench = Bench { sh, programs, is_etcd: *is_etcd, load: &load, home: home.path() };
+            for ((name, binaries, is_etcd), samples) in turns {
+                let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+                let bench = Bench { sh, binaries, is_etcd: *is_etcd, load: &load, work_dir: work_dir.path() };
                 samples.extend(bench.measure(cost).with_context(|| format!("{name}: {}", cost.name()))?);
             }
         }
@@ -85,7 +85,7 @@ pub fn run(sh: &Shell, programs: &Programs, other: Option<&Path>, rounds: usize,
 
 impl Cost {
     fn name(self) -> String {
-        let number = |count: u32| grouped(count.into());
+        let number = |count: u32| format_number(count.into());
         match self {
             Cost::CreateWatches(count) => format!("Creating {} watches on one stream, CPU ms", number(count)),
             Cost::IdleWatches(count) => {
@@ -103,17 +103,17 @@ impl Cost {
 
 struct Bench<'a> {
     sh: &'a Shell,
-    programs: &'a Programs,
+    binaries: &'a Binaries,
     is_etcd: bool,
     /// The binary of `tests/etcd/load`.
     load: &'a Path,
-    home: &'a Path,
+    work_dir: &'a Path,
 }
 
 impl Bench<'_> {
     /// Returns None if the cost doesn't apply to this system.
     fn measure(&self, cost: Cost) -> Result<Option<f64>> {
-        let measured = match cost {
+        let measurement = match cost {
             Cost::CreateWatches(count) => self.create_watches(count),
             Cost::IdleWatches(count) => self.idle_watches(count),
             _ if self.is_etcd => return Ok(None),
@@ -121,12 +121,12 @@ impl Bench<'_> {
             Cost::Restart { modules } => self.restart(modules),
             Cost::HonoRequest => self.hono_request(),
         };
-        measured.map(Some)
+        measurement.map(Some)
     }
 
-    fn start(&self, raftlet: Side) -> Result<Cluster> {
-        let side = if self.is_etcd { Side::Etcd } else { raftlet };
-        Cluster::start(self.programs, side, self.home)?.context("--costs needs Go, to build etcd")
+    fn start(&self, raftlet: System) -> Result<Cluster> {
+        let system = if self.is_etcd { System::Etcd } else { raftlet };
+        Cluster::start(self.binaries, system, self.work_dir)?.context("--costs needs Go, to build etcd")
     }
 
     fn load(&self, cluster: &Cluster, flags: &str) -> xshell::Cmd<'_> {
@@ -153,17 +153,17 @@ impl Bench<'_> {
 
     /// The first module is left out, because it includes the code that all of them share.
     fn module_memory(&self, modules: u32) -> Result<f64> {
-        let cluster = self.start(ONE)?;
-        cluster.deploy_etcd_modules(self.sh, self.programs, 0..1)?;
+        let cluster = self.start(ONE_NODE)?;
+        cluster.deploy_etcd_modules(self.sh, self.binaries, 0..1)?;
         let before = cluster.memory_bytes();
-        cluster.deploy_etcd_modules(self.sh, self.programs, 1..modules + 1)?;
+        cluster.deploy_etcd_modules(self.sh, self.binaries, 1..modules + 1)?;
         Ok(cluster.memory_bytes().saturating_sub(before) as f64 / 1e3 / f64::from(modules))
     }
 
     /// The time from starting the stopped node until every module has answered a linearizable read.
     fn restart(&self, modules: u32) -> Result<f64> {
-        let mut cluster = self.start(ONE)?;
-        cluster.deploy_etcd_modules(self.sh, self.programs, 0..modules)?;
+        let mut cluster = self.start(ONE_NODE)?;
+        cluster.deploy_etcd_modules(self.sh, self.binaries, 0..modules)?;
         let each_module = format!("-modules {modules} -connections {modules} -writers {modules} -duration 1h");
         let writes = restart_megabytes(modules) * (1_000_000 / RESTART_VALUE_BYTES);
         let values = format!("-value-bytes-min {RESTART_VALUE_BYTES} -value-bytes-max {RESTART_VALUE_BYTES}");
@@ -177,8 +177,8 @@ impl Bench<'_> {
 
     /// The CPU time of the whole node, including HTTP and the log.
     fn hono_request(&self) -> Result<f64> {
-        let cluster = self.start(ONE)?;
-        cluster.deploy(self.sh, self.programs, &HONO.file()?, "/a")?;
+        let cluster = self.start(ONE_NODE)?;
+        cluster.deploy(self.sh, self.binaries, &HONO.file()?, "/a")?;
         let (before, started) = (cluster.cpu_time(), Instant::now());
         let rate = HONO.rate(&cluster.urls[0], &["/a"], Duration::from_secs(3))?;
         Ok((cluster.cpu_time() - before).as_secs_f64() * 1e6 / (rate * started.elapsed().as_secs_f64()))

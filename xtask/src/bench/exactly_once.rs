@@ -10,24 +10,25 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use super::cluster::{Cluster, Process, Programs, log_to};
-use super::report::{grouped, median, median_and_range};
-use super::scenarios::THREE;
+use super::cluster::{Binaries, Cluster, Process, log_to};
+use super::report::{format_number, median, median_and_range};
+use super::scenarios::THREE_NODES;
 
 /// The number of rounds, and the length of each client's turn in seconds: exactly-once, then plain. The plain turn must be
 /// shorter than the request timeout, and the other shorter than the time after which a node closes an idle connection.
 const FULL: (u32, [u64; 2]) = (45, [20, 3]);
 const QUICK: (u32, [u64; 2]) = (3, [2, 2]);
 
-pub fn run(sh: &Shell, programs: &Programs, is_quick: bool) -> Result<()> {
+pub fn run(sh: &Shell, binaries: &Binaries, is_quick: bool) -> Result<()> {
     let (rounds, turns) = if is_quick { QUICK } else { FULL };
-    let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-    let cluster = Cluster::start(programs, THREE, home.path())?.context("Raftlet was not started")?;
+    let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+    let cluster = Cluster::start(binaries, THREE_NODES, work_dir.path())?.context("Raftlet was not started")?;
     let start = |name: &str, flags: &[&str]| {
-        let mut command = Command::new(&programs.raftlet);
+        let mut command = Command::new(&binaries.raftlet);
         command.args(["bench", "--keys=100000", "--duration=1d"]).args(flags);
         command.args(cluster.urls.iter().map(|url| format!("--url={url}")));
-        Process::start(log_to(&mut command, &home.path().join(name))?).inspect(|client| client.signal(libc::SIGSTOP))
+        Process::start(log_to(&mut command, &work_dir.path().join(name))?)
+            .inspect(|client| client.signal(libc::SIGSTOP))
     };
     let clients = [start("exactly-once.log", &["--exactly-once"])?, start("plain.log", &[])?];
     let mut rates = [Vec::new(), Vec::new()];
@@ -42,7 +43,7 @@ pub fn run(sh: &Shell, programs: &Programs, is_quick: bool) -> Result<()> {
             let elapsed = started.elapsed();
             rates.push((writes(sh, &cluster)? - before) / elapsed.as_secs_f64());
         }
-        let [once, plain] = rates.each_ref().map(|rates| grouped(rates[rates.len() - 1]));
+        let [once, plain] = rates.each_ref().map(|rates| format_number(rates[rates.len() - 1]));
         let records = metric(sh, &cluster.urls[0], "raftlet_idempotency_keys")?;
         println!("| {round} | {once} | {plain} | {} MB | {records} |", cluster.memory_bytes() / 1_000_000);
     }

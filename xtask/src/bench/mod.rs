@@ -23,9 +23,9 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use xshell::Shell;
 
-use self::cluster::{Cluster, Programs};
+use self::cluster::{Binaries, Cluster};
 pub use self::ratios::exercise_etcd_module;
-use self::scenarios::{Run, Scenario, Side};
+use self::scenarios::{Run, Scenario, System};
 
 const PAGE: &str = "docs/reference/benchmarks.md";
 const CHARTS: &str = "docs/reference/benchmarks";
@@ -70,7 +70,7 @@ pub struct Options {
 
 /// One measurement, from `raftlet bench --json`.
 #[derive(Debug, Clone, serde::Deserialize)]
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     pub ops: u64,
     pub errors: u64,
     pub refused: Option<u64>,
@@ -92,36 +92,36 @@ pub(crate) struct Latency {
 }
 
 /// The measurements of all rounds, by scenario name and index of the run.
-pub(crate) type Results = BTreeMap<(&'static str, usize), Vec<Measured>>;
+pub(crate) type Results = BTreeMap<(&'static str, usize), Vec<Measurement>>;
 
 pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     if options.list {
         for scenario in scenarios::all() {
-            println!("{:12} {}", scenario.name, scenario.about);
+            println!("{:12} {}", scenario.name, scenario.description);
         }
         return Ok(());
     }
     let rounds = if options.quick { 1 } else { options.rounds as usize };
-    let mut programs = Programs { raftlet: binary(sh)?, etcd: None, baseline: None };
+    let mut binaries = Binaries { raftlet: binary(sh)?, etcd: None, baseline: None };
     if options.exactly_once {
-        return exactly_once::run(sh, &programs, options.quick);
+        return exactly_once::run(sh, &binaries, options.quick);
     }
     if options.parallel_modules {
-        return parallel::run(sh, &programs, rounds, options.quick);
+        return parallel::run(sh, &binaries, rounds, options.quick);
     }
     if options.sql {
-        return sql::run(sh, &programs, rounds, options.quick);
+        return sql::run(sh, &binaries, rounds, options.quick);
     }
-    programs.etcd = cluster::build_etcd(sh)?;
+    binaries.etcd = cluster::build_etcd(sh)?;
     let scale = if options.quick { 0.1 } else { options.scale.into() };
     if options.ratios {
-        return ratios::run(sh, &programs, rounds, scale);
+        return ratios::run(sh, &binaries, rounds, scale);
     }
     if options.costs {
-        return costs::run(sh, &programs, options.against.as_deref(), rounds, scale);
+        return costs::run(sh, &binaries, options.against.as_deref(), rounds, scale);
     }
-    programs.baseline = Some(baseline(sh)?);
-    if programs.etcd.is_none() {
+    binaries.baseline = Some(baseline(sh)?);
+    if binaries.etcd.is_none() {
         println!("Go is not installed, so etcd can't be built; measuring only Raftlet");
     }
     let chosen = |scenario: &Scenario| options.only.is_empty() || options.only.iter().any(|name| name == scenario.name);
@@ -134,11 +134,11 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     let mut results = Results::new();
     for round in 1..=rounds {
         for scenario in scenarios.iter().filter(|s| round <= s.rounds_max) {
-            measure(sh, &programs, scenario, options, round, &mut results)
+            measure(sh, &binaries, scenario, options, round, &mut results)
                 .with_context(|| format!("round {round}, {}", scenario.name))?;
         }
     }
-    let text = report::render(&report::Setup::detect(sh, &programs), &scenarios, &results, rounds)?;
+    let text = report::render(&report::Setup::detect(sh, &binaries), &scenarios, &results, rounds)?;
     if options.quick || !options.only.is_empty() {
         println!("{text}");
         return Ok(());
@@ -157,14 +157,14 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
 /// on each other must therefore have only one round.
 fn measure(
     sh: &Shell,
-    programs: &Programs,
+    binaries: &Binaries,
     scenario: &Scenario,
     options: &Options,
     round: usize,
     results: &mut Results,
 ) -> Result<()> {
-    let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-    let mut clusters: Vec<(Side, Cluster)> = Vec::new();
+    let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+    let mut clusters: Vec<(System, Cluster)> = Vec::new();
     let mut rate_before = 0.0;
     let mut runs: Vec<_> = scenario.runs.iter().enumerate().collect();
     if round.is_multiple_of(2) {
@@ -172,37 +172,37 @@ fn measure(
     }
     let windows = |run: &Run| if options.quick { 1 } else { run.windows };
     for (number, run) in runs.into_iter().flat_map(|each| std::iter::repeat_n(each, windows(each.1))) {
-        let cluster = match clusters.iter().position(|(side, _)| *side == run.side) {
+        let cluster = match clusters.iter().position(|(system, _)| *system == run.system) {
             Some(at) => &clusters[at].1,
             None => {
                 // Only one Raftlet cluster at a time: even an idle one uses CPU for heartbeats.
-                clusters.retain(|(side, _)| !(side.is_raftlet() && run.side.is_raftlet()));
-                let Some(cluster) = Cluster::start(programs, run.side, home.path())? else { continue };
-                &clusters.push_mut((run.side, cluster)).1
+                clusters.retain(|(system, _)| !(system.is_raftlet() && run.system.is_raftlet()));
+                let Some(cluster) = Cluster::start(binaries, run.system, work_dir.path())? else { continue };
+                &clusters.push_mut((run.system, cluster)).1
             }
         };
-        let mut measured = bench(programs, run, &cluster.urls, rate_before, options)?;
-        (measured.memory_bytes, measured.disk_bytes) = (cluster.memory_bytes(), cluster.disk_bytes(sh)?);
+        let mut measurement = bench(binaries, run, &cluster.urls, rate_before, options)?;
+        (measurement.memory_bytes, measurement.disk_bytes) = (cluster.memory_bytes(), cluster.disk_bytes(sh)?);
         println!(
             "{:12} {:32} {:>9.0}/s  p50 {:>7} us  p99 {:>7} us  {} errors",
             scenario.name,
             run.label,
-            measured.ops_per_second,
-            measured.latency_us.p50,
-            measured.latency_us.p99,
-            measured.errors
+            measurement.ops_per_second,
+            measurement.latency_us.p50,
+            measurement.latency_us.p99,
+            measurement.errors
         );
         if run.args.iter().all(|arg| arg != "TWICE") {
-            rate_before = measured.ops_per_second;
+            rate_before = measurement.ops_per_second;
         }
-        results.entry((scenario.name, number)).or_default().push(measured);
+        results.entry((scenario.name, number)).or_default().push(measurement);
     }
     Ok(())
 }
 
 /// Runs `raftlet bench` once.
-fn bench(programs: &Programs, run: &Run, urls: &[String], rate_before: f64, options: &Options) -> Result<Measured> {
-    let mut command = std::process::Command::new(&programs.raftlet);
+fn bench(binaries: &Binaries, run: &Run, urls: &[String], rate_before: f64, options: &Options) -> Result<Measurement> {
+    let mut command = std::process::Command::new(&binaries.raftlet);
     let twice = format!("{:.0}", 2.0 * rate_before);
     let args = run.args.iter().map(|arg| if arg == "TWICE" { &twice } else { arg });
     command.args(["bench", "--json"]).args(args);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use xshell::Shell;
 
-use super::cluster::{self, Cluster, Programs};
+use super::cluster::{self, Binaries, Cluster};
 use super::http;
 use super::report::{median, median_and_range};
-use super::scenarios::ONE;
+use super::scenarios::ONE_NODE;
 
 const CLIENTS_PER_MODULE: usize = 32;
 
@@ -25,14 +25,14 @@ const RUST: Load =
 pub const HONO: Load =
     Load { name: "JavaScript, a Hono handler", module: "todo-js", path: "/lists/a", body: r#"{"text":"a"}"# };
 
-pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Result<()> {
+pub fn run(sh: &Shell, binaries: &Binaries, rounds: usize, is_quick: bool) -> Result<()> {
     let duration = Duration::from_secs(if is_quick { 1 } else { 4 });
     println!("| Request | Two modules against one | One, requests per second | Two |\n|---|---|---|---|");
     for load in [RUST, HONO] {
-        let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-        let cluster = Cluster::start(programs, ONE, home.path())?.context("Raftlet was not started")?;
+        let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+        let cluster = Cluster::start(binaries, ONE_NODE, work_dir.path())?.context("Raftlet was not started")?;
         let module = load.file()?;
-        ["/a", "/b"].into_iter().try_for_each(|path| cluster.deploy(sh, programs, &module, path))?;
+        ["/a", "/b"].into_iter().try_for_each(|path| cluster.deploy(sh, binaries, &module, path))?;
         let (mut one, mut two) = (Vec::new(), Vec::new());
         for round in 0..rounds {
             let mut runs = [(&["/a"][..], &mut one), (&["/a", "/b"][..], &mut two)];

@@ -46,8 +46,8 @@ SELECT tpcb(:aid, :tid, :bid, :delta);
 ";
 
 pub struct Postgres {
-    programs: PathBuf,
-    home: PathBuf,
+    bin_dir: PathBuf,
+    work_dir: PathBuf,
     /// The primary's.
     port: u16,
     scale: u32,
@@ -56,17 +56,18 @@ pub struct Postgres {
 
 impl Postgres {
     /// Starts the nodes in a new directory, with pgbench's tables at this scale.
-    pub fn start(home: &Path, scale: u32) -> Result<Postgres> {
+    pub fn start(work_dir: &Path, scale: u32) -> Result<Postgres> {
         let versions = std::fs::read_dir(INSTALLATIONS).context("install Debian's package postgresql")?;
         let versions = versions.filter_map(|version| version.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let programs = format!("{INSTALLATIONS}/{}/bin", versions.max().context("PostgreSQL isn't installed")?).into();
+        let bin_dir = format!("{INSTALLATIONS}/{}/bin", versions.max().context("PostgreSQL isn't installed")?).into();
         if is_root() {
-            std::os::unix::fs::chown(home, Some(NOBODY), Some(NOBODY))?;
+            std::os::unix::fs::chown(work_dir, Some(NOBODY), Some(NOBODY))?;
         }
-        let mut postgres = Postgres { programs, home: home.into(), port: free_ports(3)?, scale, nodes: Vec::new() };
+        let mut postgres =
+            Postgres { bin_dir, work_dir: work_dir.into(), port: free_ports(3)?, scale, nodes: Vec::new() };
         postgres.run("initdb", &["--pgdata=0", "--auth=trust", "--username=postgres"])?;
-        std::fs::write(home.join("0/postgresql.auto.conf"), SETTINGS)?;
-        std::fs::write(home.join("tpcb.sql"), TRANSACTION)?;
+        std::fs::write(work_dir.join("0/postgresql.auto.conf"), SETTINGS)?;
+        std::fs::write(work_dir.join("tpcb.sql"), TRANSACTION)?;
         postgres.start_node(0)?;
         for node in 1..3 {
             let directory = format!("--pgdata={node}");
@@ -113,7 +114,7 @@ impl Postgres {
         let (directory, port) = (node.to_string(), (self.port + node).to_string());
         let mut command = self.command("postgres");
         command.args(["-D", &directory, "-p", &port]);
-        self.nodes.push(Process::start(log_to(&mut command, &self.home.join(format!("{node}.log")))?)?);
+        self.nodes.push(Process::start(log_to(&mut command, &self.work_dir.join(format!("{node}.log")))?)?);
         wait_until("PostgreSQL is ready", || self.run("pg_isready", &["--port", &port]).is_ok())
     }
 
@@ -129,8 +130,8 @@ impl Postgres {
 
     /// Without the caller's environment, which could name another server.
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(self.programs.join(program));
-        command.current_dir(&self.home).env_clear().env("PGPORT", self.port.to_string());
+        let mut command = Command::new(self.bin_dir.join(program));
+        command.current_dir(&self.work_dir).env_clear().env("PGPORT", self.port.to_string());
         command.envs([("PGHOST", "127.0.0.1"), ("PGUSER", "postgres"), ("PGDATABASE", "postgres")]);
         if is_root() {
             command.uid(NOBODY).gid(NOBODY);

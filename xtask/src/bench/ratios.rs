@@ -8,9 +8,9 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use super::cluster::{self, Cluster, Programs};
-use super::report::{Setup, grouped, median, median_and_range};
-use super::scenarios::{LIKE_ETCD, Side, THREE};
+use super::cluster::{self, Binaries, Cluster};
+use super::report::{Setup, format_number, median, median_and_range};
+use super::scenarios::{ETCD_MODULE, System, THREE_NODES};
 
 /// How the load reaches Raftlet. It always reaches etcd over gRPC.
 #[derive(Clone, Copy, PartialEq)]
@@ -63,12 +63,17 @@ fn rows(scale: f64) -> Vec<Row> {
     let reads = format!("--clients {clients} --read-percent 100");
     let readers = |protocol| row(&format!("{clients} linearizable readers"), protocol, Rate, &reads);
     let spread = |used: u32| {
-        let writers = grouped(modules.into());
-        let load = format!("{writers} writers across {} etcd modules, against one etcd cluster", grouped(used.into()));
+        let writers = format_number(modules.into());
+        let load =
+            format!("{writers} writers across {} etcd modules, against one etcd cluster", format_number(used.into()));
         row(&load, GrpcModules(used), LoadRate, &format!("-writers {modules} -connections {modules}"))
     };
     let fan_out = |streams: u32| {
-        let load = format!("Fan-out to {} watches on {} streams", grouped(watches.into()), grouped(streams.into()));
+        let load = format!(
+            "Fan-out to {} watches on {} streams",
+            format_number(watches.into()),
+            format_number(streams.into())
+        );
         row(&load, Grpc, LoadRate, &format!("-watches {watches} -streams {streams} -connections 20"))
     };
     let large = format!("-writers {clients} -value-bytes-min 4000 -value-bytes-max 8000 -writes-max {}", clients * 160);
@@ -89,16 +94,16 @@ fn rows(scale: f64) -> Vec<Row> {
 }
 
 /// Measures all rows, and prints the table.
-pub fn run(sh: &Shell, programs: &Programs, rounds: usize, scale: f64) -> Result<()> {
+pub fn run(sh: &Shell, binaries: &Binaries, rounds: usize, scale: f64) -> Result<()> {
     let duration_ms = (4_000.0 * scale.min(1.0)) as u32;
-    let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-    let start = |side| Cluster::start(programs, side, home.path())?.context("--ratios needs Go, to build etcd");
-    let etcd = start(Side::Etcd)?;
+    let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+    let start = |system| Cluster::start(binaries, system, work_dir.path())?.context("--ratios needs Go, to build etcd");
+    let etcd = start(System::Etcd)?;
     let load = cluster::build_go(sh, "load", "./load")?;
-    let (key_value, one_module, many_modules) = (start(THREE)?, start(LIKE_ETCD)?, start(THREE)?);
-    many_modules.deploy_etcd_modules(sh, programs, 0..modules(scale))?;
+    let (key_value, one_module, many_modules) = (start(THREE_NODES)?, start(ETCD_MODULE)?, start(THREE_NODES)?);
+    many_modules.deploy_etcd_modules(sh, binaries, 0..modules(scale))?;
 
-    let generators = Generators { sh, raftlet: &programs.raftlet, load: &load, duration_ms };
+    let generators = Generators { sh, raftlet: &binaries.raftlet, load: &load, duration_ms };
     let mut table: Vec<(Row, Samples)> = rows(scale).into_iter().map(|row| (row, Samples::default())).collect();
     for round in 1..=rounds {
         for (row, [of_raftlet, of_etcd]) in &mut table {
@@ -117,7 +122,7 @@ pub fn run(sh: &Shell, programs: &Programs, rounds: usize, scale: f64) -> Result
             }
         }
     }
-    print!("\n{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, programs));
+    print!("\n{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, binaries));
     println!("| Load | Protocol to Raftlet | Relative to etcd | Raftlet | etcd |\n|---|---|---|---|---|");
     table.iter().for_each(|(row, samples)| println!("{}", row.render(samples)));
     Ok(())
@@ -125,9 +130,9 @@ pub fn run(sh: &Shell, programs: &Programs, rounds: usize, scale: f64) -> Result
 
 /// Runs each load for the etcd module once, to record a profile.
 pub fn exercise_etcd_module(sh: &Shell, raftlet: &Path) -> Result<()> {
-    let home = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-    let programs = Programs { raftlet: raftlet.into(), etcd: None, baseline: None };
-    let cluster = Cluster::start(&programs, LIKE_ETCD, home.path())?.context("Raftlet was not started")?;
+    let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
+    let binaries = Binaries { raftlet: raftlet.into(), etcd: None, baseline: None };
+    let cluster = Cluster::start(&binaries, ETCD_MODULE, work_dir.path())?.context("Raftlet was not started")?;
     let load = cluster::build_go(sh, "load", "./load")?;
     let generators = Generators { sh, raftlet, load: &load, duration_ms: 8_000 };
     let mut rows = rows(1.0).into_iter().filter(|row| row.protocol == Protocol::Grpc);
@@ -204,7 +209,7 @@ mod tests {
         let page = include_str!("../../../docs/reference/benchmarks.md");
         let table = page.lines().skip_while(|line| !line.starts_with("| Load | Protocol to Raftlet |")).skip(2);
         let published = table.take_while(|line| !line.is_empty()).map(|line| line.split(" | ").take(2).collect());
-        let measured = rows(1.0).into_iter().map(|row| format!("| {}{}", row.load, row.protocol.name()));
-        assert_eq!(published.collect::<Vec<String>>(), measured.collect::<Vec<_>>());
+        let measurement = rows(1.0).into_iter().map(|row| format!("| {}{}", row.load, row.protocol.name()));
+        assert_eq!(published.collect::<Vec<String>>(), measurement.collect::<Vec<_>>());
     }
 }

@@ -8,9 +8,9 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use super::cluster::Programs;
+use super::cluster::Binaries;
 use super::scenarios::{ETCD, FILL, GRPC, PLAIN_HTTP, RUST_CLIENT, Scenario};
-use super::{Latency, Measured, Results};
+use super::{Latency, Measurement, Results};
 
 const MARKER: &str = "<!-- The rest of this page is written by `cargo xtask bench`. -->\n";
 
@@ -45,15 +45,15 @@ pub struct Setup {
 }
 
 impl Setup {
-    pub fn detect(sh: &Shell, programs: &Programs) -> Setup {
+    pub fn detect(sh: &Shell, binaries: &Binaries) -> Setup {
         let version = |binary: &Path| {
             let output = cmd!(sh, "{binary} --version").quiet().read().unwrap_or_default();
             output.lines().next().unwrap_or("unknown version").replace("Version: ", "")
         };
         let is_given = std::env::var_os("RAFTLET_BIN").is_some();
         let build = if is_given { "the binary in `RAFTLET_BIN`" } else { "built by `cargo xtask dist`" };
-        let raftlet = format!("{}, {build}", version(&programs.raftlet));
-        Setup { machine: machine(), raftlet, etcd: programs.etcd.as_deref().map(version) }
+        let raftlet = format!("{}, {build}", version(&binaries.raftlet));
+        Setup { machine: machine(), raftlet, etcd: binaries.etcd.as_deref().map(version) }
     }
 }
 
@@ -85,7 +85,7 @@ pub fn render(setup: &Setup, scenarios: &[Scenario], results: &Results, rounds: 
     summary(&mut text, scenarios, results)?;
     for scenario in scenarios {
         let rounds = if scenario.rounds_max == 1 { " One round." } else { "" };
-        write!(text, "\n### {}\n\n{}{rounds}\n\n", scenario.title, scenario.about)?;
+        write!(text, "\n### {}\n\n{}{rounds}\n\n", scenario.title, scenario.description)?;
         let clients: BTreeSet<u32> = scenario.runs.iter().map(|run| run.clients).collect();
         match scenario.name {
             "size" => sizes(&mut text, scenario, results)?,
@@ -102,12 +102,12 @@ pub fn render(setup: &Setup, scenarios: &[Scenario], results: &Results, rounds: 
 /// The headline figures. Several scenarios measure the same load, so this reports their median and range, not the best one.
 fn summary(text: &mut String, scenarios: &[Scenario], results: &Results) -> std::fmt::Result {
     let summarized = || scenarios.iter().filter(|scenario| SUMMARIZED.contains(&scenario.name));
-    let rate_in = |scenario: &Scenario, line: &str| {
-        let number = scenario.runs.iter().position(|run| run.line == line && run.clients == 50)?;
+    let rate_in = |scenario: &Scenario, series: &str| {
+        let number = scenario.runs.iter().position(|run| run.series == series && run.clients == 50)?;
         Some(median(results.get(&(scenario.name, number))?, |m| m.ops_per_second))
     };
-    let rates = |line: &str| {
-        let mut rates: Vec<f64> = summarized().filter_map(|scenario| rate_in(scenario, line)).collect();
+    let rates = |series: &str| {
+        let mut rates: Vec<f64> = summarized().filter_map(|scenario| rate_in(scenario, series)).collect();
         rates.sort_by(f64::total_cmp);
         rates
     };
@@ -116,26 +116,26 @@ fn summary(text: &mut String, scenarios: &[Scenario], results: &Results) -> std:
          The last column is the median of the ratios within each scenario, because the machine's speed varies between them.\n\n\
          | System | Median | Range | Scenarios | Relative to etcd |\n|---|---|---|---|---|\n",
     );
-    for line in [ETCD, GRPC, PLAIN_HTTP, RUST_CLIENT] {
-        let rates = rates(line);
+    for series in [ETCD, GRPC, PLAIN_HTTP, RUST_CLIENT] {
+        let rates = rates(series);
         let range = match rates[..] {
             [] => continue,
             [_] => "-".to_owned(),
-            [lowest, .., highest] => format!("{} to {}", grouped(lowest), grouped(highest)),
+            [lowest, .., highest] => format!("{} to {}", format_number(lowest), format_number(highest)),
         };
         let rate = median(&rates, |rate| *rate);
         let ratios: Vec<f64> =
-            summarized().filter_map(|each| Some(rate_in(each, line)? / rate_in(each, ETCD)?)).collect();
+            summarized().filter_map(|each| Some(rate_in(each, series)? / rate_in(each, ETCD)?)).collect();
         let ratio =
             if ratios.is_empty() { "-".to_owned() } else { format!("{:.1}×", median(&ratios, |ratio| *ratio)) };
-        writeln!(text, "| {line} | {} | {range} | {} | {ratio} |", grouped(rate), rates.len())?;
+        writeln!(text, "| {series} | {} | {range} | {} | {ratio} |", format_number(rate), rates.len())?;
     }
     Ok(())
 }
 
 /// The largest relative difference between a measured rate and the median of its run.
 fn spread(results: &Results) -> f64 {
-    let of = |rounds: &Vec<Measured>| {
+    let of = |rounds: &Vec<Measurement>| {
         let middle = median(rounds, |m| m.ops_per_second);
         rounds.iter().map(|m| (m.ops_per_second / middle - 1.0).abs()).fold(0.0, f64::max)
     };
@@ -146,31 +146,31 @@ fn spread(results: &Results) -> f64 {
 fn by_clients(text: &mut String, scenario: &Scenario, results: &Results) -> std::fmt::Result {
     let mut lines: Vec<&str> = Vec::new();
     scenario.runs.iter().for_each(|run| {
-        if !lines.contains(&run.line) {
-            lines.push(run.line)
+        if !lines.contains(&run.series) {
+            lines.push(run.series)
         }
     });
     let clients: BTreeSet<u32> = scenario.runs.iter().map(|run| run.clients).collect();
-    let rounds = |line: &str, clients: u32| {
-        let number = scenario.runs.iter().position(|run| run.line == line && run.clients == clients)?;
+    let rounds = |series: &str, clients: u32| {
+        let number = scenario.runs.iter().position(|run| run.series == series && run.clients == clients)?;
         results.get(&(scenario.name, number))
     };
     text.push_str(
         "Each cell has operations per second, and in parentheses the p50 and p99 latency in ms.\n\n| Clients |",
     );
-    for line in &lines {
-        write!(text, " {line} |")?;
+    for series in &lines {
+        write!(text, " {series} |")?;
     }
     writeln!(text, "\n|{}", "---|".repeat(lines.len() + 1))?;
     for clients in clients {
         write!(text, "| {clients} |")?;
-        for line in &lines {
-            let Some(rounds) = rounds(line, clients) else {
+        for series in &lines {
+            let Some(rounds) = rounds(series, clients) else {
                 text.push_str(" |");
                 continue;
             };
             let ms = |pick: fn(&Latency) -> u64| median(rounds, |m| pick(&m.latency_us) as f64 / 1e3);
-            let rate = grouped(median(rounds, |m| m.ops_per_second));
+            let rate = format_number(median(rounds, |m| m.ops_per_second));
             write!(text, " {rate} ({:.2}, {:.2}) |", ms(|l| l.p50), ms(|l| l.p99))?;
         }
         text.push('\n');
@@ -180,25 +180,25 @@ fn by_clients(text: &mut String, scenario: &Scenario, results: &Results) -> std:
 
 /// A table with a row for each run.
 fn table(text: &mut String, scenario: &Scenario, results: &Results) -> std::fmt::Result {
-    let has_etcd = scenario.runs.iter().any(|run| run.line == ETCD);
+    let has_etcd = scenario.runs.iter().any(|run| run.series == ETCD);
     let more = if has_etcd { [" Relative to etcd |", "---|"] } else { [""; 2] };
     writeln!(text, "| Run | Operations per second | p50 (ms) | p99 (ms) |{}", more[0])?;
     writeln!(text, "|---|---|---|---|{}", more[1])?;
-    let rate = |rounds: &[Measured]| median(rounds, |m| m.ops_per_second);
-    for (number, run) in scenario.runs.iter().enumerate().filter(|(_, run)| run.line != FILL) {
+    let rate = |rounds: &[Measurement]| median(rounds, |m| m.ops_per_second);
+    for (number, run) in scenario.runs.iter().enumerate().filter(|(_, run)| run.series != FILL) {
         let Some(rounds) = results.get(&(scenario.name, number)) else { continue };
         write!(
             text,
             "| {}{} | {} | {:.2} | {:.2} |",
             run.label,
             notes(rounds),
-            grouped(rate(rounds)),
+            format_number(rate(rounds)),
             median(rounds, |m| m.latency_us.p50 as f64 / 1e3),
             median(rounds, |m| m.latency_us.p99 as f64 / 1e3),
         )?;
-        let etcd = scenario.runs.iter().position(|other| other.line == ETCD && other.clients == run.clients);
+        let etcd = scenario.runs.iter().position(|other| other.series == ETCD && other.clients == run.clients);
         let etcd = etcd.and_then(|number| results.get(&(scenario.name, number)));
-        match etcd.filter(|_| run.line != ETCD) {
+        match etcd.filter(|_| run.series != ETCD) {
             Some(etcd) => writeln!(text, " {:.1}× |", rate(rounds) / rate(etcd))?,
             None => text.push_str(if has_etcd { " |\n" } else { "\n" }),
         }
@@ -210,15 +210,15 @@ fn sizes(text: &mut String, scenario: &Scenario, results: &Results) -> std::fmt:
     text.push_str("| System | Memory (MB) | Disk (MB) |\n|---|---|---|\n");
     for (number, run) in scenario.runs.iter().enumerate() {
         let Some(rounds) = results.get(&(scenario.name, number)) else { continue };
-        let mb = |pick: fn(&Measured) -> u64| grouped(median(rounds, |m| pick(m) as f64 / 1e6));
+        let mb = |pick: fn(&Measurement) -> u64| format_number(median(rounds, |m| pick(m) as f64 / 1e6));
         let (memory, disk) = (mb(|m| m.memory_bytes), mb(|m| m.disk_bytes));
-        writeln!(text, "| {} | {memory} | {disk} |", run.line)?;
+        writeln!(text, "| {} | {memory} | {disk} |", run.series)?;
     }
     Ok(())
 }
 
 /// Failed and rejected operations, to be appended to a run's label.
-fn notes(rounds: &[Measured]) -> String {
+fn notes(rounds: &[Measurement]) -> String {
     let errors: u64 = rounds.iter().map(|m| m.errors).sum();
     let mut notes = String::new();
     if errors > 0 {
@@ -242,12 +242,12 @@ pub fn median<T>(rounds: &[T], pick: impl Fn(&T) -> f64) -> f64 {
 
 /// The median and the range of these values.
 pub fn median_and_range(values: &[f64], unit: &str) -> String {
-    let extreme = |pick: fn(f64, f64) -> f64| grouped(values.iter().copied().fold(f64::NAN, pick));
-    format!("{}{unit} ({} to {})", grouped(median(values, |value| *value)), extreme(f64::min), extreme(f64::max))
+    let extreme = |pick: fn(f64, f64) -> f64| format_number(values.iter().copied().fold(f64::NAN, pick));
+    format!("{}{unit} ({} to {})", format_number(median(values, |value| *value)), extreme(f64::min), extreme(f64::max))
 }
 
 /// Rounds to three significant digits, and adds thousands separators.
-pub fn grouped(value: f64) -> String {
+pub fn format_number(value: f64) -> String {
     let unit = 10f64.powf((value.max(1.0).log10().floor() - 2.0).max(0.0));
     let digits = format!("{:.0}", (value / unit).round() * unit);
     let mut text = String::new();
@@ -290,7 +290,7 @@ mod tests {
         let mut results = Results::new();
         for scenario in scenarios::all() {
             for (number, run) in scenario.runs.iter().enumerate() {
-                let round = |factor: f64| Measured {
+                let round = |factor: f64| Measurement {
                     ops: 100,
                     errors: 0,
                     refused: run.args.iter().any(|arg| arg == "--rate").then_some(20),
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_summary_reports_the_median_scenario_and_not_the_best() {
-        let text = rendered(&results(|scenario, run| match (scenario.name, run.line) {
+        let text = rendered(&results(|scenario, run| match (scenario.name, run.series) {
             (_, ETCD) => 5_000.0,
             ("short", _) => 20_000.0,
             ("sustained", _) => 25_000.0,
@@ -333,7 +333,7 @@ mod tests {
         for fast in SUMMARIZED {
             let text = rendered(&results(|scenario, run| {
                 let speed = if scenario.name == fast { 3_000.0 } else { 1_000.0 };
-                if run.line == ETCD { speed } else { 2.0 * speed }
+                if run.series == ETCD { speed } else { 2.0 * speed }
             }));
             for system in [GRPC, PLAIN_HTTP, RUST_CLIENT] {
                 let row = text.lines().find(|row| row.starts_with(&format!("| {system} |"))).expect("a summary row");

@@ -11,7 +11,7 @@ pub const FILL: &str = "fill";
 
 /// The system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum System {
     /// A Raftlet cluster that is started with these flags.
     Raftlet {
         nodes: u16,
@@ -22,16 +22,16 @@ pub enum Side {
     Baseline,
 }
 
-impl Side {
+impl System {
     pub fn is_raftlet(self) -> bool {
-        matches!(self, Side::Raftlet { .. })
+        matches!(self, System::Raftlet { .. })
     }
 }
 
 /// One invocation of `raftlet bench`.
 pub struct Run {
     pub label: String,
-    pub side: Side,
+    pub system: System,
     pub args: Vec<String>,
     /// Whether the clients use etcd's gRPC API.
     pub is_grpc: bool,
@@ -40,7 +40,7 @@ pub struct Run {
     /// Number of consecutive measurements in each round.
     pub windows: usize,
     /// The series that the result belongs to, in tables and charts.
-    pub line: &'static str,
+    pub series: &'static str,
     pub clients: u32,
 }
 
@@ -48,16 +48,16 @@ pub struct Scenario {
     pub name: &'static str,
     /// The heading of its section.
     pub title: &'static str,
-    pub about: &'static str,
+    pub description: &'static str,
     pub runs: Vec<Run>,
     /// Limits `--rounds`, for scenarios that take long or whose runs depend on each other.
     pub rounds_max: usize,
 }
 
-pub const THREE: Side = Side::Raftlet { nodes: 3, settings: &[] };
-pub const ONE: Side = Side::Raftlet { nodes: 1, settings: &[] };
+pub const THREE_NODES: System = System::Raftlet { nodes: 3, settings: &[] };
+pub const ONE_NODE: System = System::Raftlet { nodes: 1, settings: &[] };
 /// Three nodes that run the etcd module.
-pub const LIKE_ETCD: Side = Side::Raftlet { nodes: 3, settings: &["--module", "etcd"] };
+pub const ETCD_MODULE: System = System::Raftlet { nodes: 3, settings: &["--module", "etcd"] };
 
 /// The default duration of a run.
 const SECONDS: u64 = 5;
@@ -72,16 +72,16 @@ const BATCHING: [(&str, &[&str]); 5] = [
     ("fixed, 100", &["--batching", "fixed", "--batch-max-ops", "100", "--batch-max-delay", "2ms"]),
 ];
 
-fn run(label: &str, side: Side, line: &'static str, clients: u32, args: &str) -> Run {
+fn run(label: &str, system: System, series: &'static str, clients: u32, args: &str) -> Run {
     let mut args: Vec<String> = args.split_whitespace().map(String::from).collect();
     args.extend(["--clients".into(), clients.to_string()]);
     let label = format!("{label}, {clients} clients");
-    let is_grpc = [LIKE_ETCD, Side::Etcd].contains(&side);
-    Run { label, side, args, is_grpc, seconds: Some(SECONDS), windows: 1, line, clients }
+    let is_grpc = [ETCD_MODULE, System::Etcd].contains(&system);
+    Run { label, system, args, is_grpc, seconds: Some(SECONDS), windows: 1, series, clients }
 }
 
 /// Ends the run after its `--ops`, instead of after a fixed time.
-fn once(run: Run) -> Run {
+fn until_ops_done(run: Run) -> Run {
     Run { seconds: None, ..run }
 }
 
@@ -90,21 +90,21 @@ pub fn all() -> Vec<Scenario> {
         Scenario {
             name: "short",
             title: "Short run",
-            about: "50,000 writes from 50 clients.",
+            description: "50,000 writes from 50 clients.",
             runs: vec![
-                once(run(RUST_CLIENT, THREE, RUST_CLIENT, 50, "--ops 50000")),
-                once(run(PLAIN_HTTP, THREE, PLAIN_HTTP, 50, "--ops 50000 --client direct")),
-                once(run(ETCD, Side::Etcd, ETCD, 50, "--ops 50000")),
+                until_ops_done(run(RUST_CLIENT, THREE_NODES, RUST_CLIENT, 50, "--ops 50000")),
+                until_ops_done(run(PLAIN_HTTP, THREE_NODES, PLAIN_HTTP, 50, "--ops 50000 --client direct")),
+                until_ops_done(run(ETCD, System::Etcd, ETCD, 50, "--ops 50000")),
             ],
             rounds_max: usize::MAX,
         },
         Scenario {
             name: "sustained",
             title: "Sustained writes",
-            about: "Writes from 50 clients for 30 s.",
+            description: "Writes from 50 clients for 30 s.",
             runs: vec![
-                Run { seconds: Some(30), ..run(RUST_CLIENT, THREE, RUST_CLIENT, 50, "") },
-                Run { seconds: Some(30), ..run(ETCD, Side::Etcd, ETCD, 50, "") },
+                Run { seconds: Some(30), ..run(RUST_CLIENT, THREE_NODES, RUST_CLIENT, 50, "") },
+                Run { seconds: Some(30), ..run(ETCD, System::Etcd, ETCD, 50, "") },
             ],
             rounds_max: 1,
         },
@@ -113,23 +113,25 @@ pub fn all() -> Vec<Scenario> {
         Scenario {
             name: "grpc",
             title: "Writes over gRPC",
-            about: "The same gRPC client writes to Raftlet's etcd module and to etcd.",
+            description: "The same gRPC client writes to Raftlet's etcd module and to etcd.",
             runs: [1, 50, 1_000]
                 .into_iter()
-                .flat_map(|clients| [run(GRPC, LIKE_ETCD, GRPC, clients, ""), run(ETCD, Side::Etcd, ETCD, clients, "")])
+                .flat_map(|clients| {
+                    [run(GRPC, ETCD_MODULE, GRPC, clients, ""), run(ETCD, System::Etcd, ETCD, clients, "")]
+                })
                 .collect(),
             rounds_max: usize::MAX,
         },
         Scenario {
             name: "mixed",
             title: "Mixed load",
-            about: "90% linearizable reads and 10% writes.",
+            description: "90% linearizable reads and 10% writes.",
             runs: [50, 1_000]
                 .into_iter()
                 .flat_map(|clients| {
                     [
-                        run(RUST_CLIENT, THREE, RUST_CLIENT, clients, "--read-percent 90"),
-                        run(ETCD, Side::Etcd, ETCD, clients, "--read-percent 90"),
+                        run(RUST_CLIENT, THREE_NODES, RUST_CLIENT, clients, "--read-percent 90"),
+                        run(ETCD, System::Etcd, ETCD, clients, "--read-percent 90"),
                     ]
                 })
                 .collect(),
@@ -138,12 +140,12 @@ pub fn all() -> Vec<Scenario> {
         Scenario {
             name: "batching",
             title: "Batching modes",
-            about: "Writes over plain HTTP with adaptive batching (the default), none, and fixed batch sizes with a 2 ms delay.",
+            description: "Writes over plain HTTP with adaptive batching (the default), none, and fixed batch sizes with a 2 ms delay.",
             runs: BATCHING
                 .into_iter()
                 .flat_map(|(name, settings)| {
                     [1, 50, 1_000].map(|clients| {
-                        run(name, Side::Raftlet { nodes: 3, settings }, name, clients, "--client direct")
+                        run(name, System::Raftlet { nodes: 3, settings }, name, clients, "--client direct")
                     })
                 })
                 .collect(),
@@ -152,41 +154,45 @@ pub fn all() -> Vec<Scenario> {
         Scenario {
             name: "bulk",
             title: "Batch requests",
-            about: "Each request contains 1,000 writes with values of 16 bytes.",
+            description: "Each request contains 1,000 writes with values of 16 bytes.",
             runs: vec![
-                run("Three nodes", THREE, "bulk", 4, "--bulk 1000 --value-bytes 16"),
-                run("One node", ONE, "bulk, one node", 4, "--bulk 1000 --value-bytes 16"),
+                run("Three nodes", THREE_NODES, "bulk", 4, "--bulk 1000 --value-bytes 16"),
+                run("One node", ONE_NODE, "bulk, one node", 4, "--bulk 1000 --value-bytes 16"),
             ],
             rounds_max: usize::MAX,
         },
         Scenario {
             name: "size",
             title: "Memory and disk",
-            about: "Resident memory and disk space of all three nodes together, after writing a million keys.",
-            runs: [("Raftlet, key-value module", THREE), ("Raftlet, etcd module", LIKE_ETCD), (ETCD, Side::Etcd)]
-                .into_iter()
-                .map(|(name, side)| once(run(name, side, name, 4, "--bulk 100 --ops 1000000")))
-                .collect(),
+            description: "Resident memory and disk space of all three nodes together, after writing a million keys.",
+            runs: [
+                ("Raftlet, key-value module", THREE_NODES),
+                ("Raftlet, etcd module", ETCD_MODULE),
+                (ETCD, System::Etcd),
+            ]
+            .into_iter()
+            .map(|(name, system)| until_ops_done(run(name, system, name, 4, "--bulk 100 --ops 1000000")))
+            .collect(),
             rounds_max: 1,
         },
         Scenario {
             name: "overload",
             title: "Overload",
-            about: "The Rust client offers twice its closed-loop rate to 100,000 keys, three times for 30 s.",
+            description: "The Rust client offers twice its closed-loop rate to 100,000 keys, three times for 30 s.",
             runs: vec![
-                run("Closed loop", THREE, "peak", 1_000, "--keys 100000"),
+                run("Closed loop", THREE_NODES, "peak", 1_000, "--keys 100000"),
                 // `TWICE` is replaced with twice the rate of the first run.
                 Run {
                     seconds: Some(30),
-                    ..run("First overload", THREE, "overload", 1_000, "--keys 100000 --rate TWICE")
+                    ..run("First overload", THREE_NODES, "overload", 1_000, "--keys 100000 --rate TWICE")
                 },
                 Run {
                     seconds: Some(30),
-                    ..run("Second overload", THREE, "overload", 1_000, "--keys 100000 --rate TWICE")
+                    ..run("Second overload", THREE_NODES, "overload", 1_000, "--keys 100000 --rate TWICE")
                 },
                 Run {
                     seconds: Some(30),
-                    ..run("Third overload", THREE, "overload", 1_000, "--keys 100000 --rate TWICE")
+                    ..run("Third overload", THREE_NODES, "overload", 1_000, "--keys 100000 --rate TWICE")
                 },
             ],
             rounds_max: 1,
@@ -194,15 +200,15 @@ pub fn all() -> Vec<Scenario> {
         Scenario {
             name: "state",
             title: "Store size",
-            about: "The Rust client writes values of 16 bytes to stores of three sizes, five times each.",
+            description: "The Rust client writes values of 16 bytes to stores of three sizes, five times each.",
             runs: [("10,000 keys", "10000"), ("1 million keys", "990000"), ("10 million keys", "9000000")]
                 .into_iter()
                 .flat_map(|(label, ops)| {
                     let fill = format!("--bulk 1000 --value-bytes 16 --ops {ops}");
                     [
-                        once(run(&format!("filling up to {label}"), THREE, FILL, 4, &fill)),
+                        until_ops_done(run(&format!("filling up to {label}"), THREE_NODES, FILL, 4, &fill)),
                         // Several measurements, because only some of them overlap with a snapshot.
-                        Run { windows: 5, ..run(label, THREE, RUST_CLIENT, 50, "--value-bytes 16") },
+                        Run { windows: 5, ..run(label, THREE_NODES, RUST_CLIENT, 50, "--value-bytes 16") },
                     ]
                 })
                 .collect(),
@@ -212,17 +218,17 @@ pub fn all() -> Vec<Scenario> {
 }
 
 /// The same operations on every system, for each number of clients in [`CLIENTS`].
-fn curve(name: &'static str, title: &'static str, about: &'static str, args: &str) -> Scenario {
+fn curve(name: &'static str, title: &'static str, description: &'static str, args: &str) -> Scenario {
     let direct = format!("{args} --client direct");
     let runs = CLIENTS.into_iter().flat_map(|clients| {
         // The baseline supports only writes.
-        let baseline = args.is_empty().then(|| run(BASELINE, Side::Baseline, BASELINE, clients, &direct));
+        let baseline = args.is_empty().then(|| run(BASELINE, System::Baseline, BASELINE, clients, &direct));
         let others = [
-            run(RUST_CLIENT, THREE, RUST_CLIENT, clients, args),
-            run(PLAIN_HTTP, THREE, PLAIN_HTTP, clients, &direct),
-            run(ETCD, Side::Etcd, ETCD, clients, args),
+            run(RUST_CLIENT, THREE_NODES, RUST_CLIENT, clients, args),
+            run(PLAIN_HTTP, THREE_NODES, PLAIN_HTTP, clients, &direct),
+            run(ETCD, System::Etcd, ETCD, clients, args),
         ];
         others.into_iter().chain(baseline)
     });
-    Scenario { name, title, about, runs: runs.collect(), rounds_max: usize::MAX }
+    Scenario { name, title, description, runs: runs.collect(), rounds_max: usize::MAX }
 }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use xshell::{Shell, cmd};
 
-use super::cluster::{self, Cluster, Programs};
+use super::cluster::{self, Binaries, Cluster};
 use super::http;
 use super::postgres::Postgres;
-use super::report::{Setup, grouped, median, median_and_range};
-use super::scenarios::{ONE, Side, THREE};
+use super::report::{Setup, format_number, median, median_and_range};
+use super::scenarios::{ONE_NODE, System, THREE_NODES};
 
 const CLIENTS: usize = 50;
 /// pgbench's scale is the number of branches.
@@ -26,26 +26,26 @@ const TABLES: &str = "
     CREATE TABLE accounts (aid INTEGER PRIMARY KEY, bid INTEGER, abalance INTEGER, filler TEXT);
     CREATE TABLE history (tid INTEGER, bid INTEGER, aid INTEGER, delta INTEGER, mtime TEXT, filler TEXT)";
 
-pub fn run(sh: &Shell, programs: &Programs, rounds: usize, is_quick: bool) -> Result<()> {
-    print!("{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, programs));
+pub fn run(sh: &Shell, binaries: &Binaries, rounds: usize, is_quick: bool) -> Result<()> {
+    print!("{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, binaries));
     let duration = Duration::from_secs(if is_quick { 2 } else { 8 });
     for scale in [1, 10] {
-        compare(sh, programs, scale, rounds, duration)?;
+        compare(sh, binaries, scale, rounds, duration)?;
     }
     println!("\n| SQLite file, MB | Memory after inserting | After a restart | Export, s | Import, s | Peak memory |");
     println!("|---|---|---|---|---|---|");
     let scales: &[u32] = if is_quick { &[1] } else { &[10, 100] };
-    scales.iter().try_for_each(|scale| measure_size(sh, programs, *scale))
+    scales.iter().try_for_each(|scale| measure_size(sh, binaries, *scale))
 }
 
-fn home() -> Result<tempfile::TempDir> {
+fn work_dir() -> Result<tempfile::TempDir> {
     Ok(tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?)
 }
 
-fn compare(sh: &Shell, programs: &Programs, scale: u32, rounds: usize, duration: Duration) -> Result<()> {
-    let postgres_home = home()?;
-    let postgres = Postgres::start(postgres_home.path(), scale)?;
-    let mut bank = Bank::start(sh, programs, THREE, scale)?;
+fn compare(sh: &Shell, binaries: &Binaries, scale: u32, rounds: usize, duration: Duration) -> Result<()> {
+    let postgres_dir = work_dir()?;
+    let postgres = Postgres::start(postgres_dir.path(), scale)?;
+    let mut bank = Bank::start(sh, binaries, THREE_NODES, scale)?;
     if scale == 1 {
         let version = postgres.version()?;
         println!("| Load | Scale | Relative to PostgreSQL | Raftlet | PostgreSQL {version} |\n|---|---|---|---|---|");
@@ -61,47 +61,47 @@ fn compare(sh: &Shell, programs: &Programs, scale: u32, rounds: usize, duration:
             });
         }
         let ratio = median(&rates[0], |rate| *rate) / median(&rates[1], |rate| *rate);
-        let [ours, theirs] = rates.each_ref().map(|rates| median_and_range(rates, "/s"));
-        println!("| {load} | {scale} | {ratio:.2}× | {ours} | {theirs} |");
+        let [of_raftlet, of_postgres] = rates.each_ref().map(|rates| median_and_range(rates, "/s"));
+        println!("| {load} | {scale} | {ratio:.2}× | {of_raftlet} | {of_postgres} |");
     }
     bank.check_balances()
 }
 
 /// On one node. The peak includes the import, during which the node has two databases.
-fn measure_size(sh: &Shell, programs: &Programs, scale: u32) -> Result<()> {
-    let mut bank = Bank::start(sh, programs, ONE, scale)?;
+fn measure_size(sh: &Shell, binaries: &Binaries, scale: u32) -> Result<()> {
+    let mut bank = Bank::start(sh, binaries, ONE_NODE, scale)?;
     let inserted = bank.cluster.memory_bytes();
     bank.cluster.stop();
     bank.cluster.resume()?;
     bank.sql(&["SELECT count(*) FROM branches"])?;
     let restarted = bank.cluster.memory_bytes();
-    let file = bank.home.path().join("bank.db");
+    let file = bank.work_dir.path().join("bank.db");
     let seconds = |action| {
         let started = Instant::now();
         bank.sql(&[action, &file.to_string_lossy()]).map(|_| started.elapsed().as_secs_f64())
     };
     let (export, import) = (seconds("export")?, seconds("import")?);
     let [file, inserted, restarted, peak] = [file.metadata()?.len(), inserted, restarted, bank.cluster.peak_bytes()]
-        .map(|bytes| grouped(bytes as f64 / 1e6));
+        .map(|bytes| format_number(bytes as f64 / 1e6));
     println!("| {file} | {inserted} | {restarted} | {export:.1} | {import:.1} | {peak} |");
     bank.check_balances()
 }
 
 struct Bank<'a> {
     sh: &'a Shell,
-    programs: &'a Programs,
+    binaries: &'a Binaries,
     cluster: Cluster,
-    home: tempfile::TempDir,
+    work_dir: tempfile::TempDir,
     scale: u32,
     acknowledged: u64,
 }
 
 impl<'a> Bank<'a> {
-    fn start(sh: &'a Shell, programs: &'a Programs, side: Side, scale: u32) -> Result<Bank<'a>> {
-        let home = home()?;
-        let cluster = Cluster::start(programs, side, home.path())?.context("Raftlet was not started")?;
-        cluster.deploy(sh, programs, &cluster::module_file("tpcb")?, "/bank")?;
-        let bank = Bank { sh, programs, cluster, home, scale, acknowledged: 0 };
+    fn start(sh: &'a Shell, binaries: &'a Binaries, system: System, scale: u32) -> Result<Bank<'a>> {
+        let work_dir = work_dir()?;
+        let cluster = Cluster::start(binaries, system, work_dir.path())?.context("Raftlet was not started")?;
+        cluster.deploy(sh, binaries, &cluster::module_file("tpcb")?, "/bank")?;
+        let bank = Bank { sh, binaries, cluster, work_dir, scale, acknowledged: 0 };
         bank.sql(&["--write", TABLES])?;
         for branch in 0..scale {
             let insert = |table: &str, count: u32, filler: &str| {
@@ -119,7 +119,7 @@ impl<'a> Bank<'a> {
     }
 
     fn sql(&self, arguments: &[&str]) -> Result<String> {
-        let (raftlet, directory) = (&self.programs.raftlet, &self.cluster.directory);
+        let (raftlet, directory) = (&self.binaries.raftlet, &self.cluster.directory);
         let done =
             cmd!(self.sh, "{raftlet} sql {arguments...} --at /bank --dir {directory}").ignore_status().output()?;
         ensure!(done.status.success(), "raftlet sql {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));

@@ -9,9 +9,9 @@ use super::Release;
 
 pub fn make(release: &Release) -> Result<String> {
     let Release { sh, version, tree, out, .. } = release;
-    release.put_program("usr/")?;
+    release.install_binary("usr/")?;
     let from = Path::new("host/package");
-    release.put(&[
+    release.install(&[
         (&from.join("raftlet.service"), "lib/systemd/system/raftlet.service", "644"),
         (&from.join("raftlet-backup.service"), "lib/systemd/system/raftlet-backup.service", "644"),
         (&from.join("raftlet.toml"), "etc/raftlet/raftlet.toml", "644"),
@@ -51,8 +51,8 @@ pub fn make(release: &Release) -> Result<String> {
 
 /// The C library's version that the program needs. A static one needs none.
 fn libc(release: &Release) -> Result<String> {
-    let (sh, program) = (release.sh, &release.program);
-    let symbols = cmd!(sh, "objdump -T {program}").quiet().ignore_stderr().ignore_status().read()?;
+    let (sh, executable) = (release.sh, &release.executable);
+    let symbols = cmd!(sh, "objdump -T {executable}").quiet().ignore_stderr().ignore_status().read()?;
     let versions = symbols.split("GLIBC_").skip(1).filter_map(|rest| {
         let version = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next()?;
         version.split('.').map(|part| part.parse::<u32>().ok()).collect::<Option<Vec<_>>>()

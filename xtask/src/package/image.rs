@@ -15,22 +15,22 @@ use super::Release;
 const USER: u64 = 10001;
 const DATA: &str = "var/lib/raftlet";
 /// Debian's CA certificates, for connections to backup stores. The image has them at the same path.
-const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+const CA_CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 pub fn make(release: &Release) -> Result<String> {
-    let Release { sh, version, program, out, .. } = release;
+    let Release { sh, version, executable, out, .. } = release;
     let mut layer = Layer::new(release)?;
     for directory in ["etc", "etc/ssl", "etc/ssl/certs", "tmp", "usr", "usr/bin", "var", "var/lib"] {
         layer.directory(directory, if directory == "tmp" { 0o1777 } else { 0o755 }, 0)?;
     }
     layer.directory(DATA, 0o700, USER)?;
     layer.file("etc/passwd", 0o644, format!("raftlet:x:{USER}:{USER}::/{DATA}:/\n").as_bytes())?;
-    let authorities = std::fs::read(AUTHORITIES)
-        .with_context(|| format!("the image needs {AUTHORITIES}, which the package ca-certificates has"))?;
-    layer.file(AUTHORITIES.trim_start_matches('/'), 0o644, &authorities)?;
-    layer.file("usr/bin/raftlet", 0o755, &std::fs::read(program)?)?;
+    let ca_certificates = std::fs::read(CA_CERTIFICATES)
+        .with_context(|| format!("the image needs {CA_CERTIFICATES}, which the package ca-certificates has"))?;
+    layer.file(CA_CERTIFICATES.trim_start_matches('/'), 0o644, &ca_certificates)?;
+    layer.file("usr/bin/raftlet", 0o755, &std::fs::read(executable)?)?;
     // A static program has none.
-    let libraries = cmd!(sh, "ldd {program}").quiet().ignore_status().ignore_stderr().read()?;
+    let libraries = cmd!(sh, "ldd {executable}").quiet().ignore_status().ignore_stderr().read()?;
     for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
         let path = library.trim_start_matches('/');
         let mut directories: Vec<&Path> =

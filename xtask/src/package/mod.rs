@@ -32,7 +32,7 @@ struct Release<'a> {
     /// The commit's time in seconds, used as the modification time of all files.
     time: String,
     /// The program, stripped.
-    program: PathBuf,
+    executable: PathBuf,
     /// `linux`, and the C library if it isn't glibc.
     system: &'static str,
     /// The staging directory, recreated for each package.
@@ -51,43 +51,43 @@ pub fn make(sh: &Shell, options: &Options) -> Result<()> {
     sh.create_dir(&work)?;
     sh.remove_path(&options.out)?;
     let out = sh.create_dir(&options.out)?;
-    let program = work.join("raftlet");
-    let strip = |binary: &Path| cmd!(sh, "strip -o {program} {binary}").run();
+    let executable = work.join("raftlet");
+    let strip = |binary: &Path| cmd!(sh, "strip -o {executable} {binary}").run();
     strip(&binary)?;
     let time = cmd!(sh, "git log -1 --format=%ct").quiet().read()?;
     let mut release = Release {
         sh,
         version: env!("CARGO_PKG_VERSION"),
         time,
-        program: program.clone(),
+        executable: executable.clone(),
         system: "linux",
         tree: work.join("tree"),
         out: &out,
         compression: options.compression,
     };
     let _time = sh.push_env("SOURCE_DATE_EPOCH", &release.time);
-    let mut made = vec![deb::make(&release)?, archive(&release)?, image::make(&release)?];
+    let mut artifacts = vec![deb::make(&release)?, archive(&release)?, image::make(&release)?];
     if options.binary.is_none()
         && let Some(binary) = dist::build_static(sh)?
     {
         strip(&binary)?;
         release.system = "linux-musl";
-        made.push(archive(&release)?);
+        artifacts.push(archive(&release)?);
     }
-    let sums: String = made.iter().map(|file| sum(&out, file)).collect::<Result<_>>()?;
+    let sums: String = artifacts.iter().map(|file| checksum_line(&out, file)).collect::<Result<_>>()?;
     sh.write_file(out.join("SHA256SUMS"), sums)?;
-    println!("{} has {}", out.display(), made.join(", "));
+    println!("{} has {}", out.display(), artifacts.join(", "));
     Ok(())
 }
 
-fn sum(directory: &Path, file: &str) -> Result<String> {
+fn checksum_line(directory: &Path, file: &str) -> Result<String> {
     let bytes = std::fs::read(directory.join(file))?;
     Ok(format!("{}  {file}\n", image::hex(&bytes)))
 }
 
 impl Release<'_> {
     /// Copies files into the tree, from the workspace: `(from, to, mode)`.
-    fn put(&self, files: &[(&Path, &str, &str)]) -> Result<()> {
+    fn install(&self, files: &[(&Path, &str, &str)]) -> Result<()> {
         for (from, to, mode) in files {
             let to = self.tree.join(to);
             cmd!(self.sh, "install -D -m {mode} {from} {to}").quiet().run()?;
@@ -96,12 +96,12 @@ impl Release<'_> {
     }
 
     /// The program, its manual pages and its completions, below `prefix`.
-    fn put_program(&self, prefix: &str) -> Result<()> {
-        let Release { sh, program, tree, .. } = self;
+    fn install_binary(&self, prefix: &str) -> Result<()> {
+        let Release { sh, executable, tree, .. } = self;
         sh.remove_path(tree)?;
-        self.put(&[(program, &format!("{prefix}bin/raftlet"), "755")])?;
+        self.install(&[(executable, &format!("{prefix}bin/raftlet"), "755")])?;
         let manual = sh.create_dir(tree.join(format!("{prefix}share/man/man1")))?;
-        cmd!(sh, "{program} man {manual}").quiet().run()?;
+        cmd!(sh, "{executable} man {manual}").quiet().run()?;
         for page in sh.read_dir(&manual)? {
             cmd!(sh, "chmod 644 {page}").quiet().run()?;
             cmd!(sh, "gzip -9n {page}").quiet().run()?;
@@ -111,32 +111,32 @@ impl Release<'_> {
             ("zsh", "zsh/vendor-completions/_raftlet"),
             ("fish", "fish/vendor_completions.d/raftlet.fish"),
         ] {
-            let text = cmd!(sh, "{program} completions {shell}").quiet().read()?;
+            let text = cmd!(sh, "{executable} completions {shell}").quiet().read()?;
             let to = tree.join(format!("{prefix}share/{to}"));
             sh.create_dir(to.parent().context("it is in a directory")?)?;
             sh.write_file(to, text + "\n")?;
         }
         for licence in ["LICENSE-MIT", "LICENSE-APACHE"] {
-            self.put(&[(Path::new(licence), &format!("{prefix}share/doc/raftlet/{licence}"), "644")])?;
+            self.install(&[(Path::new(licence), &format!("{prefix}share/doc/raftlet/{licence}"), "644")])?;
         }
         Ok(())
     }
 
     /// Creates a reproducible tar archive of a directory.
-    fn tar(&self, directory: &Path, what: &str, to: &Path, more: &[&str]) -> Result<()> {
+    fn tar(&self, directory: &Path, entry: &str, to: &Path, more: &[&str]) -> Result<()> {
         let time = format!("--mtime=@{}", self.time);
-        let same =
+        let reproducible =
             ["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--format=gnu", "--mode=u+rw,go-w,a+rX"];
-        cmd!(self.sh, "tar {same...} {time} {more...} -C {directory} -cf {to} {what}").quiet().run()?;
+        cmd!(self.sh, "tar {reproducible...} {time} {more...} -C {directory} -cf {to} {entry}").quiet().run()?;
         Ok(())
     }
 }
 
 fn archive(release: &Release) -> Result<String> {
     let name = format!("raftlet-{}-{}-{}", release.version, std::env::consts::ARCH, release.system);
-    release.put_program(&format!("{name}/"))?;
+    release.install_binary(&format!("{name}/"))?;
     for file in ["raftlet.service", "raftlet.toml", "raftlet-backup.service", "backup"] {
-        release.put(&[(&Path::new("host/package").join(file), &format!("{name}/share/raftlet/{file}"), "644")])?;
+        release.install(&[(&Path::new("host/package").join(file), &format!("{name}/share/raftlet/{file}"), "644")])?;
     }
     let file = format!("{name}.tar.gz");
     let gzip = format!("--use-compress-program=gzip -{}n", release.compression);

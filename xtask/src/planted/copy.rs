@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 /// Skips an unchanged file, because cargo rebuilds by modification time.
-pub(super) fn copy_if_other(from: &Path, to: &Path) -> Result<()> {
+pub(super) fn copy_if_changed(from: &Path, to: &Path) -> Result<()> {
     let bytes = fs::read(from).with_context(|| format!("{} can't be read", from.display()))?;
-    if fs::read(to).is_ok_and(|there| there == bytes) {
+    if fs::read(to).is_ok_and(|existing| existing == bytes) {
         return Ok(());
     }
     if let Some(directory) = to.parent() {
@@ -20,11 +20,11 @@ pub(super) fn copy_if_other(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Removes from the copy what the workspace doesn't have any more.
-pub(super) fn remove_others(source: &Path, directory: &Path, files: &BTreeSet<PathBuf>) -> Result<()> {
+pub(super) fn remove_stale(source: &Path, directory: &Path, files: &BTreeSet<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
-            remove_others(source, &path, files)?;
+            remove_stale(source, &path, files)?;
         } else if !files.contains(path.strip_prefix(source)?) {
             fs::remove_file(path)?;
         }
@@ -42,21 +42,21 @@ pub fn packages(root: &Path, files: &BTreeSet<PathBuf>) -> Result<BTreeSet<Strin
     manifests.map(name).filter_map(Result::transpose).collect()
 }
 
-/// Links everything that was compiled of packages that aren't `ours`. cargo's own notes are copied: it writes them in
+/// Links everything that was compiled of packages that aren't `workspace_packages`. cargo's own notes are copied: it writes them in
 /// place, and the workspace's must stay as they are.
-pub fn take_over(from: &Path, to: &Path, ours: &BTreeSet<String>) -> Result<()> {
+pub fn link_dependencies(from: &Path, to: &Path, workspace_packages: &BTreeSet<String>) -> Result<()> {
     let mut hashes = BTreeSet::new();
     for entry in fs::read_dir(from.join(".fingerprint"))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         let Some((package, hash)) = name.rsplit_once('-') else { continue };
-        if ours.contains(package) {
+        if workspace_packages.contains(package) {
             continue;
         }
         hashes.insert(hash.to_owned());
         copy_tree(&from.join(".fingerprint").join(&name), &to.join(".fingerprint").join(&name), false)?;
-        let built = from.join("build").join(&name);
-        if built.is_dir() {
-            copy_tree(&built, &to.join("build").join(&name), true)?;
+        let build_dir = from.join("build").join(&name);
+        if build_dir.is_dir() {
+            copy_tree(&build_dir, &to.join("build").join(&name), true)?;
         }
     }
     fs::create_dir_all(to.join("deps"))?;

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use xshell::{Shell, cmd};
 
-use super::{Bug, Check, copy};
+use super::{Check, Mutation, copy};
 use crate::guests::OUT_DIR;
 use crate::proof;
 
@@ -23,24 +23,24 @@ const TIMED_OUT: i32 = 124;
 const UNOPTIMISED: (&str, &str) = ("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum CheckResult {
     Passed,
     /// Names the first test that failed.
     Failed(String),
     TimedOut,
 }
 
-impl std::fmt::Display for Verdict {
+impl std::fmt::Display for CheckResult {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Verdict::Passed => f.write_str("passes"),
-            Verdict::Failed(test) => write!(f, "fails: `{test}`"),
-            Verdict::TimedOut => f.write_str("hangs"),
+            CheckResult::Passed => f.write_str("passes"),
+            CheckResult::Failed(test) => write!(f, "fails: `{test}`"),
+            CheckResult::TimedOut => f.write_str("hangs"),
         }
     }
 }
 
-pub(super) struct Place {
+pub(super) struct Sandbox {
     /// The workspace.
     root: PathBuf,
     directory: PathBuf,
@@ -51,11 +51,11 @@ pub(super) struct Place {
     cargo: String,
 }
 
-impl Place {
+impl Sandbox {
     /// Brings the copy up to date. Compiled crates of the registry are taken over, once: as hard links.
-    pub(super) fn prepare(sh: &Shell, root: &Path) -> Result<Place> {
+    pub(super) fn prepare(sh: &Shell, root: &Path) -> Result<Sandbox> {
         let directory = proof::target(sh).join("planted");
-        let place = Place {
+        let sandbox = Sandbox {
             source: directory.join("source"),
             target: directory.join("target"),
             directory,
@@ -66,15 +66,15 @@ impl Place {
         let files: BTreeSet<PathBuf> =
             listed.split('\0').filter(|f| !f.is_empty() && root.join(f).is_file()).map(PathBuf::from).collect();
         for file in &files {
-            copy::copy_if_other(&root.join(file), &place.source.join(file))?;
+            copy::copy_if_changed(&root.join(file), &sandbox.source.join(file))?;
         }
-        copy::remove_others(&place.source, &place.source, &files)?;
-        let ours = proof::target(sh).join("debug");
-        if !place.target.exists() && ours.is_dir() {
+        copy::remove_stale(&sandbox.source, &sandbox.source, &files)?;
+        let workspace_build = proof::target(sh).join("debug");
+        if !sandbox.target.exists() && workspace_build.is_dir() {
             println!("reusing the workspace's compiled dependencies");
-            copy::take_over(&ours, &place.target.join("debug"), &copy::packages(root, &files)?)?;
+            copy::link_dependencies(&workspace_build, &sandbox.target.join("debug"), &copy::packages(root, &files)?)?;
         }
-        Ok(place)
+        Ok(sandbox)
     }
 
     /// The log file for a bug's builds and tests.
@@ -82,8 +82,8 @@ impl Place {
         self.directory.join(name).with_extension("log")
     }
 
-    pub(super) fn plant(&self, bug: &Bug) -> Result<()> {
-        for edit in &bug.edits {
+    pub(super) fn apply(&self, mutation: &Mutation) -> Result<()> {
+        for edit in &mutation.edits {
             let path = self.source.join(&edit.file);
             let source = fs::read_to_string(&path).with_context(|| format!("{} can't be read", path.display()))?;
             fs::write(path, edit.apply(&source)?)?;
@@ -91,19 +91,20 @@ impl Place {
         Ok(())
     }
 
-    pub(super) fn restore(&self, bug: &Bug) -> Result<()> {
-        bug.edits
+    pub(super) fn restore(&self, mutation: &Mutation) -> Result<()> {
+        mutation
+            .edits
             .iter()
-            .try_for_each(|edit| copy::copy_if_other(&self.root.join(&edit.file), &self.source.join(&edit.file)))
+            .try_for_each(|edit| copy::copy_if_changed(&self.root.join(&edit.file), &self.source.join(&edit.file)))
     }
 
     /// The first check that catches the bug, and how.
-    pub(super) fn try_out(&self, bug: &Bug) -> Result<Option<String>> {
-        let log = self.log(&bug.name);
-        for check in &bug.caught_by {
-            let verdict = self.check(check, &log)?;
-            if verdict != Verdict::Passed {
-                return Ok(Some(format!("{check} {verdict}")));
+    pub(super) fn find_failing_check(&self, mutation: &Mutation) -> Result<Option<String>> {
+        let log = self.log(&mutation.name);
+        for check in &mutation.caught_by {
+            let result = self.check(check, &log)?;
+            if result != CheckResult::Passed {
+                return Ok(Some(format!("{check} {result}")));
             }
             println!("not caught by {check}; see {}", log.display());
         }
@@ -111,7 +112,7 @@ impl Place {
     }
 
     /// Builds what the check needs, and runs it.
-    pub(super) fn check(&self, check: &Check, log: &Path) -> Result<Verdict> {
+    pub(super) fn check(&self, check: &Check, log: &Path) -> Result<CheckResult> {
         let started = Instant::now();
         let mut command = match check {
             Check::Unit { krate, filter } => {
@@ -128,11 +129,11 @@ impl Place {
                 // The tests are the workspace's own: only the binary has the bug.
                 let mut build = Command::new(&self.cargo);
                 build.args(["test", "--locked", "--workspace", "--quiet", "--no-run", "--test", test]);
-                built(build.current_dir(&self.root), log)?;
+                run_build(build.current_dir(&self.root), log)?;
                 if test == proof::RECORDED {
                     let mut build = Command::new(&self.cargo);
                     build.args(["build", "--locked", "--quiet", "--package", "raftlet-recorder"]);
-                    built(build.current_dir(&self.root), log)?;
+                    run_build(build.current_dir(&self.root), log)?;
                 }
                 let args: Vec<&str> =
                     ["--workspace", "--test", test, "--"].into_iter().chain(filter.as_deref()).collect();
@@ -145,25 +146,28 @@ impl Place {
         let build_seconds = started.elapsed().as_secs();
         let output = fs::File::create(log)?;
         let status = command.stdout(output.try_clone()?).stderr(output).status().context("`timeout` can't be run")?;
-        let said = fs::read_to_string(log)?;
-        let ran = said.lines().filter_map(|line| line.strip_prefix("running ")?.split(' ').next()?.parse::<u64>().ok());
+        let log_text = fs::read_to_string(log)?;
+        let ran =
+            log_text.lines().filter_map(|line| line.strip_prefix("running ")?.split(' ').next()?.parse::<u64>().ok());
         if ran.sum::<u64>() == 0 {
             bail!("`{check}` ran no test; see {}", log.display());
         }
-        let verdict = match status.code() {
-            Some(0) => Verdict::Passed,
-            Some(TIMED_OUT) => Verdict::TimedOut,
-            _ => Verdict::Failed(first_failure(&said).with_context(|| format!("no test failed: {}", log.display()))?),
+        let result = match status.code() {
+            Some(0) => CheckResult::Passed,
+            Some(TIMED_OUT) => CheckResult::TimedOut,
+            _ => CheckResult::Failed(
+                first_failure(&log_text).with_context(|| format!("no test failed: {}", log.display()))?,
+            ),
         };
-        println!("{check} {verdict} ({} s, {build_seconds} of them for building)", started.elapsed().as_secs());
-        Ok(verdict)
+        println!("{check} {result} ({} s, {build_seconds} of them for building)", started.elapsed().as_secs());
+        Ok(result)
     }
 
     /// Builds in advance, so that the build doesn't count against the tests' time limit.
     fn build_copy(&self, args: &[&str], log: &Path) -> Result<()> {
         let mut build = Command::new(&self.cargo);
         build.args(args).args(["--locked", "--quiet"]).current_dir(&self.source);
-        built(build.env("CARGO_TARGET_DIR", &self.target).env(UNOPTIMISED.0, UNOPTIMISED.1), log)
+        run_build(build.env("CARGO_TARGET_DIR", &self.target).env(UNOPTIMISED.0, UNOPTIMISED.1), log)
     }
 
     fn tests(&self, at: &Path, seconds_max: u64, args: &[&str]) -> Command {
@@ -175,7 +179,7 @@ impl Place {
 }
 
 /// What the compiler says is of interest only if it is an error: many bugs leave something unused.
-fn built(build: &mut Command, log: &Path) -> Result<()> {
+fn run_build(build: &mut Command, log: &Path) -> Result<()> {
     let output = fs::File::create(log)?;
     if !build.stdout(output.try_clone()?).stderr(output).status()?.success() {
         bail!("the build failed; see {}", log.display());
@@ -184,11 +188,12 @@ fn built(build: &mut Command, log: &Path) -> Result<()> {
 }
 
 /// `test NAME ... FAILED`; the lines of tests that run at the same time don't mix.
-fn first_failure(said: &str) -> Option<String> {
+fn first_failure(log_text: &str) -> Option<String> {
     let failed = |line: &str| Some(line.strip_prefix("test ")?.strip_suffix(" ... FAILED")?.to_owned());
     // A test that ends the whole process leaves no such line.
-    let aborted = || said.contains("process didn't exit successfully").then(|| "the process of the tests ended".into());
-    said.lines().find_map(failed).or_else(aborted)
+    let aborted =
+        || log_text.contains("process didn't exit successfully").then(|| "the process of the tests ended".into());
+    log_text.lines().find_map(failed).or_else(aborted)
 }
 
 #[cfg(test)]
@@ -197,8 +202,8 @@ mod tests {
 
     #[test]
     fn the_first_test_that_failed_is_named() {
-        let said = "running 2 tests\ntest a::b ... ok\ntest c::d ... FAILED\ntest e ... FAILED\n";
-        assert_eq!(first_failure(said).as_deref(), Some("c::d"));
+        let log_text = "running 2 tests\ntest a::b ... ok\ntest c::d ... FAILED\ntest e ... FAILED\n";
+        assert_eq!(first_failure(log_text).as_deref(), Some("c::d"));
         assert_eq!(first_failure("error: no such test target"), None);
     }
 }

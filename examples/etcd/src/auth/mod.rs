@@ -31,11 +31,11 @@ pub const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 /// The caller's identity.
 pub enum Caller {
     /// Authentication is disabled, or the module itself sent the request.
-    Free,
+    Unrestricted,
     /// The caller sent no token.
-    Nobody,
+    Anonymous,
     /// The caller's token is invalid or has expired.
-    Unsure,
+    InvalidToken,
     User {
         name: String,
         user: Option<pb::User>,
@@ -56,25 +56,25 @@ fn load_role(store: &StoreView, name: &str) -> Option<pb::Role> {
 impl Caller {
     pub fn of(ctx: &Context, request: &ArchivedRequest, store: &StoreView, meta: &Meta) -> Caller {
         if !meta.auth || service::is_operator(ctx, request) {
-            return Caller::Free;
+            return Caller::Unrestricted;
         }
-        if let Some(name) = token::follower(request) {
+        if let Some(name) = token::subscriber(request) {
             return Caller::user(store, name);
         }
         let token = TOKEN_HEADERS.iter().find_map(|name| std::str::from_utf8(request.header(name)?).ok());
         if let Some(token) = token.and_then(|token| Token::read(ctx, store, token.trim_start_matches("Bearer "))) {
-            let noted = token.to_note(ctx).map(str::to_owned);
+            let claim = token.claim_to_record(ctx).map(str::to_owned);
             let mut caller = Caller::user(store, token.name);
             if let Caller::User { used, .. } = &mut caller {
-                *used = noted;
+                *used = claim;
             }
             return caller;
         }
         // A certificate or a token of the host's names a user, too.
         match (request.caller().map(str::to_owned), token) {
             (Some(name), _) => Caller::user(store, name),
-            (None, Some(_)) => Caller::Unsure,
-            (None, None) => Caller::Nobody,
+            (None, Some(_)) => Caller::InvalidToken,
+            (None, None) => Caller::Anonymous,
         }
     }
 
@@ -93,50 +93,50 @@ impl Caller {
         self.may(PermissionType::Write, key, range_end)
     }
 
-    fn may(&self, what: PermissionType, key: &[u8], range_end: &[u8]) -> Result<(), Failure> {
+    fn may(&self, required: PermissionType, key: &[u8], range_end: &[u8]) -> Result<(), Failure> {
         match self {
-            Caller::Free => Ok(()),
-            Caller::Nobody => Err(errors::USER_EMPTY),
-            Caller::Unsure => Err(errors::INVALID_TOKEN),
+            Caller::Unrestricted => Ok(()),
+            Caller::Anonymous => Err(errors::USER_EMPTY),
+            Caller::InvalidToken => Err(errors::INVALID_TOKEN),
             Caller::User { permissions, .. } => {
-                let fitting =
-                    permissions.iter().filter(|one| [what, PermissionType::Readwrite].contains(&one.perm_type()));
-                let granted = fitting.map(|one| Keys::of(&one.key, &one.range_end)).collect();
-                let is_granted = self.may_all() || covers(granted, &Keys::of(key, range_end));
+                let matching =
+                    permissions.iter().filter(|one| [required, PermissionType::Readwrite].contains(&one.perm_type()));
+                let granted = matching.map(|one| Keys::of(&one.key, &one.range_end)).collect();
+                let is_granted = self.has_root_permissions() || covers(granted, &Keys::of(key, range_end));
                 if is_granted { Ok(()) } else { Err(errors::PERMISSION_DENIED) }
             }
         }
     }
 
     /// Returns whether the caller has root's permissions.
-    pub fn may_all(&self) -> bool {
+    pub fn has_root_permissions(&self) -> bool {
         match self {
-            Caller::Free => true,
-            Caller::Nobody | Caller::Unsure | Caller::User { user: None, .. } => false,
+            Caller::Unrestricted => true,
+            Caller::Anonymous | Caller::InvalidToken | Caller::User { user: None, .. } => false,
             Caller::User { user: Some(user), .. } => user.roles.iter().any(|role| role == ROOT),
         }
     }
 
-    pub fn must_be_admin(&self) -> Result<(), Failure> {
+    pub fn ensure_admin(&self) -> Result<(), Failure> {
         match self {
-            _ if self.may_all() => Ok(()),
-            Caller::Nobody => Err(errors::USER_EMPTY),
-            Caller::Unsure => Err(errors::INVALID_TOKEN),
+            _ if self.has_root_permissions() => Ok(()),
+            Caller::Anonymous => Err(errors::USER_EMPTY),
+            Caller::InvalidToken => Err(errors::INVALID_TOKEN),
             Caller::User { user: None, .. } => Err(errors::USER_NOT_FOUND),
             _ => Err(errors::PERMISSION_DENIED),
         }
     }
 
-    pub fn must_be_known(&self) -> Result<(), Failure> {
+    pub fn ensure_authenticated(&self) -> Result<(), Failure> {
         match self {
-            Caller::Nobody => Err(errors::USER_EMPTY),
-            Caller::Unsure => Err(errors::INVALID_TOKEN),
+            Caller::Anonymous => Err(errors::USER_EMPTY),
+            Caller::InvalidToken => Err(errors::INVALID_TOKEN),
             _ => Ok(()),
         }
     }
 
-    pub fn must_be_sure(&self) -> Result<(), Failure> {
-        if matches!(self, Caller::Unsure) { Err(errors::INVALID_TOKEN) } else { Ok(()) }
+    pub fn ensure_valid_token(&self) -> Result<(), Failure> {
+        if matches!(self, Caller::InvalidToken) { Err(errors::INVALID_TOKEN) } else { Ok(()) }
     }
 
     /// Returns the token's claim, if this use must be recorded.
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_side_by_side_cover_what_none_does_alone() {
+    fn adjacent_ranges_combine_to_cover_request() {
         let keys = |start: &str, end: &str| Keys::of(start.as_bytes(), end.as_bytes());
         let granted = || vec![keys("c", "e"), keys("a", "c"), keys("x", "")];
         assert!(covers(granted(), &keys("a", "e")));

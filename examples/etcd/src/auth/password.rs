@@ -29,16 +29,16 @@ pub fn hash_logged(ctx: &Context, password: &str) -> Vec<u8> {
     pbkdf2(&ctx.random::<SALT_BYTES>(), password)
 }
 
-/// Verifies a password. `kept` is the stored hash, or empty for an unknown user, which takes as long as a wrong
+/// Verifies a password. `stored` is the stored hash, or empty for an unknown user, which takes as long as a wrong
 /// password with either algorithm.
-pub fn fits(ctx: &Context, kept: &[u8], password: &str) -> bool {
-    let salt = kept.get(..SALT_BYTES).unwrap_or(&[0; SALT_BYTES]);
-    let fits_pbkdf2 = pbkdf2(salt, password) == kept;
+pub fn verify(ctx: &Context, stored: &[u8], password: &str) -> bool {
+    let salt = stored.get(..SALT_BYTES).unwrap_or(&[0; SALT_BYTES]);
+    let matches_pbkdf2 = pbkdf2(salt, password) == stored;
     if !ctx.has_secret() {
-        return fits_pbkdf2;
+        return matches_pbkdf2;
     }
-    let (cost, salt) = cost_and_salt(kept).unwrap_or((COST, [0; SALT_BYTES]));
-    bcrypt(cost, &salt, password).as_bytes() == kept || fits_pbkdf2
+    let (cost, salt) = cost_and_salt(stored).unwrap_or((COST, [0; SALT_BYTES]));
+    bcrypt(cost, &salt, password).as_bytes() == stored || matches_pbkdf2
 }
 
 fn pbkdf2(salt: &[u8], password: &str) -> Vec<u8> {
@@ -47,10 +47,10 @@ fn pbkdf2(salt: &[u8], password: &str) -> Vec<u8> {
 }
 
 /// Returns `None` if this is not a bcrypt hash.
-fn cost_and_salt(kept: &[u8]) -> Option<(u32, [u8; SALT_BYTES])> {
-    let kept = std::str::from_utf8(kept).ok()?;
-    let cost = kept.strip_prefix("$2a$")?.get(..2)?.parse().ok().filter(|cost| *cost < 32)?;
-    let salt = BASE64.decode(kept.get(HEAD_BYTES..HEAD_BYTES + SALT_LETTERS)?).ok()?;
+fn cost_and_salt(stored: &[u8]) -> Option<(u32, [u8; SALT_BYTES])> {
+    let stored = std::str::from_utf8(stored).ok()?;
+    let cost = stored.strip_prefix("$2a$")?.get(..2)?.parse().ok().filter(|cost| *cost < 32)?;
+    let salt = BASE64.decode(stored.get(HEAD_BYTES..HEAD_BYTES + SALT_LETTERS)?).ok()?;
     Some((cost, salt.try_into().ok()?))
 }
 
@@ -78,24 +78,24 @@ mod tests {
 
     /// The expected hashes come from Go's bcrypt, which etcd uses.
     #[test]
-    fn bcrypt_is_what_etcd_keeps() {
+    fn bcrypt_matches_etcd() {
         let longest = "0123456789".repeat(7) + "ab";
-        for (password, kept) in [
+        for (password, stored) in [
             ("a secret", "$2a$10$oHw6rd5E5dmBi0ePKnCf1.FJNoTIgznPiWLk0.eagIZrd9SGGZtpK"),
             ("", "$2a$10$f/Ny80vEMCXtFXY1/F9RPusldSgGumWqmxhB.zfiD590CF9WA1iJC"),
             (&longest, "$2a$10$QX4aMzNl19SrdIsqN1cpQewjeIWpnSBoo12XTZckbuud5/lJf5y06"),
         ] {
-            let (cost, salt) = cost_and_salt(kept.as_bytes()).unwrap();
-            assert_eq!(bcrypt(cost, &salt, password), kept);
+            let (cost, salt) = cost_and_salt(stored.as_bytes()).unwrap();
+            assert_eq!(bcrypt(cost, &salt, password), stored);
         }
     }
 
     #[test]
-    fn other_texts_are_no_hashes() {
-        for kept in
+    fn malformed_bcrypt_hashes_are_rejected() {
+        for stored in
             ["", "$2a$", "$2a$10$short", "$2a$99$oHw6rd5E5dmBi0ePKnCf1.FJ", "$2a$10$oHw6rd5E5dmBi0ePKnC\u{e9}1.FJ"]
         {
-            assert_eq!(cost_and_salt(kept.as_bytes()), None, "{kept}");
+            assert_eq!(cost_and_salt(stored.as_bytes()), None, "{stored}");
         }
     }
 }

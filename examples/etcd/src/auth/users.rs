@@ -6,7 +6,7 @@ use prost::Message as _;
 use raftlet_machine::guest::{Context, KeyRange, Level, Store, StoreView, log};
 
 use super::{Caller, ROOT, load_role, load_user, password, token};
-use crate::answer::{Answer, Call};
+use crate::answer::{Call, Response};
 use crate::errors::{self, Failure};
 use crate::keys::{PAGE_BYTES, View};
 use crate::proto::pb::{self, PermissionType};
@@ -50,22 +50,22 @@ pub fn export(store: &StoreView) -> pb::ImportAuth {
 
 impl Kv<'_> {
     pub(crate) fn auth_enable(&mut self) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if !self.meta.auth {
             let root = load_user(self.store, ROOT).ok_or(errors::ROOT_USER_MISSING)?;
             if !root.roles.iter().any(|role| role == ROOT) {
                 return Err(errors::ROOT_ROLE_MISSING);
             }
-            self.make_users_count(revision(self.store));
+            self.enable_auth(revision(self.store));
         }
         Ok(self.plain())
     }
 
-    fn make_users_count(&mut self, revision: u64) {
+    fn enable_auth(&mut self, revision: u64) {
         self.meta.auth = true;
         let secret = token::secret(self.ctx, self.store);
         self.store.set(b"s", &[&revision.to_le_bytes()[..], &secret].concat());
-        token::tell(self.ctx);
+        token::log_key_source(self.ctx);
     }
 
     /// Replaces all users and roles with the imported ones.
@@ -82,46 +82,46 @@ impl Kv<'_> {
         self.meta.auth = false;
         self.store.set(b"s", &auth.revision.to_le_bytes());
         if auth.enabled {
-            self.make_users_count(auth.revision);
+            self.enable_auth(auth.revision);
         }
     }
 
     pub(crate) fn auth_disable(&mut self) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if self.meta.auth {
             self.meta.auth = false;
-            return self.has_new_rules();
+            return self.finish_auth_change();
         }
         Ok(self.plain())
     }
 
     /// Completes each call that changes users or roles.
-    fn has_new_rules(&mut self) -> Plain {
+    fn finish_auth_change(&mut self) -> Plain {
         raise_revision(self.store, 0);
         Ok(self.plain())
     }
 
     fn save_user(&mut self, user: &pb::User) -> Plain {
         self.store.set(&[b"u", &*user.name].concat(), &user.encode_to_vec());
-        self.has_new_rules()
+        self.finish_auth_change()
     }
 
     fn save_role(&mut self, role: &pb::Role) -> Plain {
         self.store.set(&[b"r", &*role.name].concat(), &role.encode_to_vec());
-        self.has_new_rules()
+        self.finish_auth_change()
     }
 
-    /// `made` is the hash from the pre-replication hook, or empty if no hook ran.
-    fn hashed(&self, password: &str, made: &str) -> Vec<u8> {
-        if made.is_empty() {
+    /// `hook_hash` is the hash from the pre-replication hook, or empty if no hook ran.
+    fn hashed(&self, password: &str, hook_hash: &str) -> Vec<u8> {
+        if hook_hash.is_empty() {
             password::hash_logged(self.ctx, password)
         } else {
-            STANDARD.decode(made).unwrap_or_default()
+            STANDARD.decode(hook_hash).unwrap_or_default()
         }
     }
 
     pub(crate) fn user_add(&mut self, request: pb::AuthUserAddRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if request.name.is_empty() {
             return Err(errors::USER_EMPTY);
         }
@@ -134,18 +134,18 @@ impl Kv<'_> {
     }
 
     pub(crate) fn user_delete(&mut self, request: &pb::AuthUserDeleteRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if self.meta.auth && request.name == ROOT {
             return Err(errors::INVALID_MANAGEMENT);
         }
         if !self.store.delete(&[b"u", request.name.as_bytes()].concat()) {
             return Err(errors::USER_NOT_FOUND);
         }
-        self.has_new_rules()
+        self.finish_auth_change()
     }
 
     pub(crate) fn user_change_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         let mut user = load_user(self.store, &request.name).ok_or(errors::USER_NOT_FOUND)?;
         if !user.options.as_ref().is_some_and(|options| options.no_password) {
             user.password = self.hashed(&request.password, &request.hashed_password);
@@ -154,7 +154,7 @@ impl Kv<'_> {
     }
 
     pub(crate) fn user_grant_role(&mut self, request: pb::AuthUserGrantRoleRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         let mut user = load_user(self.store, &request.user).ok_or(errors::USER_NOT_FOUND)?;
         if request.role != ROOT && load_role(self.store, &request.role).is_none() {
             return Err(errors::ROLE_NOT_FOUND);
@@ -165,7 +165,7 @@ impl Kv<'_> {
     }
 
     pub(crate) fn user_revoke_role(&mut self, request: &pb::AuthUserRevokeRoleRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if self.meta.auth && request.name == ROOT && request.role == ROOT {
             return Err(errors::INVALID_MANAGEMENT);
         }
@@ -176,7 +176,7 @@ impl Kv<'_> {
     }
 
     pub(crate) fn role_add(&mut self, request: pb::AuthRoleAddRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if request.name.is_empty() {
             return Err(errors::ROLE_EMPTY);
         }
@@ -187,7 +187,7 @@ impl Kv<'_> {
     }
 
     pub(crate) fn role_delete(&mut self, request: &pb::AuthRoleDeleteRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if self.meta.auth && request.role == ROOT {
             return Err(errors::INVALID_MANAGEMENT);
         }
@@ -201,11 +201,11 @@ impl Kv<'_> {
                 self.store.set(&[b"u", &*user.name].concat(), &user.encode_to_vec());
             }
         }
-        self.has_new_rules()
+        self.finish_auth_change()
     }
 
     pub(crate) fn role_grant_permission(&mut self, request: pb::AuthRoleGrantPermissionRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         let new = request.perm.ok_or(errors::PERMISSION_NOT_GIVEN)?;
         if new.key.is_empty() || !new.range_end.is_empty() && new.range_end != [0] && new.key >= new.range_end {
             return Err(errors::INVALID_MANAGEMENT);
@@ -224,7 +224,7 @@ impl Kv<'_> {
     }
 
     pub(crate) fn role_revoke_permission(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Plain {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         let mut role = load_role(self.store, &request.role).ok_or(errors::ROLE_NOT_FOUND)?;
         let count = role.key_permission.len();
         role.key_permission.retain(|one| one.key != request.key || one.range_end != request.range_end);
@@ -242,9 +242,9 @@ fn hash(ctx: &Context, password: &mut String) -> String {
 
 impl View<'_> {
     /// The pre-replication hook: replaces a command's password with its hash.
-    pub fn prepared(&self, call: &Call) -> Result<Answer, Failure> {
+    pub fn prepared(&self, call: &Call) -> Result<Response, Failure> {
         // Nobody else is worth the time.
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         if call.method == CHANGE {
             let mut request: pb::AuthUserChangePasswordRequest = call.message()?;
             request.hashed_password = hash(self.ctx, &mut request.password);
@@ -263,9 +263,9 @@ impl View<'_> {
         if user.as_ref().is_some_and(|user| user.options.as_ref().is_some_and(|options| options.no_password)) {
             return Err(errors::NO_PASSWORD);
         }
-        let kept = user.map(|user| user.password).unwrap_or_default();
-        let is_right = password::fits(self.ctx, &kept, &request.password);
-        let token = is_right.then(|| token::grant(self.ctx, self.store, &request.name)).flatten();
+        let stored = user.map(|user| user.password).unwrap_or_default();
+        let is_valid = password::verify(self.ctx, &stored, &request.password);
+        let token = is_valid.then(|| token::grant(self.ctx, self.store, &request.name)).flatten();
         let Some(token) = token else {
             log(Level::Warn, &format!("authentication failed for the user {:?}", request.name));
             return Err(errors::AUTH_FAILED);
@@ -274,30 +274,30 @@ impl View<'_> {
     }
 
     pub fn auth_status(&self) -> Result<pb::AuthStatusResponse, Failure> {
-        self.caller.must_be_sure()?;
+        self.caller.ensure_valid_token()?;
         let (enabled, auth_revision) = (self.meta.auth, revision(self.store));
         Ok(pb::AuthStatusResponse { header: self.header(), enabled, auth_revision })
     }
 
     /// Any user may read their own record.
     pub fn user_get(&self, request: &pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Failure> {
-        self.caller.must_be_sure()?;
+        self.caller.ensure_valid_token()?;
         if self.caller.name() != request.name {
-            self.caller.must_be_admin()?;
+            self.caller.ensure_admin()?;
         }
         let user = load_user(self.store, &request.name).ok_or(errors::USER_NOT_FOUND)?;
         Ok(pb::AuthUserGetResponse { header: self.header(), roles: user.roles })
     }
 
     pub fn user_list(&self) -> Result<pb::AuthUserListResponse, Failure> {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         Ok(pb::AuthUserListResponse { header: self.header(), users: names(self.store, b'u') })
     }
 
     /// Any user may read their own roles.
     pub fn role_get(&self, request: &pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Failure> {
         if !matches!(self.caller, Caller::User { user: Some(user), .. } if user.roles.contains(&request.role)) {
-            self.caller.must_be_admin()?;
+            self.caller.ensure_admin()?;
         }
         let role = load_role(self.store, &request.role).ok_or(errors::ROLE_NOT_FOUND)?;
         let all = pb::Permission { perm_type: PermissionType::Readwrite.into(), key: Vec::new(), range_end: vec![0] };
@@ -306,7 +306,7 @@ impl View<'_> {
     }
 
     pub fn role_list(&self) -> Result<pb::AuthRoleListResponse, Failure> {
-        self.caller.must_be_admin()?;
+        self.caller.ensure_admin()?;
         Ok(pb::AuthRoleListResponse { header: self.header(), roles: names(self.store, b'r') })
     }
 }

@@ -31,9 +31,9 @@ fn changes(changes: &[pb::ImportChange]) -> pb::ImportRequest {
 /// What a tool reads in an etcd's file.
 fn request_of(file: &[u8]) -> pb::ImportRequest {
     let number = |bytes: &[u8]| i64::from_be_bytes(bytes[..8].try_into().unwrap());
-    let change = |(place, value): &(Vec<u8>, Vec<u8>)| {
-        let kv = pb::KeyValue { mod_revision: number(place), ..pb::KeyValue::decode(&**value).unwrap() };
-        pb::ImportChange { kv: Some(kv), deleted: place.len() > 17, sub: number(&place[9..]) }
+    let change = |(revision_key, value): &(Vec<u8>, Vec<u8>)| {
+        let kv = pb::KeyValue { mod_revision: number(revision_key), ..pb::KeyValue::decode(&**value).unwrap() };
+        pb::ImportChange { kv: Some(kv), deleted: revision_key.len() > 17, sub: number(&revision_key[9..]) }
     };
     let all = |name: &str| bucket(file, name).into_iter().map(|(_, value)| value);
     let auth = pb::ImportAuth {
@@ -62,12 +62,12 @@ fn table(host: &Host, table: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
-fn all_of_one_module_moves_to_another() {
+fn import_reproduces_all_data() {
     let mut host = users::with_users();
     host.caller = Some("root".into());
     for id in [1, 2] {
         let _: pb::LeaseGrantResponse =
-            ask(&mut host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 600, id }).unwrap();
+            call(&mut host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 600, id }).unwrap();
     }
     for number in 0..100 {
         put(&mut host, &(number % 30).to_string(), "x", number % 3);
@@ -79,7 +79,7 @@ fn all_of_one_module_moves_to_another() {
     for compacted in [0, 50] {
         if compacted > 0 {
             let compact = pb::CompactionRequest { revision: compacted, physical: false };
-            let _: pb::PlainResponse = ask(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
+            let _: pb::PlainResponse = call(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
         }
         let file = snapshot(&mut host);
         let mut other = Host::default();
@@ -100,7 +100,7 @@ fn all_of_one_module_moves_to_another() {
 }
 
 #[test]
-fn changes_come_in_order_and_none_is_missing() {
+fn import_rejects_gaps_and_ignores_duplicates() {
     let mut host = Host::default();
     let take = |host: &mut Host, all: &[pb::ImportChange]| import(host, ImportStep::Take, changes(all));
     assert!(take(&mut host, &[change(2, "a", 0)]).unwrap_err().contains("no import has begun"));
@@ -112,8 +112,8 @@ fn changes_come_in_order_and_none_is_missing() {
     }
     let second_half = pb::ImportChange { sub: 1, ..change(3, "c", 0) };
     assert_eq!(take(&mut host, &[second_half]).unwrap().revision, 3);
-    let refused = take(&mut host, &[change(5, "d", 0)]).unwrap_err();
-    assert_eq!(refused, "etcdserver: revision 5 can't follow 3: changes are missing");
+    let error = take(&mut host, &[change(5, "d", 0)]).unwrap_err();
+    assert_eq!(error, "etcdserver: revision 5 can't follow 3: changes are missing");
     let compacted = pb::ImportRequest { compacted: 9, ..changes(&[change(5, "d", 0), change(10, "e", 0)]) };
     assert_eq!(import(&mut host, ImportStep::Take, compacted).unwrap().revision, 10);
     assert!(take(&mut host, &[change(12, "f", 0)]).is_err());
@@ -128,7 +128,7 @@ fn changes_come_in_order_and_none_is_missing() {
 }
 
 #[test]
-fn leases_have_their_whole_time_when_all_is_there() {
+fn leases_get_full_ttl_when_import_completes() {
     let mut host = Host::default();
     let leases = [1, 2].map(|id| pb::ImportLease { id, ttl: 10 }).to_vec();
     let all = pb::ImportRequest { leases, ..changes(&[change(2, "a", 1), change(3, "b", 2)]) };
@@ -144,25 +144,25 @@ fn leases_have_their_whole_time_when_all_is_there() {
 }
 
 #[test]
-fn nothing_is_left_of_what_was_there_before() {
+fn import_deletes_previous_state() {
     let mut host = Host::default();
     let _: pb::LeaseGrantResponse =
-        ask(&mut host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 10, id: 1 }).unwrap();
+        call(&mut host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 10, id: 1 }).unwrap();
     for number in 0..7_000 {
         put(&mut host, &number.to_string(), "x", 0);
     }
     assert!(import(&mut host, ImportStep::Begin, changes(&[])).unwrap_err().contains("there are keys or users"));
     delete(&mut host, "0", "a");
     let compact = pb::CompactionRequest { revision: 7_000, physical: false };
-    let _: pb::PlainResponse = ask(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
+    let _: pb::PlainResponse = call(&mut host, "/etcdserverpb.KV/Compact", &compact).unwrap();
     let new = changes(&[change(2, "a", 0), change(3, "a", 0)]);
     assert!(import(&mut host, ImportStep::Begin, new.clone()).unwrap().again, "that is much to delete");
     assert!(import(&mut host, ImportStep::Take, new.clone()).is_err());
     assert!(import(&mut host, ImportStep::Open, changes(&[])).is_err());
     let begun = import(&mut host, ImportStep::Begin, new).unwrap();
     assert_eq!((begun.revision, begun.importing, begun.again), (3, true, false));
-    let refused = ask::<pb::RangeResponse>(&mut host, "/etcdserverpb.KV/Range", &pb::RangeRequest::default());
-    assert!(refused.unwrap_err().contains("is moving in"));
+    let error = call::<pb::RangeResponse>(&mut host, "/etcdserverpb.KV/Range", &pb::RangeRequest::default());
+    assert!(error.unwrap_err().contains("is moving in"));
     // Neither the compaction nor the lease goes on.
     host.advance(Duration::from_secs(100));
     assert_eq!(table(&host, b"").len(), 5, "two changes, the key, `m`, and that the store is new");
@@ -176,8 +176,8 @@ fn nothing_is_left_of_what_was_there_before() {
 #[test]
 fn only_operators_import() {
     let mut host = Host::default();
-    let refused = ask::<pb::ImportResponse>(&mut host, "/raftlet.Import/Take", &pb::ImportRequest::default());
-    assert_eq!(refused, Err("etcdserver: permission denied".into()));
+    let error = call::<pb::ImportResponse>(&mut host, "/raftlet.Import/Take", &pb::ImportRequest::default());
+    assert_eq!(error, Err("etcdserver: permission denied".into()));
 }
 
 #[test]

@@ -6,17 +6,17 @@ use super::*;
 
 fn grant(host: &mut Host, id: i64, ttl: i64) {
     let _: pb::LeaseGrantResponse =
-        ask(host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl, id }).unwrap();
+        call(host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl, id }).unwrap();
 }
 
 fn keep_alive(host: &mut Host, id: i64) -> i64 {
     let reply: pb::LeaseKeepAliveResponse =
-        ask(host, "/etcdserverpb.Lease/LeaseKeepAlive", &pb::LeaseKeepAliveRequest { id }).unwrap();
+        call(host, "/etcdserverpb.Lease/LeaseKeepAlive", &pb::LeaseKeepAliveRequest { id }).unwrap();
     reply.ttl
 }
 
 #[test]
-fn a_lease_ends_with_its_keys_unless_it_is_kept() {
+fn lease_expires_with_its_keys_unless_renewed() {
     let mut host = Host::default();
     for id in [1, 2] {
         grant(&mut host, id, 10);
@@ -39,7 +39,7 @@ fn a_lease_with_very_many_keys_ends_in_steps() {
         put(&mut host, &number.to_string(), "x", 1);
     }
     let _: pb::PlainResponse =
-        ask(&mut host, "/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 1 }).unwrap();
+        call(&mut host, "/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 1 }).unwrap();
     let count = |host: &Host| host.store().count(&raftlet_machine::guest::KeyRange::prefix(b"k"));
     assert_eq!(count(&host), 1);
     host.advance(Duration::ZERO);
@@ -48,7 +48,7 @@ fn a_lease_with_very_many_keys_ends_in_steps() {
 }
 
 #[test]
-fn a_new_leader_gives_leases_their_whole_time_again() {
+fn election_restarts_lease_ttl() {
     let mut host = Host::default();
     grant(&mut host, 1, 10);
     put(&mut host, "key", "x", 1);
@@ -66,17 +66,17 @@ fn a_lease_has_less_time_left_than_it_was_granted() {
     let mut host = Host::default();
     grant(&mut host, 1, 90);
     let reply: pb::LeaseTimeToLiveResponse =
-        ask(&mut host, "/etcdserverpb.Lease/LeaseTimeToLive", &pb::LeaseTimeToLiveRequest { id: 1, keys: false })
+        call(&mut host, "/etcdserverpb.Lease/LeaseTimeToLive", &pb::LeaseTimeToLiveRequest { id: 1, keys: false })
             .unwrap();
     assert_eq!((reply.ttl, reply.granted_ttl), (89, 90));
 }
 
 #[test]
-fn leases_are_listed_as_they_end() {
+fn leases_are_listed_by_expiry() {
     let mut host = Host::default();
     for (id, ttl) in [(1, 30), (2, 10), (3, 20)] {
         grant(&mut host, id, ttl);
     }
-    let reply: pb::LeaseLeasesResponse = ask(&mut host, "/etcdserverpb.Lease/LeaseLeases", &pb::Empty {}).unwrap();
+    let reply: pb::LeaseLeasesResponse = call(&mut host, "/etcdserverpb.Lease/LeaseLeases", &pb::Empty {}).unwrap();
     assert_eq!(reply.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [2, 3, 1]);
 }

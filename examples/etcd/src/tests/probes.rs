@@ -6,8 +6,8 @@ use super::*;
 
 fn probe(host: &mut Host, path: &str, leader: Option<&str>) -> (u16, String) {
     let mut request = Request::new(Method::Get, path);
-    if let Some(why) = leader {
-        request = request.with_header(WITHOUT_LEADER, why);
+    if let Some(reason) = leader {
+        request = request.with_header(WITHOUT_LEADER, reason);
     }
     let reply = host.send(request);
     if header(&reply, WITHOUT_LEADER).is_some() {
@@ -19,20 +19,20 @@ fn probe(host: &mut Host, path: &str, leader: Option<&str>) -> (u16, String) {
 
 fn alarm(host: &mut Host, action: pb::AlarmAction, alarm: pb::AlarmType) -> Vec<pb::AlarmMember> {
     let request = pb::AlarmRequest { action: action.into(), member_id: 2, alarm: alarm.into() };
-    ask::<pb::AlarmResponse>(host, "/etcdserverpb.Maintenance/Alarm", &request).unwrap().alarms
+    call::<pb::AlarmResponse>(host, "/etcdserverpb.Maintenance/Alarm", &request).unwrap().alarms
 }
 
-const WELL: &str = r#"{"health":"true","reason":""}"#;
+const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 const ALL_READY: &str =
     "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
 
 #[test]
-fn probes_are_answered_as_etcd_does() {
+fn probe_responses_match_etcd() {
     let mut host = Host::default();
     for (path, body) in [
-        ("/health", WELL),
-        ("/health?serializable=true", WELL),
-        ("/health?exclude=NOSPACE&verbose", WELL),
+        ("/health", HEALTHY),
+        ("/health?serializable=true", HEALTHY),
+        ("/health?exclude=NOSPACE&verbose", HEALTHY),
         ("/livez", "ok\n"),
         ("/livez?verbose", "[+]serializable_read ok\nok\n"),
         ("/livez?exclude=serializable_read&verbose", "ok\n"),
@@ -50,7 +50,7 @@ fn probes_are_answered_as_etcd_does() {
 }
 
 #[test]
-fn alarms_are_a_reason_unless_they_are_excluded() {
+fn alarms_fail_probes_unless_excluded() {
     let mut host = Host::default();
     let no_space = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
     let corrupt = "{\"health\":\"false\",\"reason\":\"ALARM CORRUPT\"}\n";
@@ -58,7 +58,7 @@ fn alarms_are_a_reason_unless_they_are_excluded() {
     for (path, status, body) in [
         ("/health", 503, no_space),
         ("/health?serializable=true", 503, no_space),
-        ("/health?exclude=NOSPACE", 200, WELL),
+        ("/health?exclude=NOSPACE", 200, HEALTHY),
         ("/readyz", 200, "ok\n"),
     ] {
         assert_eq!(probe(&mut host, path, None), (status, body.into()), "{path}");
@@ -70,7 +70,7 @@ fn alarms_are_a_reason_unless_they_are_excluded() {
     for (path, status, body) in [
         ("/health?exclude=NOSPACE", 503, corrupt),
         ("/health?exclude=CORRUPT", 503, no_space),
-        ("/health?exclude=NOSPACE&exclude=CORRUPT", 200, WELL),
+        ("/health?exclude=NOSPACE&exclude=CORRUPT", 200, HEALTHY),
         ("/livez", 200, "ok\n"),
         ("/readyz", 503, unready),
         ("/readyz?exclude=data_corruption", 200, "ok\n"),
@@ -82,13 +82,13 @@ fn alarms_are_a_reason_unless_they_are_excluded() {
 }
 
 #[test]
-fn without_a_leader_a_node_lives_and_is_not_ready() {
+fn leaderless_node_is_live_but_not_ready() {
     let mut host = Host::default();
     let no_leader = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
     let failed = "[-]linearizable_read failed: etcdserver: no leader\n\n";
     for (path, electing, later) in [
         ("/health", (503, no_leader), (503, no_leader)),
-        ("/health?serializable=true", (200, WELL), (200, WELL)),
+        ("/health?serializable=true", (200, HEALTHY), (200, HEALTHY)),
         ("/livez", (200, "ok\n"), (200, "ok\n")),
         ("/readyz?exclude=linearizable_read", (200, "ok\n"), (200, "ok\n")),
         ("/readyz/linearizable_read", (503, "waits"), (503, failed)),
@@ -100,14 +100,14 @@ fn without_a_leader_a_node_lives_and_is_not_ready() {
 }
 
 #[test]
-fn a_module_lives_and_is_not_ready_while_data_moves_in() {
-    let mut host = earlier([1, -1, 0, 0, 1 << 7]);
-    let why = "etcdserver: not ready: another etcd's data is moving in";
-    let health = format!("{{\"health\":\"false\",\"reason\":\"RANGE ERROR:{why}\"}}\n");
+fn importing_module_is_live_but_not_ready() {
+    let mut host = host_from_older_build([1, -1, 0, 0, 1 << 7]);
+    let reason = "etcdserver: not ready: another etcd's data is moving in";
+    let health = format!("{{\"health\":\"false\",\"reason\":\"RANGE ERROR:{reason}\"}}\n");
     for (path, status, body) in [
         ("/livez", 200, "ok\n".to_owned()),
         ("/readyz?exclude=linearizable_read", 200, "ok\n".into()),
-        ("/readyz/linearizable_read", 503, format!("[-]linearizable_read failed: {why}\n\n")),
+        ("/readyz/linearizable_read", 503, format!("[-]linearizable_read failed: {reason}\n\n")),
         ("/health", 503, health),
     ] {
         assert_eq!(probe(&mut host, path, None), (status, body), "{path}");
@@ -117,33 +117,33 @@ fn a_module_lives_and_is_not_ready_while_data_moves_in() {
 #[test]
 fn a_learner_is_not_ready() {
     let mut host = Host::default();
-    let mut ask = |path: &str, node: u32| {
+    let mut call = |path: &str, node: u32| {
         let members = r#"[{"id":1,"learner":false},{"id":2,"learner":true}]"#;
-        let facts = format!(r#"{{"members":{members},"node":{node},"leader":1,"index":5,"store_bytes":9}}"#);
-        let request = Request::new(Method::Get, path).with_header(CLUSTER, facts);
+        let info = format!(r#"{{"members":{members},"node":{node},"leader":1,"index":5,"store_bytes":9}}"#);
+        let request = Request::new(Method::Get, path).with_header(CLUSTER, info);
         String::from_utf8(host.send(request).body).unwrap()
     };
-    assert_eq!(ask("/readyz/non_learner", 1), "ok\n");
-    assert_eq!(ask("/readyz/non_learner", 2), "[-]non_learner failed: not supported for learner\n\n");
+    assert_eq!(call("/readyz/non_learner", 1), "ok\n");
+    assert_eq!(call("/readyz/non_learner", 2), "[-]non_learner failed: not supported for learner\n\n");
 }
 
 /// Only what makes room is possible, and nobody has to lift the alarm.
 #[test]
-fn a_full_module_has_an_alarm_until_it_has_room() {
+fn full_store_raises_nospace_alarm_until_space_is_freed() {
     let mut host = Host::default();
     put(&mut host, "a", "1", 0);
     host.settings.insert("raftlet:room".into(), "95/100".into());
     let another = pb::PutRequest { key: "b".into(), ..Default::default() };
-    let refused = ask::<pb::PutResponse>(&mut host, "/etcdserverpb.KV/Put", &another).unwrap_err();
-    assert_eq!(refused, "etcdserver: mvcc: database space exceeded");
+    let error = call::<pb::PutResponse>(&mut host, "/etcdserverpb.KV/Put", &another).unwrap_err();
+    assert_eq!(error, "etcdserver: mvcc: database space exceeded");
     let alarms = alarm(&mut host, pb::AlarmAction::Get, pb::AlarmType::None);
     assert_eq!(alarms, [pb::AlarmMember { member_id: 0, alarm: pb::AlarmType::Nospace.into() }]);
     assert_eq!(probe(&mut host, "/health", None).0, 503);
-    let status: pb::StatusResponse = ask(&mut host, "/etcdserverpb.Maintenance/Status", &pb::Empty {}).unwrap();
+    let status: pb::StatusResponse = call(&mut host, "/etcdserverpb.Maintenance/Status", &pb::Empty {}).unwrap();
     assert_eq!((status.errors.last().unwrap().as_str(), status.db_size_quota), ("alarm:NOSPACE", 100));
 
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
-    let _: pb::DeleteRangeResponse = ask(&mut host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
+    let _: pb::DeleteRangeResponse = call(&mut host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
     assert_eq!(alarm(&mut host, pb::AlarmAction::Deactivate, pb::AlarmType::Nospace), [], "it isn't theirs to lift");
     host.settings.insert("raftlet:room".into(), "50/100".into());
     assert_eq!(alarm(&mut host, pb::AlarmAction::Get, pb::AlarmType::None), []);

@@ -17,36 +17,36 @@ fn pairs(reply: &pb::RangeResponse) -> Vec<(String, String)> {
 
 /// With few keys each goes back by itself; with many, the history is read.
 #[test]
-fn each_revision_can_be_read_whole_and_in_pages() {
+fn each_revision_is_readable_with_and_without_paging() {
     read_each_revision(23);
     read_each_revision(149);
 }
 
 fn read_each_revision(keys: u32) {
     let mut host = Host::default();
-    let (mut now, mut then) = (BTreeMap::new(), Vec::new());
+    let (mut now, mut history) = (BTreeMap::new(), Vec::new());
     for step in 0..300_u32 {
         let number = step * 7 % keys;
         let key = format!("k{number}{}", "-".repeat(if number.is_multiple_of(5) { 300 } else { 0 }));
         if step % 5 == 4 {
             let delete = pb::DeleteRangeRequest { key: key.clone().into(), ..Default::default() };
-            let reply: pb::DeleteRangeResponse = ask(&mut host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
+            let reply: pb::DeleteRangeResponse = call(&mut host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
             now.remove(&key);
-            then.push((reply.header.unwrap().revision, now.clone()));
+            history.push((reply.header.unwrap().revision, now.clone()));
         } else {
             let revision = put(&mut host, &key, &step.to_string(), 0);
             now.insert(key, step.to_string());
-            then.push((revision, now.clone()));
+            history.push((revision, now.clone()));
         }
     }
-    for (revision, expected) in then {
+    for (revision, expected) in history {
         let expected: Vec<_> = expected.into_iter().collect();
-        let whole: pb::RangeResponse = ask(&mut host, RANGE, &all(revision)).unwrap();
-        assert_eq!((pairs(&whole), whole.count), (expected.clone(), expected.len() as i64), "revision {revision}");
+        let full: pb::RangeResponse = call(&mut host, RANGE, &all(revision)).unwrap();
+        assert_eq!((pairs(&full), full.count), (expected.clone(), expected.len() as i64), "revision {revision}");
         let mut page = pb::RangeRequest { limit: 4, ..all(revision) };
         let mut seen = Vec::new();
         loop {
-            let reply: pb::RangeResponse = ask(&mut host, RANGE, &page).unwrap();
+            let reply: pb::RangeResponse = call(&mut host, RANGE, &page).unwrap();
             assert_eq!(reply.count as usize, expected.len() - seen.len());
             seen.extend(pairs(&reply));
             if !reply.more {
@@ -56,36 +56,36 @@ fn read_each_revision(keys: u32) {
         }
         assert_eq!(seen, expected, "revision {revision}");
         let counted: pb::RangeResponse =
-            ask(&mut host, RANGE, &pb::RangeRequest { count_only: true, ..all(revision) }).unwrap();
+            call(&mut host, RANGE, &pb::RangeRequest { count_only: true, ..all(revision) }).unwrap();
         assert_eq!((counted.kvs.len(), counted.count), (0, expected.len() as i64));
     }
 }
 
 #[test]
-fn a_stream_of_a_range_is_of_one_revision() {
+fn range_stream_reads_one_revision() {
     let mut host = Host::default();
     let large = "x".repeat(300_000);
     for key in 0..40 {
         put(&mut host, &format!("k{key:02}"), &large, 0);
     }
     let mut stream = Stream::new("/etcdserverpb.KV/RangeStream");
-    let mut heard: Vec<pb::RangeStreamResponse> = stream.say(&mut host, &pb::RangeRequest { limit: 38, ..all(0) });
-    assert!(heard.len() > 1 && stream.followed.as_deref() != Some(""), "it goes on");
+    let mut received: Vec<pb::RangeStreamResponse> = stream.send(&mut host, &pb::RangeRequest { limit: 38, ..all(0) });
+    assert!(received.len() > 1 && stream.last_cursor.as_deref() != Some(""), "it goes on");
     put(&mut host, "k00a", "later", 0);
     put(&mut host, "k39", "later", 0);
-    while stream.followed.as_deref() != Some("") {
-        let query = stream.followed.clone().unwrap();
+    while stream.last_cursor.as_deref() != Some("") {
+        let query = stream.last_cursor.clone().unwrap();
         let request = Request::new(Method::Post, &format!("{}?{query}", stream.path)).with_body(&*stream.body);
         let reply = host.send(request);
-        heard.extend(stream.heard::<pb::RangeStreamResponse>(&reply));
+        received.extend(stream.received::<pb::RangeStreamResponse>(&reply));
     }
-    let pages: Vec<_> = heard.into_iter().map(|page| page.range_response.unwrap()).collect();
+    let pages: Vec<_> = received.into_iter().map(|page| page.range_response.unwrap()).collect();
     let (last, before) = pages.split_last().unwrap();
     assert!(before.iter().all(|page| page.header.is_none() && page.count == 0 && !page.more));
     assert_eq!((last.header.as_ref().unwrap().revision, last.count, last.more), (41, 40, true));
     let keys: Vec<_> = pages.iter().flat_map(pairs).map(|(key, _)| key).collect();
     assert_eq!(keys, (0..38).map(|key| format!("k{key:02}")).collect::<Vec<_>>());
     let sorted = pb::RangeRequest { sort_order: 2, sort_target: 1, ..all(0) };
-    let refused = ask::<pb::RangeStreamResponse>(&mut host, "/etcdserverpb.KV/RangeStream", &sorted).unwrap_err();
-    assert_eq!(refused, "RangeStream does not support custom sort orders");
+    let error = call::<pb::RangeStreamResponse>(&mut host, "/etcdserverpb.KV/RangeStream", &sorted).unwrap_err();
+    assert_eq!(error, "RangeStream does not support custom sort orders");
 }

@@ -20,7 +20,7 @@ struct Informer {
 
 fn list(host: &mut Host, revision: i64) -> Result<(Keys, i64), String> {
     let all = pb::RangeRequest { key: vec![0], range_end: vec![0], revision, ..Default::default() };
-    let found: pb::RangeResponse = ask(host, "/etcdserverpb.KV/Range", &all)?;
+    let found: pb::RangeResponse = call(host, "/etcdserverpb.KV/Range", &all)?;
     Ok((found.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect(), found.header.unwrap().revision))
 }
 
@@ -34,12 +34,12 @@ impl Informer {
             ..Default::default()
         };
         let mut stream = Stream::new("/etcdserverpb.Watch/Watch");
-        stream.say::<WatchResponse>(host, &WatchRequest { watch_op: Some(WatchOp::CreateRequest(create)) });
+        stream.send::<WatchResponse>(host, &WatchRequest { watch_op: Some(WatchOp::CreateRequest(create)) });
         Informer { keys, stream }
     }
 
     fn catch_up(&mut self, host: &mut Host) {
-        for response in self.stream.hear::<WatchResponse>(host) {
+        for response in self.stream.poll::<WatchResponse>(host) {
             if response.canceled {
                 assert!(response.compact_revision > 0);
                 return *self = Informer::new(host);
@@ -105,7 +105,7 @@ fn random_restores_reuse_no_revision_and_mislead_no_watch() {
 fn a_restore_frees_the_history_renews_leases_and_raises_the_auth_revision() {
     let mut host = Host::default();
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 30 };
-    let _: pb::LeaseGrantResponse = ask(&mut host, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
+    let _: pb::LeaseGrantResponse = call(&mut host, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
     (0..5).for_each(|_| _ = put(&mut host, "a", "x", 7));
     let backup = host.backup();
     host.advance(Duration::from_secs(100));
@@ -114,7 +114,7 @@ fn a_restore_frees_the_history_renews_leases_and_raises_the_auth_revision() {
     assert_eq!((get(&mut host, "a").as_deref(), host.store().count(&KeyRange::prefix(b"h"))), (Some("x"), 1));
     host.advance(Duration::from_secs(2));
     assert_eq!(get(&mut host, "a"), None);
-    let status: pb::AuthStatusResponse = ask(&mut host, "/etcdserverpb.Auth/AuthStatus", &pb::Empty {}).unwrap();
+    let status: pb::AuthStatusResponse = call(&mut host, "/etcdserverpb.Auth/AuthStatus", &pb::Empty {}).unwrap();
     assert_eq!(status.auth_revision, 100_000_000);
 }
 

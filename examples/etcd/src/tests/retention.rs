@@ -5,15 +5,16 @@ use std::time::Duration;
 use raftlet_machine::guest::KeyRange;
 
 use super::*;
-use crate::retention::Kept;
+use crate::retention::Retention;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The oldest revision that can be read.
 fn oldest(host: &mut Host) -> i64 {
     let past = |revision| pb::RangeRequest { key: "a".into(), revision, ..Default::default() };
-    let is_there = |revision: &i64| ask::<pb::RangeResponse>(host, "/etcdserverpb.KV/Range", &past(*revision)).is_ok();
-    (1..).find(is_there).unwrap()
+    let is_readable =
+        |revision: &i64| call::<pb::RangeResponse>(host, "/etcdserverpb.KV/Range", &past(*revision)).is_ok();
+    (1..).find(is_readable).unwrap()
 }
 
 /// Writes once a minute, and returns the last revision.
@@ -26,19 +27,19 @@ fn write_for(host: &mut Host, minutes: u32) -> i64 {
 }
 
 #[test]
-fn an_hour_is_kept() {
+fn default_retention_is_one_hour() {
     let mut host = Host::default();
     write_for(&mut host, 59);
     assert_eq!(oldest(&mut host), 1);
     let revision = write_for(&mut host, 300);
-    let kept = revision - oldest(&mut host);
-    assert!((60..=72).contains(&kept), "{kept} minutes");
+    let retained = revision - oldest(&mut host);
+    assert!((60..=72).contains(&retained), "{retained} minutes");
     let history = host.store().scan(&KeyRange::prefix(b"h"), 1_000, 1 << 20);
     assert!(history.len() <= 73, "{} versions", history.len());
 }
 
 #[test]
-fn who_stops_writing_is_compacted_once_more_and_then_left_alone() {
+fn idle_store_is_compacted_once_more_and_checks_stop() {
     let mut host = Host::default();
     let revision = write_for(&mut host, 100);
     host.advance(3 * 60 * MINUTE);
@@ -51,18 +52,18 @@ fn who_stops_writing_is_compacted_once_more_and_then_left_alone() {
 }
 
 #[test]
-fn the_settings_are_those_of_etcd() {
+fn retention_settings_parse_as_in_etcd() {
     let hour = 3_600_000;
     for (mode, retention, expected) in [
-        (None, "0", Some(Kept::All)),
-        (None, "5", Some(Kept::Ms(5 * hour))),
-        (None, "30m", Some(Kept::Ms(hour / 2))),
-        (Some("periodic"), "1h30m", Some(Kept::Ms(3 * hour / 2))),
-        (None, "1.5h", Some(Kept::Ms(3 * hour / 2))),
-        (None, "500ms", Some(Kept::Ms(500))),
-        (None, "0s", Some(Kept::All)),
-        (Some("revision"), "1000", Some(Kept::Revisions(1_000))),
-        (Some("revision"), "0", Some(Kept::All)),
+        (None, "0", Some(Retention::All)),
+        (None, "5", Some(Retention::Ms(5 * hour))),
+        (None, "30m", Some(Retention::Ms(hour / 2))),
+        (Some("periodic"), "1h30m", Some(Retention::Ms(3 * hour / 2))),
+        (None, "1.5h", Some(Retention::Ms(3 * hour / 2))),
+        (None, "500ms", Some(Retention::Ms(500))),
+        (None, "0s", Some(Retention::All)),
+        (Some("revision"), "1000", Some(Retention::Revisions(1_000))),
+        (Some("revision"), "0", Some(Retention::All)),
         (Some("revision"), "1h", None),
         (Some("weekly"), "1", None),
         (None, "-5", None),
@@ -70,12 +71,12 @@ fn the_settings_are_those_of_etcd() {
         (None, "5 h", None),
         (None, "soon", None),
     ] {
-        assert_eq!(Kept::read(mode, retention).ok(), expected, "{mode:?} {retention}");
+        assert_eq!(Retention::read(mode, retention).ok(), expected, "{mode:?} {retention}");
     }
 }
 
 #[test]
-fn another_time_or_a_number_of_revisions_is_kept_or_all() {
+fn configured_retention_applies() {
     for (mode, retention, expected) in
         [("periodic", "10m", 10..=12), ("periodic", "0", 600..=600), ("revision", "50", 50..=55), ("x", "1", 60..=72)]
     {
@@ -83,14 +84,14 @@ fn another_time_or_a_number_of_revisions_is_kept_or_all() {
         host.settings.insert("AUTO_COMPACTION_MODE".into(), mode.into());
         host.settings.insert("AUTO_COMPACTION_RETENTION".into(), retention.into());
         let revision = write_for(&mut host, 600);
-        let kept = revision - oldest(&mut host);
-        assert!(expected.contains(&kept), "{mode} {retention}: {kept}");
+        let retained = revision - oldest(&mut host);
+        assert!(expected.contains(&retained), "{mode} {retention}: {retained}");
     }
 }
 
 #[test]
-fn stores_of_earlier_builds_keep_all_until_somebody_says_otherwise() {
-    let mut host = earlier([1, -1, 0, 0, 0]);
+fn stores_of_older_builds_retain_all_until_configured() {
+    let mut host = host_from_older_build([1, -1, 0, 0, 0]);
     write_for(&mut host, 300);
     assert_eq!(oldest(&mut host), 1);
     host.settings.insert("AUTO_COMPACTION_RETENTION".into(), "1h".into());

@@ -19,7 +19,7 @@ fn next(host: &mut Host, query: &str) -> Result<(Vec<u8>, String), String> {
     }
     let query = header(&reply, FOLLOW).unwrap().to_owned();
     let mut stream = Stream::new(PATH);
-    let messages: Vec<pb::SnapshotResponse> = stream.heard(&reply);
+    let messages: Vec<pb::SnapshotResponse> = stream.received(&reply);
     Ok((messages.into_iter().flat_map(|message| message.blob).collect(), query))
 }
 
@@ -28,12 +28,12 @@ fn begin(host: &mut Host) -> String {
     header(&reply, FOLLOW).expect("it goes on").to_owned()
 }
 
-fn go_on(host: &mut Host, mut query: String) -> Result<Vec<u8>, String> {
+fn resume(host: &mut Host, mut query: String) -> Result<Vec<u8>, String> {
     let mut file = Vec::new();
     while !query.is_empty() {
-        let (part, place) = next(host, &query)?;
+        let (part, next_query) = next(host, &query)?;
         file.extend(part);
-        query = place;
+        query = next_query;
     }
     let hash = file.split_off(file.len() - HASH_BYTES);
     assert_eq!(hash, Sha256::digest(&file).as_slice());
@@ -42,7 +42,7 @@ fn go_on(host: &mut Host, mut query: String) -> Result<Vec<u8>, String> {
 
 pub(super) fn snapshot(host: &mut Host) -> Vec<u8> {
     let query = begin(host);
-    go_on(host, query).unwrap()
+    resume(host, query).unwrap()
 }
 
 /// Reads what bbolt finds from a page on.
@@ -74,12 +74,12 @@ pub(super) fn bucket(file: &[u8], name: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 fn compact(host: &mut Host, revision: i64) {
     let compact = pb::CompactionRequest { revision, physical: false };
-    let _: pb::PlainResponse = ask(host, "/etcdserverpb.KV/Compact", &compact).unwrap();
+    let _: pb::PlainResponse = call(host, "/etcdserverpb.KV/Compact", &compact).unwrap();
 }
 
 pub(super) fn delete(host: &mut Host, key: &str, range_end: &str) {
     let delete = pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
-    let _: pb::DeleteRangeResponse = ask(host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
+    let _: pb::DeleteRangeResponse = call(host, "/etcdserverpb.KV/DeleteRange", &delete).unwrap();
 }
 
 /// With small values and one of many pages, and more than one answer goes through.
@@ -96,9 +96,9 @@ fn a_snapshot_has_each_change() {
     assert_eq!(changes.len() as u64, host.store().count(&KeyRange::prefix(b"h")));
     let large = pb::KeyValue::decode(&*changes[0].1).unwrap();
     assert_eq!((large.key, large.value.len(), large.version, large.mod_revision), (b"large".into(), 3 << 18, 1, 2));
-    assert!(changes.iter().any(|(place, _)| place.len() == 18 && place.ends_with(b"t")));
+    assert!(changes.iter().any(|(revision_key, _)| revision_key.len() == 18 && revision_key.ends_with(b"t")));
     assert_eq!(bucket(&file, "lease"), []);
-    let bytes = changes.iter().flat_map(|(place, change)| [place, change]);
+    let bytes = changes.iter().flat_map(|(revision_key, change)| [revision_key, change]);
     assert_eq!(hash(&mut host, 0), bytes.fold(add(0, b"key"), |crc, bytes| add(crc, bytes)));
 }
 
@@ -116,11 +116,11 @@ fn compactions_wait_for_a_snapshot() {
     let (_, counted) = next(&mut host, &begun).unwrap();
     compact(&mut host, revision);
     host.advance(Duration::from_secs(30));
-    let file = go_on(&mut host, counted.clone()).unwrap();
+    let file = resume(&mut host, counted.clone()).unwrap();
     assert_eq!(bucket(&file, "key").len(), 20_003);
     host.advance(Duration::from_millis(1));
     assert_eq!(versions(&host), 1, "they continue as soon as it has ended");
-    assert!(go_on(&mut host, counted).unwrap_err().contains("took too long"));
+    assert!(resume(&mut host, counted).unwrap_err().contains("took too long"));
 }
 
 fn versions(host: &Host) -> u64 {
@@ -134,7 +134,7 @@ fn compactions_wait_for_all_snapshots_but_not_forever() {
     let (first, _abandoned) = (begin(&mut host), begin(&mut host));
     compact(&mut host, revision);
     host.advance(Duration::from_secs(10));
-    go_on(&mut host, first).unwrap();
+    resume(&mut host, first).unwrap();
     host.advance(Duration::from_secs(40));
     assert_eq!(versions(&host), 5);
     // One that begins now doesn't delay them further.
@@ -150,11 +150,11 @@ fn a_snapshot_does_not_continue_across_a_restore() {
     let backup = host.backup();
     let begun = begin(&mut host);
     host.restore(&backup);
-    assert!(go_on(&mut host, begun).unwrap_err().contains("was restored"));
+    assert!(resume(&mut host, begun).unwrap_err().contains("was restored"));
 }
 
 #[test]
-fn clients_cant_say_where_a_snapshot_goes_on() {
+fn clients_cannot_supply_snapshot_cursor() {
     let mut host = Host::default();
     let query = begin(&mut host);
     assert_eq!(host.send(Request::new(Method::Get, &format!("{PATH}?{query}"))).status, 400);
@@ -176,7 +176,7 @@ fn hash(host: &mut Host, revision: i64) -> u32 {
 
 /// The numbers are those of etcd 3.7 after the same calls.
 #[test]
-fn etcd_has_the_same_hash() {
+fn hash_kv_matches_etcd() {
     let mut host = Host::default();
     for (key, value) in [("a", "1"), ("b", "2"), ("b", "3"), ("a", ""), ("b", "4"), ("c", "5")] {
         if value.is_empty() {

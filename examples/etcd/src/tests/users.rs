@@ -26,7 +26,7 @@ pub(super) fn with_users() -> Host {
 
 pub(super) fn authenticate(host: &mut Host, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
-    ask::<pb::AuthenticateResponse>(host, "/etcdserverpb.Auth/Authenticate", &request).unwrap().token
+    call::<pb::AuthenticateResponse>(host, "/etcdserverpb.Auth/Authenticate", &request).unwrap().token
 }
 
 pub(super) fn put_with(host: &mut Host, header: &str, token: &str) -> Result<(), String> {
@@ -36,7 +36,7 @@ pub(super) fn put_with(host: &mut Host, header: &str, token: &str) -> Result<(),
 }
 
 #[test]
-fn a_token_is_good_for_five_minutes_and_for_nothing_else() {
+fn token_is_verified_and_expires_after_five_minutes() {
     let mut host = with_users();
     let (root, ann) = (authenticate(&mut host, "root"), authenticate(&mut host, "ann"));
     assert_eq!(put_with(&mut host, "token", &root), Ok(()));
@@ -51,12 +51,12 @@ fn a_token_is_good_for_five_minutes_and_for_nothing_else() {
 }
 
 #[test]
-fn a_token_lives_on_while_it_is_used() {
+fn token_is_extended_while_in_use() {
     let mut host = with_users();
     let (read, written) = (authenticate(&mut host, "root"), authenticate(&mut host, "ann"));
     // Those of one moment are the same.
     host.advance(Duration::from_millis(1));
-    let forgotten = authenticate(&mut host, "ann");
+    let unused = authenticate(&mut host, "ann");
     let get = |host: &mut Host| {
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
         let reply = host.send(request("/etcdserverpb.KV/Range", &range).with_header("token", &*read));
@@ -68,7 +68,7 @@ fn a_token_lives_on_while_it_is_used() {
         assert_eq!(put_with(&mut host, "token", &written), Err("etcdserver: permission denied".into()));
     }
     let invalid = Err("etcdserver: invalid auth token".to_owned());
-    assert_eq!(put_with(&mut host, "token", &forgotten), invalid);
+    assert_eq!(put_with(&mut host, "token", &unused), invalid);
     host.advance(TOKEN_TIME);
     assert_eq!(get(&mut host), invalid);
     // Nothing stays of them but what the last one left.
@@ -89,11 +89,11 @@ fn a_watch_outlives_its_token_but_not_its_user() {
     let mut host = with_users();
     host.caller = Some("root".into());
     let perm = Some(pb::Permission { key: "b".into(), ..Default::default() });
-    ask_plain(&mut host, "/etcdserverpb.Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "b".into() });
+    call_ok(&mut host, "/etcdserverpb.Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "b".into() });
     let grant = pb::AuthRoleGrantPermissionRequest { name: "b".into(), perm };
-    ask_plain(&mut host, "/etcdserverpb.Auth/RoleGrantPermission", &grant);
+    call_ok(&mut host, "/etcdserverpb.Auth/RoleGrantPermission", &grant);
     let grant = pb::AuthUserGrantRoleRequest { user: "ann".into(), role: "b".into() };
-    ask_plain(&mut host, "/etcdserverpb.Auth/UserGrantRole", &grant);
+    call_ok(&mut host, "/etcdserverpb.Auth/UserGrantRole", &grant);
     host.caller = None;
     let token = authenticate(&mut host, "ann");
     let path = "/etcdserverpb.Watch/Watch";
@@ -102,33 +102,33 @@ fn a_watch_outlives_its_token_but_not_its_user() {
     let begun = host.send(request(path, &message).with_header("token", &*token));
     let query = header(&begun, FOLLOW).unwrap().to_owned();
     host.advance(TOKEN_TIME);
-    let ask = |host: &mut Host, is_hosts: bool| {
-        let asked = request(&format!("{path}?{query}"), &message).with_header("token", &*token);
-        let reply = host.send(if is_hosts { asked.with_header(AGAIN, "") } else { asked });
+    let call = |host: &mut Host, is_hosts: bool| {
+        let watch_request = request(&format!("{path}?{query}"), &message).with_header("token", &*token);
+        let reply = host.send(if is_hosts { watch_request.with_header(AGAIN, "") } else { watch_request });
         (reply.status == 200).then(|| pb::WatchResponse::decode(&*reply.body).unwrap().cancel_reason)
     };
-    assert_eq!(ask(&mut host, true), None, "it goes on");
-    let refused = Some("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token".to_owned());
-    assert_eq!(ask(&mut host, false), refused, "a client can't go on with it");
+    assert_eq!(call(&mut host, true), None, "it goes on");
+    let error = Some("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token".to_owned());
+    assert_eq!(call(&mut host, false), error, "a client can't go on with it");
     for (content_type, is_kept) in [("application/protobuf", true), ("application/octet-stream", false)] {
-        let asked = request(path, &message).with_header("token", &*token).with_header(FOLLOW, &*query);
-        let reply = host.send(asked.with_header("content-type", content_type));
-        assert_eq!(Some(pb::WatchResponse::decode(&*reply.body).unwrap().cancel_reason), refused);
+        let watch_request = request(path, &message).with_header("token", &*token).with_header(FOLLOW, &*query);
+        let reply = host.send(watch_request.with_header("content-type", content_type));
+        assert_eq!(Some(pb::WatchResponse::decode(&*reply.body).unwrap().cancel_reason), error);
         assert_eq!(header(&reply, FOLLOW) == Some(&query), is_kept, "only on gRPC does the first watch continue");
     }
     host.caller = Some("root".into());
     let delete = pb::AuthUserDeleteRequest { name: "ann".into() };
-    ask_plain(&mut host, "/etcdserverpb.Auth/UserDelete", &delete);
+    call_ok(&mut host, "/etcdserverpb.Auth/UserDelete", &delete);
     host.caller = None;
-    assert!(ask(&mut host, true).unwrap().contains("permission denied"));
+    assert!(call(&mut host, true).unwrap().contains("permission denied"));
 }
 
-fn ask_plain(host: &mut Host, path: &str, message: &impl Message) {
+fn call_ok(host: &mut Host, path: &str, message: &impl Message) {
     assert_eq!(host.send(request(path, message)).status, 200, "{path}");
 }
 
 #[test]
-fn a_password_goes_no_further_than_the_step_before_the_log() {
+fn password_is_hashed_before_replication() {
     let mut host = with_users();
     host.caller = Some("root".into());
     let add = |name: &str, password: &str, hashed: &str| pb::AuthUserAddRequest {
@@ -142,19 +142,22 @@ fn a_password_goes_no_further_than_the_step_before_the_log() {
         ("eve", "/v3/auth/user/add", br#"{"name":"eve","password":"a secret"}"#.to_vec()),
     ] {
         let command = Request::new(Method::Post, path).with_body(body);
-        let made = host.query(vec![command.clone().with_header(BEFORE, "")]).remove(0);
-        assert!(made.status == 200 && !made.body.windows(8).any(|part| part == b"a secret"), "{made:?}");
-        assert_eq!(host.apply(vec![command.with_body(made.body).with_header(BEFORE, "mark")])[0].status, 200);
+        let hook_reply = host.query(vec![command.clone().with_header(BEFORE, "")]).remove(0);
+        assert!(
+            hook_reply.status == 200 && !hook_reply.body.windows(8).any(|part| part == b"a secret"),
+            "{hook_reply:?}"
+        );
+        assert_eq!(host.apply(vec![command.with_body(hook_reply.body).with_header(BEFORE, "mark")])[0].status, 200);
         let request = pb::AuthenticateRequest { name: name.into(), password: "a secret".into() };
-        ask::<pb::AuthenticateResponse>(&mut host, "/etcdserverpb.Auth/Authenticate", &request).unwrap();
+        call::<pb::AuthenticateResponse>(&mut host, "/etcdserverpb.Auth/Authenticate", &request).unwrap();
     }
     // What a client sends as a hash is none.
-    ask_plain(&mut host, "/etcdserverpb.Auth/UserAdd", &add("joe", "right", "AAAA"));
+    call_ok(&mut host, "/etcdserverpb.Auth/UserAdd", &add("joe", "right", "AAAA"));
     let request = pb::AuthenticateRequest { name: "joe".into(), password: "right".into() };
-    ask::<pb::AuthenticateResponse>(&mut host, "/etcdserverpb.Auth/Authenticate", &request).unwrap();
+    call::<pb::AuthenticateResponse>(&mut host, "/etcdserverpb.Auth/Authenticate", &request).unwrap();
     host.caller = None;
-    let stranger = request_of(&add("ann2", "x", "")).with_header(BEFORE, "");
-    assert!(host.query(vec![stranger])[0].status >= 400, "for strangers nothing is hashed");
+    let anonymous = request_of(&add("ann2", "x", "")).with_header(BEFORE, "");
+    assert!(host.query(vec![anonymous])[0].status >= 400, "for strangers nothing is hashed");
 }
 
 fn request_of(message: &impl Message) -> Request {
@@ -162,7 +165,7 @@ fn request_of(message: &impl Message) -> Request {
 }
 
 #[test]
-fn a_new_password_ends_the_tokens_of_the_old_one() {
+fn password_change_invalidates_tokens() {
     let mut host = with_users();
     let root = authenticate(&mut host, "root");
     let change =
@@ -173,18 +176,18 @@ fn a_new_password_ends_the_tokens_of_the_old_one() {
 }
 
 #[test]
-fn the_host_may_know_a_user_by_certificate() {
+fn client_certificate_identifies_user() {
     let mut host = with_users();
     host.caller = Some("root".into());
     assert_eq!(get(&mut host, "a"), None);
     host.caller = Some("ann".into());
     let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
-    let refused = ask::<pb::RangeResponse>(&mut host, "/etcdserverpb.KV/Range", &range).unwrap_err();
-    assert_eq!(refused, "etcdserver: permission denied");
+    let error = call::<pb::RangeResponse>(&mut host, "/etcdserverpb.KV/Range", &range).unwrap_err();
+    assert_eq!(error, "etcdserver: permission denied");
 }
 
 #[test]
-fn only_users_hear_of_the_cluster() {
+fn cluster_status_requires_authentication() {
     let mut host = with_users();
     for path in ["/v3/maintenance/status", "/v3/cluster/member/list"] {
         assert_eq!(host.send(Request::new(Method::Post, path)).status, 400, "{path}");
@@ -194,11 +197,11 @@ fn only_users_hear_of_the_cluster() {
 }
 
 #[test]
-fn keys_stay_with_their_leases_while_tokens_are_used() {
+fn token_use_does_not_detach_keys_from_leases() {
     let mut host = with_users();
     host.caller = Some("root".into());
     let _: pb::LeaseGrantResponse =
-        ask(&mut host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 600, id: 1 }).unwrap();
+        call(&mut host, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 600, id: 1 }).unwrap();
     put(&mut host, "a", "x", 1);
     host.caller = None;
     let token = authenticate(&mut host, "ann");

@@ -10,9 +10,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::super::BatchWaiter;
-use super::{ROUND_QUERIES_MAX, ROUNDS_MAX, Ran, ReadMode, ReadPort, confirm};
+use super::{QueryResults, ROUND_QUERIES_MAX, ROUNDS_MAX, ReadMode, ReadPort, confirm};
 use raftlet_metrics::Metrics;
-use raftlet_program::{BatchAnswer, BatchReplies, CommandReply, Failure, Refusal, ReplyView, RequestId, Run};
+use raftlet_program::{BatchReplies, BatchResponse, CommandReply, Failure, ReplyView, RequestError, RequestId, Run};
 
 /// The maximum number of queries in one run. If a run times out, it affects no more than these.
 const RUN_QUERIES_MAX: usize = 4096;
@@ -44,7 +44,7 @@ pub(super) async fn rounds<P: ReadPort>(
         tokio::spawn(async move {
             let batches = round.iter().flat_map(|batch| Batch::access(&batch.archive));
             let paths: Vec<&str> = batches.flat_map(|batch| batch.commands.iter().map(|query| &*query.path)).collect();
-            let seen = match &mode.read_indexes {
+            let confirmed = match &mode.read_indexes {
                 Some(read_indexes) => {
                     confirm(&*port, (read_indexes, None), &paths, round[0].since, mode.deadline).await
                 }
@@ -52,11 +52,11 @@ pub(super) async fn rounds<P: ReadPort>(
             };
             drop(paths);
             for batch in round {
-                let answer = match &seen {
+                let response = match &confirmed {
                     Ok(()) => run(&*port, &batch, batch.since + mode.deadline, &turn).await,
-                    Err(refusal) => Err(refusal.clone()),
+                    Err(rejection) => Err(rejection.clone()),
                 };
-                batch.waiter.answer(answer);
+                batch.waiter.respond(response);
             }
             drop(slot);
         });
@@ -70,8 +70,8 @@ async fn run<P: ReadPort>(
     batch: &WaitingBatch,
     until: Instant,
     turn: &Semaphore,
-) -> Result<BatchAnswer, Refusal> {
-    let late = || Refusal::Timeout { waited_ms: batch.since.elapsed().as_millis() as u64 };
+) -> Result<BatchResponse, RequestError> {
+    let late = || RequestError::Timeout { waited_ms: batch.since.elapsed().as_millis() as u64 };
     let count = batch.waiter.commands;
     let id = RequestId::of_queries();
     let mut reply_bytes_left = REPLIES_BYTES_MAX;
@@ -81,16 +81,16 @@ async fn run<P: ReadPort>(
             break;
         }
         let _turn = tokio::time::timeout_at(until, turn.acquire()).await.map_err(|_| late())?;
-        if batch.waiter.answer.is_closed() || Instant::now() >= until {
+        if batch.waiter.respond.is_closed() || Instant::now() >= until {
             return Err(late());
         }
         let last = count.min(first + RUN_QUERIES_MAX);
         let positions = first as u32..last as u32;
         let run = Run { id, positions, reply_bytes_max: reply_bytes_left, memory_bytes_max: None, is_followed: false };
-        let Ran { index, term, replies, .. } = port.run(batch.archive.clone(), run).await?;
+        let QueryResults { index, term, replies, .. } = port.run(batch.archive.clone(), run).await?;
         assert_eq!(replies.len(), last - first, "the guest answers every query");
         reply_bytes_left = reply_bytes_left.saturating_sub(body_bytes(&replies));
-        parts.push(BatchAnswer { index, term, id, replies });
+        parts.push(BatchResponse { index, term, id, replies });
     }
     Ok(joined(parts, count, id))
 }
@@ -101,12 +101,12 @@ fn body_bytes(replies: &BatchReplies) -> usize {
 }
 
 /// Merges the slices' responses. The result has the oldest slice's index, which every query has seen.
-fn joined(mut parts: Vec<BatchAnswer>, count: usize, id: RequestId) -> BatchAnswer {
+fn joined(mut parts: Vec<BatchResponse>, count: usize, id: RequestId) -> BatchResponse {
     if parts.len() == 1 && parts[0].replies.len() == count {
         return parts.remove(0);
     }
     let oldest = parts.iter().map(|part| (part.index, part.term)).min().expect("a batch has a query");
     let mut replies: Vec<_> = parts.into_iter().flat_map(|part| part.replies.into_each()).collect();
     replies.resize(count, CommandReply::Failed(Failure::BatchBudget));
-    BatchAnswer { index: oldest.0, term: oldest.1, id, replies: BatchReplies::Each(replies) }
+    BatchResponse { index: oldest.0, term: oldest.1, id, replies: BatchReplies::Each(replies) }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlet_program::Refusal;
+use raftlet_program::RequestError;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
@@ -38,12 +38,12 @@ impl LargeQueries {
     pub(super) async fn run<P: ReadPort>(self: Arc<Self>, port: Arc<P>, query: Waiting, is_followed: bool) {
         let turn = async { (self.of_module.acquire().await, self.of_node.acquire().await) };
         let left = match timeout_at(query.since + WAIT_MAX, turn).await {
-            Ok(_) if query.waiter.gone() => return,
+            Ok(_) if query.waiter.is_cancelled() => return,
             Ok(_turn) => run_once(&*port, vec![query], is_followed, None).await.into_iter().flatten().next(),
             Err(_) => Some(query),
         };
         if let Some(Waiting { waiter, since, .. }) = left {
-            waiter.answer(Err(Refusal::Timeout { waited_ms: since.elapsed().as_millis() as u64 }));
+            waiter.respond(Err(RequestError::Timeout { waited_ms: since.elapsed().as_millis() as u64 }));
         }
     }
 }

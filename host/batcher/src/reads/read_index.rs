@@ -28,11 +28,12 @@ impl<P: ReadPort> ReadIndexes<P> {
 
     /// Returns an index that covers every write acknowledged before the call, or `None` if no leader could confirm one.
     pub(super) async fn index(&self) -> Option<u64> {
-        let request = self.next.lock().expect(NO_PANIC).get_or_insert_with(|| self.ask().boxed().shared()).clone();
+        let request =
+            self.next.lock().expect(NO_PANIC).get_or_insert_with(|| self.next_request().boxed().shared()).clone();
         request.await
     }
 
-    fn ask(&self) -> impl Future<Output = Option<u64>> + Send + use<P> {
+    fn next_request(&self) -> impl Future<Output = Option<u64>> + Send + use<P> {
         let (this, turns) = (self.this.clone(), self.turns.clone());
         async move {
             let _turn = turns.acquire_owned().await.expect("never closed");

@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use raftlet_program::Refusal;
+use raftlet_program::RequestError;
 
 use super::Waiting;
 use super::fair_queue::FairQueue;
@@ -76,11 +76,11 @@ impl Shares {
     }
 
     /// A source's only request is accepted whatever its size.
-    pub(super) fn take(self: &Arc<Self>, source: IpAddr, bytes: usize) -> Result<Share, Refusal> {
+    pub(super) fn take(self: &Arc<Self>, source: IpAddr, bytes: usize) -> Result<Share, RequestError> {
         let mut all = self.used.lock().expect(NO_PANIC);
         let used = all.entry(source).or_default();
         if *used > 0 && *used + bytes > self.bytes_max {
-            return Err(Refusal::Overloaded { queued_bytes: *used, limit_bytes: self.bytes_max });
+            return Err(RequestError::Overloaded { queued_bytes: *used, limit_bytes: self.bytes_max });
         }
         *used += bytes;
         Ok(Share { shares: self.clone(), source, bytes })
@@ -107,8 +107,8 @@ mod tests {
 
     fn waiting(client: &str) -> Waiting {
         let (path, query, headers, body) = Default::default();
-        let (answer, since) = (tokio::sync::oneshot::channel().0, Instant::now());
-        let waiter = Waiter { answer, since, basis: 0, _reservation: Budget::new(1).take(0, None).unwrap() };
+        let (respond, since) = (tokio::sync::oneshot::channel().0, Instant::now());
+        let waiter = Waiter { respond, since, basis: 0, _reservation: Budget::new(1).take(0, None).unwrap() };
         Waiting {
             is_repeat: false,
             client: client.parse().unwrap(),

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Submits one client batch for each number to a module that is one of several.
-fn submit_batches(b: &Bench, module: u64, count: usize) -> Vec<JoinHandle<Result<BatchAnswer, Refusal>>> {
+fn submit_batches(b: &Fixture, module: u64, count: usize) -> Vec<JoinHandle<Result<BatchResponse, RequestError>>> {
     let submit = |_| {
         let (batcher, archive) = (b.batcher.clone(), Batch { commands: vec![request(b"a")] }.to_bytes());
         tokio::spawn(async move { batcher.submit_batch(archive.into(), 1, Some(module), 0).await })
@@ -13,7 +13,7 @@ fn submit_batches(b: &Bench, module: u64, count: usize) -> Vec<JoinHandle<Result
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_module_has_one_batch_in_flight_and_none_times_out() {
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let clients = submit_batches(&b, 1, 50);
     b.settle().await;
     let mut applied = 0;
@@ -28,7 +28,7 @@ async fn a_slow_module_has_one_batch_in_flight_and_none_times_out() {
     for client in clients {
         match client.await.unwrap() {
             Ok(_) => served += 1,
-            Err(refusal) => assert!(matches!(refusal, Refusal::ModuleBusy), "{refusal}"),
+            Err(rejection) => assert!(matches!(rejection, RequestError::ModuleBusy), "{rejection}"),
         }
     }
     assert!(served == applied && served >= 5, "{served} were served, {applied} applied");
@@ -36,7 +36,7 @@ async fn a_slow_module_has_one_batch_in_flight_and_none_times_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_window_delays_no_other_module() {
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let _clients = [1, 2].map(|module| submit_batches(&b, module, 10));
     b.settle().await;
     assert_eq!(b.sizes().len(), 2);
@@ -44,7 +44,7 @@ async fn a_full_window_delays_no_other_module() {
 
 #[tokio::test(start_paused = true)]
 async fn the_window_of_a_fast_module_grows_up_to_a_limit_and_shrinks_when_it_is_idle() {
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let _clients = submit_batches(&b, 1, 255);
     let (mut applied, mut in_flight) = (0, Vec::new());
     while applied < 255 {
@@ -64,7 +64,7 @@ async fn the_window_of_a_fast_module_grows_up_to_a_limit_and_shrinks_when_it_is_
 #[tokio::test(start_paused = true)]
 async fn requests_outlast_a_long_election_and_fail_as_leaderless_after_their_deadline() {
     for (election, is_served) in [(DEADLINE * 9 / 10, true), (DEADLINE * 2, false)] {
-        let b = Bench::new(|_| {});
+        let b = Fixture::new(|_| {});
         b.port.leader.send_replace(false);
         let clients = submit_batches(&b, 1, 10);
         tokio::time::sleep(election).await;
@@ -74,15 +74,15 @@ async fn requests_outlast_a_long_election_and_fail_as_leaderless_after_their_dea
             b.apply(sequence);
         }
         for client in clients {
-            let answer = client.await.unwrap();
-            assert!(if is_served { answer.is_ok() } else { matches!(answer, Err(Refusal::NoLeader { .. })) });
+            let response = client.await.unwrap();
+            assert!(if is_served { response.is_ok() } else { matches!(response, Err(RequestError::NoLeader { .. })) });
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn freeing_a_queue_ends_its_task() {
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
     let _clients = submit_batches(&b, 1, 1);

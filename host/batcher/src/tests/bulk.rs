@@ -2,24 +2,26 @@
 
 use super::*;
 
-impl Bench {
-    fn submit_batch(&self, bodies: &[&[u8]]) -> JoinHandle<Result<BatchAnswer, Refusal>> {
+impl Fixture {
+    fn submit_batch(&self, bodies: &[&[u8]]) -> JoinHandle<Result<BatchResponse, RequestError>> {
         let (batcher, count) = (self.batcher.clone(), bodies.len());
         let archive = Batch { commands: bodies.iter().map(|body| request(body)).collect() }.to_bytes();
         tokio::spawn(async move { batcher.submit_batch(archive.into(), count, None, 0).await })
     }
 }
 
-fn bodies(answer: BatchAnswer) -> Vec<Vec<u8>> {
-    assert!(matches!(answer.replies, BatchReplies::Whole(_)), "nothing was taken apart");
-    let each = answer.replies.into_each().into_iter();
-    each.map(|reply| body(Ok(Answer { index: 0, term: 0, id: RequestId::of_commands(0), reply, read_set: None })))
-        .collect()
+fn bodies(response: BatchResponse) -> Vec<Vec<u8>> {
+    assert!(matches!(response.replies, BatchReplies::Whole(_)), "nothing was taken apart");
+    let each = response.replies.into_each().into_iter();
+    each.map(|reply| {
+        body(Ok(ModuleResponse { index: 0, term: 0, id: RequestId::of_commands(0), reply, read_set: None }))
+    })
+    .collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_goes_at_once_and_as_it_is_whatever_the_settings_are() {
-    let b = Bench::new(|c| (c.mode, c.max_ops, c.max_bytes) = (Batching::Off, 1, 1024));
+async fn client_batch_is_proposed_immediately_and_unchanged() {
+    let b = Fixture::new(|c| (c.mode, c.max_ops, c.max_bytes) = (Batching::Off, 1, 1024));
     let _busy = b.submit(b"");
     b.settle().await;
     let archive = Batch { commands: vec![request(&[7; 900]); 30] }.to_bytes();
@@ -31,13 +33,13 @@ async fn it_goes_at_once_and_as_it_is_whatever_the_settings_are() {
     assert_eq!(b.port.taken.lock().unwrap()[1].1.as_ptr(), sent.as_ptr(), "not a byte was copied");
     assert!(b.sealed_by("Bulk"));
     b.apply(1);
-    let answer = task.await.unwrap().unwrap();
-    assert_eq!((answer.index, answer.term, bodies(answer).len()), (5, 1, 30));
+    let response = task.await.unwrap().unwrap();
+    assert_eq!((response.index, response.term, bodies(response).len()), (5, 1, 30));
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_commands_dont_notice_it() {
-    let b = Bench::new(|c| c.max_delay = Duration::from_millis(100));
+async fn client_batch_does_not_affect_sealing_of_single_commands() {
+    let b = Fixture::new(|c| c.max_delay = Duration::from_millis(100));
     let _bulk = b.submit_batch(&[b"1", b"2", b"3"]);
     b.settle().await;
     // The pipe is idle for it: nothing that was gathered is on its way.
@@ -69,28 +71,28 @@ async fn single_commands_dont_notice_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_bytes_are_in_the_queues_limit_until_it_is_answered() {
-    let b = Bench::with_queue(2000, |_| {});
+async fn client_batch_counts_toward_queue_limit_until_completed() {
+    let b = Fixture::with_queue(2000, |_| {});
     let first = b.submit_batch(&[&[0; 1000]]);
     b.settle().await;
     assert!(b.batcher.queue_bytes() > 1000);
-    let refused = b.submit_batch(&[&[0; 1000]]).await.unwrap().unwrap_err();
-    assert!(matches!(refused, Refusal::Overloaded { limit_bytes: 2000, .. }), "{refused}");
-    assert!(matches!(b.submit(&[0; 1000]).await.unwrap(), Err(Refusal::Overloaded { .. })));
+    let rejected = b.submit_batch(&[&[0; 1000]]).await.unwrap().unwrap_err();
+    assert!(matches!(rejected, RequestError::Overloaded { limit_bytes: 2000, .. }), "{rejected}");
+    assert!(matches!(b.submit(&[0; 1000]).await.unwrap(), Err(RequestError::Overloaded { .. })));
     b.apply(0);
     first.await.unwrap().unwrap();
     assert_eq!(b.batcher.queue_bytes(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_waits_for_it() {
-    let b = Bench::new(|_| {});
+async fn drain_waits_for_client_batch() {
+    let b = Fixture::new(|_| {});
     let task = b.submit_batch(&[b"1"]);
     b.settle().await;
     let batcher = b.batcher.clone();
     let drain = tokio::spawn(async move { batcher.drain(DEADLINE).await });
     b.settle().await;
-    assert_eq!(b.submit_batch(&[b"2"]).await.unwrap().unwrap_err(), Refusal::ShuttingDown);
+    assert_eq!(b.submit_batch(&[b"2"]).await.unwrap().unwrap_err(), RequestError::ShuttingDown);
     assert!(!drain.is_finished());
     b.apply(0);
     drain.await.unwrap();
@@ -98,9 +100,9 @@ async fn a_drain_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_known_of_it_decides_whether_it_goes_again() {
+async fn client_batch_is_retried_only_if_certainly_lost() {
     // Lost: it goes again.
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let task = b.submit_batch(&[b"x", b"y"]);
     b.settle().await;
     b.lose(0);
@@ -110,27 +112,27 @@ async fn what_is_known_of_it_decides_whether_it_goes_again() {
     assert_eq!(bodies(task.await.unwrap().unwrap()), [b"x", b"y"]);
 
     // In a snapshot, or applied in doubt: never.
-    for refusal in [Refusal::Replaced, Refusal::InDoubt] {
-        let b = Bench::new(|_| {});
+    for rejection in [RequestError::Replaced, RequestError::InDoubt] {
+        let b = Fixture::new(|_| {});
         let task = b.submit_batch(&[b"x"]);
         b.settle().await;
-        b.resolve(0, Err(refusal.clone()));
-        assert_eq!(task.await.unwrap().unwrap_err(), refusal);
+        b.resolve(0, Err(rejection.clone()));
+        assert_eq!(task.await.unwrap().unwrap_err(), rejection);
         tokio::time::sleep(10 * RETRY_PAUSE).await;
-        assert_eq!(b.sizes(), [1], "{refusal}");
+        assert_eq!(b.sizes(), [1], "{rejection}");
     }
 
     // Nothing is heard of it.
-    let b = Bench::new(|_| {});
+    let b = Fixture::new(|_| {});
     let waited_ms = DEADLINE.as_millis() as u64;
-    assert_eq!(b.submit_batch(&[b"x"]).await.unwrap().unwrap_err(), Refusal::Timeout { waited_ms });
+    assert_eq!(b.submit_batch(&[b"x"]).await.unwrap().unwrap_err(), RequestError::Timeout { waited_ms });
     b.port.leader.send_replace(false);
-    assert_eq!(b.submit_batch(&[b"x"]).await.unwrap().unwrap_err(), Refusal::NoLeader { waited_ms });
+    assert_eq!(b.submit_batch(&[b"x"]).await.unwrap().unwrap_err(), RequestError::NoLeader { waited_ms });
 }
 
 #[tokio::test(start_paused = true)]
-async fn replies_that_were_taken_apart_come_together() {
-    let b = Bench::new(|_| {});
+async fn split_replies_are_returned_as_one_batch_response() {
+    let b = Fixture::new(|_| {});
     let task = b.submit_batch(&[b"x", b"y"]);
     b.settle().await;
     let failed = CommandReply::Failed(raftlet_program::Failure::OutOfFuel);

@@ -3,12 +3,12 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn an_apply_that_overtakes_the_hand_over_is_the_answer() {
-    let b = Bench::new(|_| {});
+async fn apply_before_proposal_returns_completes_request() {
+    let b = Fixture::new(|_| {});
     b.port.leader.send_replace(false);
     let task = b.submit(b"x");
     b.settle().await;
-    let replies = BatchReplies::whole(Replies { replies: vec![reply(b"x")] }.to_bytes().into()).unwrap();
+    let replies = BatchReplies::from_archive(Replies { replies: vec![reply(b"x")] }.to_bytes().into()).unwrap();
     b.pending.applied(b.pending.id(0), log_id(1, 5), replies);
     assert_eq!(body(task.await.unwrap()), b"x");
     b.port.leader.send_replace(true);
@@ -18,8 +18,8 @@ async fn an_apply_that_overtakes_the_hand_over_is_the_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_with_an_unknown_outcome_is_never_proposed_again() {
-    for unknown in [Refusal::Replaced, Refusal::InDoubt] {
-        let b = Bench::new(|_| {});
+    for unknown in [RequestError::Replaced, RequestError::InDoubt] {
+        let b = Fixture::new(|_| {});
         let task = b.submit(b"x");
         b.settle().await;
         b.resolve(0, Err(unknown.clone()));

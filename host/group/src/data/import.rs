@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_entry::Kind;
 use raftlet_program::{ChangeError, Feature, Secret};
-use raftlet_state::{DataChange, DataOrder, Deployed, Mount, Rejection, State};
+use raftlet_state::{ChangeResult, DataChange, DataChangePayload, Mount, Rejection, State};
 
 use super::parse::{self, Line};
 use crate::Deployer;
@@ -32,9 +32,9 @@ pub struct Import {
 
 impl Import {
     /// Returns the payloads of the entries, and the lines that can't be parsed.
-    pub(super) fn parse(&self, mount: &Mount, cluster_number: u64) -> (Vec<DataOrder>, Vec<Rejection>) {
-        let empty = DataOrder { path: mount.path().into(), force: self.force, ..DataOrder::default() };
-        let (mut orders, mut rejections, mut bytes) = (vec![empty.clone()], Vec::new(), 0);
+    pub(super) fn parse(&self, mount: &Mount, cluster_number: u64) -> (Vec<DataChangePayload>, Vec<Rejection>) {
+        let empty = DataChangePayload { path: mount.path().into(), force: self.force, ..DataChangePayload::default() };
+        let (mut payloads, mut rejections, mut bytes) = (vec![empty.clone()], Vec::new(), 0);
         let mut has_header = false;
         if let Some(table) = self.table.as_ref().filter(|table| mount.table(table).is_none()) {
             return (Vec::new(), vec![(0, parse::undeclared(mount, table))]);
@@ -45,35 +45,35 @@ impl Import {
             has_header |= matches!(line, Ok(Line::Header(_)));
             match line {
                 Ok(Line::Change(change)) => {
-                    let count = orders.last().map_or(0, |order| order.changes.len());
+                    let count = payloads.last().map_or(0, |payload| payload.changes.len());
                     if count == CHANGES_PER_ENTRY || count > 0 && bytes + text.len() > BYTES_PER_ENTRY {
-                        orders.push(empty.clone());
+                        payloads.push(empty.clone());
                         bytes = 0;
                     }
                     bytes += text.len();
-                    orders.last_mut().expect("there is one").changes.push((number, change));
+                    payloads.last_mut().expect("there is one").changes.push((number, change));
                 }
-                Ok(Line::Header(next)) if next > mount.first_command.max(orders[0].next_command) => {
+                Ok(Line::Header(next)) if next > mount.first_command.max(payloads[0].next_command) => {
                     match check_command_number(next, cluster_number) {
-                        Ok(()) => orders[0].next_command = next,
-                        Err(why) => rejections.push((number, why)),
+                        Ok(()) => payloads[0].next_command = next,
+                        Err(reason) => rejections.push((number, reason)),
                     }
                 }
                 Ok(_) => {}
-                Err(why) if rejections.len() < REJECTIONS_MAX => rejections.push((number, why)),
+                Err(reason) if rejections.len() < REJECTIONS_MAX => rejections.push((number, reason)),
                 Err(_) => break,
             }
         }
         // Their stores have an encoding of their own, and a wrong value can make them fail.
-        let name = &mount.module.program.description().name;
+        let name = &mount.module.compiled.description().name;
         if ["kv", "etcd"].contains(&&**name) && !has_header && self.first_line == 1 && !self.force {
-            let why = format!(
+            let reason = format!(
                 "the {name} module stores its keys in an internal format; import a complete export, or use its own API"
             );
-            return (Vec::new(), vec![(0, why)]);
+            return (Vec::new(), vec![(0, reason)]);
         }
-        orders.retain(|order| *order != empty);
-        (orders, rejections)
+        payloads.retain(|payload| *payload != empty);
+        (payloads, rejections)
     }
 }
 
@@ -91,48 +91,50 @@ impl Deployer {
     ) -> Result<u64, ChangeError> {
         let (state, compiler, is_dry_run) =
             (self.state_to_change(path).await?, self.compiler.clone(), import.is_dry_run);
-        let (copy, own_path) = (state.clone(), path.to_owned());
-        let (orders, mut rejections) =
-            on_thread(move || {
-                let (orders, mut rejections) =
-                    import.parse(copy.mount(&own_path).expect("it was checked"), copy.first_command);
-                let mut replica = replica(&copy, compiler, Secret::draw());
-                for order in &orders {
-                    let found = in_turn(|| replica.try_change_data(order))?;
-                    // What concerns a whole entry, such as the quota, would be the same for all that follow.
-                    let is_fatal = found.iter().any(|(line, _)| *line == 0);
-                    rejections.extend(found.into_iter().map(|(line, why)| {
-                        if line > 0 { (line, why) } else { (0, format!("{}{why}", lines_of(order))) }
-                    }));
-                    if is_fatal || rejections.len() >= 2 * REJECTIONS_MAX {
-                        break;
-                    }
+        let (copy, owned_path) = (state.clone(), path.to_owned());
+        let (payloads, mut rejections) = on_thread(move || {
+            let (payloads, mut rejections) =
+                import.parse(copy.mount(&owned_path).expect("it was checked"), copy.first_command);
+            let mut replica = replica(&copy, compiler, Secret::generate());
+            for payload in &payloads {
+                let found = in_turn(|| replica.try_change_data(payload))?;
+                // What concerns a whole entry, such as the quota, would be the same for all that follow.
+                let is_fatal = found.iter().any(|(line, _)| *line == 0);
+                rejections.extend(found.into_iter().map(|(line, reason)| {
+                    if line > 0 { (line, reason) } else { (0, format!("{}{reason}", lines_of(payload))) }
+                }));
+                if is_fatal || rejections.len() >= 2 * REJECTIONS_MAX {
+                    break;
                 }
-                Ok((orders, rejections))
-            })
-            .await?;
+            }
+            Ok((payloads, rejections))
+        })
+        .await?;
         if !rejections.is_empty() {
             rejections.sort();
-            let line = |(line, why): &Rejection| if *line > 0 { format!("line {line}: {why}") } else { why.clone() };
-            let lines =
-                rejections.iter().take(REJECTIONS_MAX).map(|own| line(own).replace(char::is_control, " ") + "\n");
-            let may_force = rejections.iter().any(|(_, why)| why.contains(" can't be saved: "));
+            let line =
+                |(line, reason): &Rejection| if *line > 0 { format!("line {line}: {reason}") } else { reason.clone() };
+            let lines = rejections
+                .iter()
+                .take(REJECTIONS_MAX)
+                .map(|rejection| line(rejection).replace(char::is_control, " ") + "\n");
+            let may_force = rejections.iter().any(|(_, reason)| reason.contains(" can't be saved: "));
             let hint = if may_force { "; --force stores records even if they are invalid or duplicates" } else { "" };
             let more = if rejections.len() >= REJECTIONS_MAX { "there may be more bad lines; " } else { "" };
             return Err(format!("{}{more}none of these lines was imported{hint}", lines.collect::<String>()).into());
         }
         let mut done = None;
-        for (position, order) in orders.iter().enumerate().filter(|_| !is_dry_run) {
-            if let Err(error) = self.change_data(&state, order, is_authorized).await {
+        for (position, payload) in payloads.iter().enumerate().filter(|_| !is_dry_run) {
+            if let Err(error) = self.change_data(&state, payload, is_authorized).await {
                 let before =
                     done.map_or("no line before those was".into(), |line| format!("the lines up to {line} were"));
-                let why = format!("{}{error}\n{before} imported, and no line after those", lines_of(order));
+                let reason = format!("{}{error}\n{before} imported, and no line after those", lines_of(payload));
                 let had_no_effect = position == 0 && !matches!(error, ChangeError::Unknown(_));
-                return Err(if had_no_effect { ChangeError::Rejected(why) } else { ChangeError::Unknown(why) });
+                return Err(if had_no_effect { ChangeError::Rejected(reason) } else { ChangeError::Unknown(reason) });
             }
-            done = order.changes.last().map(|(line, _)| *line).or(done);
+            done = payload.changes.last().map(|(line, _)| *line).or(done);
         }
-        Ok(orders.iter().map(|order| order.changes.len() as u64).sum())
+        Ok(payloads.iter().map(|payload| payload.changes.len() as u64).sum())
     }
 
     /// Makes one change.
@@ -144,38 +146,39 @@ impl Deployer {
         path: &str,
         change: DataChange,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Arc<Deployed>, ChangeError> {
-        let order = DataOrder { path: path.into(), changes: vec![(0, change)], ..DataOrder::default() };
-        self.change_data(&*self.state_to_change(path).await?, &order, is_authorized).await
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
+        let payload =
+            DataChangePayload { path: path.into(), changes: vec![(0, change)], ..DataChangePayload::default() };
+        self.change_data(&*self.state_to_change(path).await?, &payload, is_authorized).await
     }
 
     async fn state_to_change(&self, path: &str) -> Result<Arc<State>, String> {
         self.view.borrow().check_level(Feature::DataChanges.level(), "changes with `raftlet data` are")?;
         self.settled(path).await?;
         let state = self.view.borrow().clone();
-        let is_there = state.mount(path).is_some_and(Mount::is_compiled);
-        if is_there { Ok(state) } else { Err(format!("no module is deployed at {path}")) }
+        let is_deployed = state.mount(path).is_some_and(Mount::is_compiled);
+        if is_deployed { Ok(state) } else { Err(format!("no module is deployed at {path}")) }
     }
 
     /// Logs one entry, unless the module that it was checked against has been replaced, restored or removed.
     async fn change_data(
         &self,
         checked: &State,
-        order: &DataOrder,
+        payload: &DataChangePayload,
         is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Arc<Deployed>, ChangeError> {
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
         let identity = |state: &State| {
-            state.mount(&order.path).map(|mount| (mount.since, mount.restored, *mount.module.program.digest()))
+            state.mount(&payload.path).map(|mount| (mount.since, mount.restored, *mount.module.compiled.digest()))
         };
         loop {
-            let basis = self.settled(&order.path).await?;
+            let basis = self.settled(&payload.path).await?;
             if identity(&self.view.borrow()) != identity(checked) {
-                return Err(format!("the module at {} was changed meanwhile", order.path).into());
+                return Err(format!("the module at {} was changed meanwhile", payload.path).into());
             }
             if !is_authorized() {
                 return Err("the token has been revoked".to_owned().into());
             }
-            match self.change_at(self.new_id(), Kind::ChangeData, order.to_bytes(), Some(basis)).await {
+            match self.change_at(self.new_id(), Kind::ChangeData, payload.to_bytes(), Some(basis)).await {
                 Err(ChangeError::Outdated) => {}
                 result => return result,
             }
@@ -184,7 +187,7 @@ impl Deployer {
 }
 
 /// Begins a message about one entry.
-fn lines_of(order: &DataOrder) -> String {
-    let lines = order.changes.first().zip(order.changes.last());
+fn lines_of(payload: &DataChangePayload) -> String {
+    let lines = payload.changes.first().zip(payload.changes.last());
     lines.map(|((first, _), (last, _))| format!("lines {first} to {last}: ")).unwrap_or_default()
 }

@@ -33,7 +33,7 @@ pub(super) fn json_bytes(json: &str) -> Result<Vec<u8>, String> {
 fn binary(json: &str) -> Option<Result<Vec<u8>, String>> {
     Some(match serde_json::from_str(json).ok()? {
         Binary::Hex(text) => from_hex(&text).ok_or_else(|| "invalid hexadecimal digits".into()),
-        Binary::Base64(text) => BASE64_STANDARD.decode(text).map_err(|why| format!("invalid base64: {why}")),
+        Binary::Base64(text) => BASE64_STANDARD.decode(text).map_err(|reason| format!("invalid base64: {reason}")),
     })
 }
 
@@ -56,7 +56,7 @@ pub(super) fn encode(key_type: Option<&KeyType>, json: &str) -> Result<Vec<u8>, 
         let mut key = Vec::new();
         write(key_type, json.trim(), &mut key)
             .map(|()| key)
-            .ok_or_else(|| format!("a key of this table is {}", described(key_type)))
+            .ok_or_else(|| format!("a key of this table is {}", describe(key_type)))
     })
 }
 
@@ -71,8 +71,8 @@ fn write(key_type: &KeyType, json: &str, key: &mut Vec<u8>) -> Option<()> {
                 None => zero.checked_add(json.parse().ok()?),
             };
             let number = number?.to_be_bytes();
-            let (excess, own) = number.split_at(number.len() - bytes);
-            excess.iter().all(|byte| *byte == 0).then(|| key.extend(own))?;
+            let (excess, low_bytes) = number.split_at(number.len() - bytes);
+            excess.iter().all(|byte| *byte == 0).then(|| key.extend(low_bytes))?;
         }
         KeyType::Optional(_) if json == "null" => key.push(2),
         KeyType::Optional(inner) => {
@@ -92,15 +92,15 @@ pub(super) fn escaped(text: &str) -> impl Iterator<Item = u8> {
     text.bytes().flat_map(|byte| (byte <= 1).then_some(1).into_iter().chain([byte]))
 }
 
-fn described(key_type: &KeyType) -> String {
+fn describe(key_type: &KeyType) -> String {
     match key_type {
         KeyType::Text => "a string".into(),
         KeyType::Bool => "true or false".into(),
         KeyType::Integer { bytes, is_signed } => {
             format!("an integer ({}{})", if *is_signed { 'i' } else { 'u' }, 8 * bytes)
         }
-        KeyType::Optional(inner) => format!("null or {}", described(inner)),
-        KeyType::Tuple(types) => format!("an array: [{}]", types.iter().map(described).collect::<Vec<_>>().join(", ")),
+        KeyType::Optional(inner) => format!("null or {}", describe(inner)),
+        KeyType::Tuple(types) => format!("an array: [{}]", types.iter().map(describe).collect::<Vec<_>>().join(", ")),
     }
 }
 

@@ -31,7 +31,7 @@ impl<'a> Members<'a> {
 
     fn optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
         self.raw(name)
-            .map(|json| serde_json::from_str(json).map_err(|why| format!("invalid {name:?}: {}", reason(&why))))
+            .map(|json| serde_json::from_str(json).map_err(|error| format!("invalid {name:?}: {}", reason(&error))))
             .transpose()
     }
 
@@ -40,7 +40,7 @@ impl<'a> Members<'a> {
     }
 
     fn bytes(&mut self, name: &str) -> Result<Option<Vec<u8>>, String> {
-        self.raw(name).map(|json| json_bytes(json).map_err(|why| format!("invalid {name:?}: {why}"))).transpose()
+        self.raw(name).map(|json| json_bytes(json).map_err(|error| format!("invalid {name:?}: {error}"))).transpose()
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn line(mount: &Mount, text: &[u8], table: Option<&str>, force: bool)
     let is_listed = |table: &&str| {
         let members = serde_json::from_slice(text).map(|Members(members)| members).unwrap_or_default();
         members.keys().eq(["key", "record", "table"])
-            && serde_json::from_str::<String>(members["table"].get()).is_ok_and(|own| own == *table)
+            && serde_json::from_str::<String>(members["table"].get()).is_ok_and(|listed| listed == *table)
     };
     if let Some(table) = table.filter(|table| !is_listed(table)) {
         let json = serde_json::from_slice::<&RawValue>(text).map_err(invalid_json)?.get().into();
@@ -99,14 +99,14 @@ fn header(mount: &Mount, format: u32, members: &mut Members<'_>, force: bool) ->
         return Err(format!("this export has format {format}, but this release reads only format {FORMAT}"));
     }
     let (name, schema): (String, u32) = (members.required("module")?, members.required("schema")?);
-    let about = mount.module.program.description();
-    if !force && (&name, schema) != (&about.name, about.schema) {
+    let description = mount.module.compiled.description();
+    if !force && (&name, schema) != (&description.name, description.schema) {
         return Err(format!(
             "this is an export of {name:?} with schema {schema}, but the module at {} is {:?} with schema {}; an import runs \
              no migration, so deploy the matching version first, or use --force",
             mount.path(),
-            about.name,
-            about.schema
+            description.name,
+            description.schema
         ));
     }
     Ok(Line::Header(members.optional("next_command")?.unwrap_or(0)))
@@ -144,7 +144,7 @@ fn record(mount: &Mount, table: String, members: &mut Members<'_>, force: bool) 
         (None, None) => return Err(undeclared(mount, &table)),
         (None, Some(declared)) => match key {
             Some(key) => keys::encode(KeyType::of(&declared.key_type).as_ref(), key)
-                .map_err(|why| format!("invalid \"key\": {why}"))?,
+                .map_err(|error| format!("invalid \"key\": {error}"))?,
             None if is_deleted => return Err(r#""key" is missing"#.into()),
             None => Vec::new(),
         },
@@ -160,7 +160,7 @@ fn changes_indexed_record(mount: &Mount, table: &str, raw_key: &[u8], json: &str
 
 /// The error for records of a table that the module doesn't declare.
 pub(super) fn undeclared(mount: &Mount, table: &str) -> String {
-    let names: Vec<&str> = mount.module.program.description().tables.iter().map(|table| &*table.name).collect();
+    let names: Vec<&str> = mount.module.compiled.description().tables.iter().map(|table| &*table.name).collect();
     if names.is_empty() {
         return format!(
             "the module can't index records of table {table:?}; only modules built with the Rust SDK 0.4.0 or later have tables"

@@ -14,7 +14,7 @@ use super::FORMAT;
 use super::keys::{self, as_json, bytes_json};
 
 /// A page, or a piece of an export, ends when it has this many bytes.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// For display, keys and values are truncated to this many characters.
 const CHARS_SHOWN: usize = 500;
 /// The type of an undeclared table's keys is guessed from this many records.
@@ -98,7 +98,7 @@ fn line(item: &Item<'_>, raw_key: &[u8], value: &[u8]) -> String {
     }
 }
 
-fn displayed(item: &Item<'_>, raw_key: &[u8], value: &[u8]) -> String {
+fn display_line(item: &Item<'_>, raw_key: &[u8], value: &[u8]) -> String {
     let short = |mut text: String| {
         if let Some((end, _)) = text.char_indices().nth(CHARS_SHOWN) {
             text.replace_range(end.., "…");
@@ -131,7 +131,7 @@ fn table_prefix(table: &str) -> Vec<u8> {
 /// The declared tables and those that have records, each with its number of records.
 fn tables(mount: &Mount) -> BTreeMap<String, u64> {
     let count = |table: &str| mount.map.count(Some(&table_prefix(table)), Some(&[table.as_bytes(), &[INDEX]].concat()));
-    let declared = mount.module.program.description().tables.iter();
+    let declared = mount.module.compiled.description().tables.iter();
     let mut tables: BTreeMap<String, u64> = declared.map(|table| (table.name.clone(), count(&table.name))).collect();
     let mut start = Vec::new();
     while tables.len() < TABLES_MAX {
@@ -193,8 +193,8 @@ fn find(mount: &Mount, table: Option<&str>, text: &str) -> Result<Vec<u8>, Strin
         keys::encode(key_type.as_ref(), &keys::typed(text, *key_type == Some(KeyType::Text)))
     };
     let encoded: Vec<_> = key_types(mount, table).iter().map(encode).collect();
-    if let Some(Err(why)) = encoded.first().filter(|_| encoded.iter().all(Result::is_err)) {
-        return Err(format!("table {table:?} has no record {text}; {why}"));
+    if let Some(Err(reason)) = encoded.first().filter(|_| encoded.iter().all(Result::is_err)) {
+        return Err(format!("table {table:?} has no record {text}; {reason}"));
     }
     let found = encoded.iter().flatten().map(|key| [&prefix[..], key].concat()).find(exists);
     found.ok_or_else(|| format!("table {table:?} has no record {text}"))
@@ -236,15 +236,15 @@ pub fn page(mount: &Mount, selection: &Selection, Page { after, limit, for_displ
         found.filter(|(item, ..)| selection.key.is_some() || !matches!(item, Item::IndexEntry { .. })).peekable();
     let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
     while entries.len() < *limit
-        && bytes < PIECE_BYTES
+        && bytes < CHUNK_BYTES
         && let Some((item, key, value)) = found.next()
     {
-        entries.push(if *for_display { displayed(&item, key, value) } else { line(&item, key, value) });
+        entries.push(if *for_display { display_line(&item, key, value) } else { line(&item, key, value) });
         bytes += entries.last().map_or(0, String::len);
         next = found.peek().map(|_| key);
     }
-    let is_whole = prefix.is_empty() && after.is_none() && selection.key.is_none();
-    let tables = is_whole.then(|| tables(mount));
+    let is_whole_store = prefix.is_empty() && after.is_none() && selection.key.is_none();
+    let tables = is_whole_store.then(|| tables(mount));
     Ok(format!(
         r#"{{"entries":[{}],"next":{},"tables":{}}}"#,
         entries.join(","),
@@ -259,17 +259,17 @@ pub fn page(mount: &Mount, selection: &Selection, Page { after, limit, for_displ
 /// The table doesn't exist, or a migration is in progress.
 pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<Item = String> + Send, String> {
     table.as_ref().map_or(Ok(()), |table| check_table(&mount, table))?;
-    let about = mount.module.program.description();
+    let description = mount.module.compiled.description();
     if let Some(migration) = &mount.migration {
         return Err(format!(
             "the data at {} is being migrated from schema {} to {}, so an export would have both formats; wait until that \
              has ended, or take a backup",
             mount.path(),
             migration.from_schema,
-            about.schema
+            description.schema
         ));
     }
-    let (name, schema, number) = (json!(about.name), about.schema, mount.first_command);
+    let (name, schema, number) = (json!(description.name), description.schema, mount.first_command);
     let header =
         format!("{{\"raftlet_export\":{FORMAT},\"module\":{name},\"schema\":{schema},\"next_command\":{number}}}\n");
     // A table's records and index entries are adjacent.
@@ -277,36 +277,38 @@ pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<
         Some(table) => (Some(table_prefix(table)), Some([table.as_bytes(), &[INDEX + 1]].concat())),
         None => (Some(Vec::new()), None),
     };
-    let pieces = std::iter::from_fn(move || {
-        let (from, mut piece) = (start.take()?, String::new());
+    let chunks = std::iter::from_fn(move || {
+        let (from, mut chunk) = (start.take()?, String::new());
         for (key, value) in scan(&mount, &[], &from).take_while(|(key, _)| end.as_deref().is_none_or(|end| *key < end))
         {
-            if piece.len() >= PIECE_BYTES {
+            if chunk.len() >= CHUNK_BYTES {
                 start = Some(key.to_vec());
-                return Some(piece);
+                return Some(chunk);
             }
             match classify(&mount, key, value) {
                 Item::IndexEntry { is_declared: true } => {}
-                item => _ = writeln!(piece, "{}", line(&item, key, value)),
+                item => _ = writeln!(chunk, "{}", line(&item, key, value)),
             }
         }
         if table.is_none() {
-            schedule::pending(&mount.map).for_each(|(place, later)| piece += &scheduled(place.time_ms, &later, None));
-            schedule::failed(&mount.map)
-                .for_each(|(place, own)| piece += &scheduled(place.time_ms, &own.later, Some(&own.why)));
+            schedule::pending(&mount.map)
+                .for_each(|(schedule_key, scheduled)| chunk += &scheduled_line(schedule_key.time_ms, &scheduled, None));
+            schedule::failed(&mount.map).for_each(|(schedule_key, failed)| {
+                chunk += &scheduled_line(schedule_key.time_ms, &failed.scheduled, Some(&failed.reason))
+            });
         }
-        Some(piece + "{\"end\":true}\n")
+        Some(chunk + "{\"end\":true}\n")
     });
-    Ok(std::iter::once(header).chain(pieces))
+    Ok(std::iter::once(header).chain(chunks))
 }
 
-fn scheduled(time_ms: u64, later: &ScheduledRequest, error: Option<&str>) -> String {
-    let request = later.request();
+fn scheduled_line(time_ms: u64, scheduled: &ScheduledRequest, error: Option<&str>) -> String {
+    let request = scheduled.request();
     let headers: Vec<_> =
         request.headers.iter().map(|header| (&header.name, String::from_utf8_lossy(&header.value))).collect();
     let (name, method, path, query) =
-        (json!(later.name), json!(request.method.name()), json!(request.path), json!(request.query));
-    let error = error.map(|why| format!(r#","error":{}"#, json!(why))).unwrap_or_default();
+        (json!(scheduled.name), json!(request.method.name()), json!(request.path), json!(request.query));
+    let error = error.map(|reason| format!(r#","error":{}"#, json!(reason))).unwrap_or_default();
     let request = format!(
         r#""method":{method},"path":{path},"query":{query},"headers":{},"body":{}"#,
         json!(headers),

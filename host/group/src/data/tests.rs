@@ -42,7 +42,7 @@ fn the_type_of_an_undeclared_key_is_found_from_the_record() {
 }
 
 #[test]
-fn any_bytes_survive_and_only_exact_json_is_embedded() {
+fn arbitrary_bytes_round_trip_and_only_exact_json_is_embedded() {
     for bytes in [&b""[..], b"a\0\n", b"\xff\xfe", b"\"quoted\"", b"{\"hex\":\"00\"}"] {
         assert_eq!(json_bytes(&typed(&bytes_json(bytes), true)).unwrap(), bytes);
     }

@@ -42,17 +42,17 @@ pub(super) fn check(settings: &Settings, set: &Settings) -> Result<(), String> {
         let is_issuer = discovery.is_some_and(|text| is_discovery(text));
         let is_changed = set.contains_key(name) || set.contains_key(issuer);
         if is_changed && (is_issuer || is_html(keys) || is_discovery(keys)) {
-            check_keys(keys).map_err(|why| {
+            check_keys(keys).map_err(|reason| {
                 format!(
-                    "the setting {name} is not a usable JWKS: {why}. Set it to the document at the issuer's jwks_uri"
+                    "the setting {name} is not a usable JWKS: {reason}. Set it to the document at the issuer's jwks_uri"
                 )
             })?;
         }
         let has_client = settings.contains_key(&format!("{issuer}_CLIENT"));
         if let Some(text) = discovery.filter(|_| is_changed && !is_issuer && has_client && check_keys(keys).is_ok()) {
-            check_discovery(text).map_err(|why| {
+            check_discovery(text).map_err(|reason| {
                 format!(
-                    "the setting {issuer} is not an OpenID Connect discovery document: {why}. \
+                    "the setting {issuer} is not an OpenID Connect discovery document: {reason}. \
                      Set it to the issuer's /.well-known/openid-configuration"
                 )
             })?;
@@ -118,7 +118,7 @@ fn check_keys(text: &str) -> Result<(), String> {
     let mut problems = Vec::new();
     for (number, key) in (1..).zip(keys) {
         let key = Key::deserialize(key).map_err(|_| format!("key {number} is not an object of strings"))?;
-        problems.extend(key.check().err().map(|why| format!("key {number} {why}")));
+        problems.extend(key.check().err().map(|reason| format!("key {number} {reason}")));
     }
     // Issuers also publish keys for encryption and for other algorithms.
     match problems.first() {
@@ -142,7 +142,7 @@ impl Key {
         if self.usage.as_ref().is_some_and(|usage| usage != "sig") {
             return Err("is not for signatures".into());
         }
-        if self.alg.as_ref().is_some_and(|own| own != alg) {
+        if self.alg.as_ref().is_some_and(|declared| declared != alg) {
             return Err("is for another algorithm".into());
         }
         if alg == "ES256" {
@@ -161,7 +161,7 @@ impl Key {
 mod tests {
     use serde_json::json;
 
-    use super::super::changed;
+    use super::super::merge_settings;
     use super::*;
 
     const DISCOVERY: &str = r#"{"issuer":"https://id.example","authorization_endpoint":"https://id.example/auth"}"#;
@@ -207,26 +207,27 @@ mod tests {
         ] {
             let (issuer, bad) = (("OP", DISCOVERY), ("OP_KEYS", &*keys));
             for (before, set) in [(&[][..], &[issuer, bad][..]), (&[issuer], &[bad]), (&[bad], &[issuer])] {
-                let why = changed(settings(before), &settings(set)).unwrap_err();
-                assert!(why.contains("OP_KEYS") && why.contains(cause) && !why.contains("s3cret"), "{why}");
+                let reason = merge_settings(settings(before), &settings(set)).unwrap_err();
+                assert!(reason.contains("OP_KEYS") && reason.contains(cause) && !reason.contains("s3cret"), "{reason}");
             }
-            assert!(changed(settings(&[issuer, bad]), &settings(&[("OTHER", "1")])).is_ok());
-            assert!(changed(settings(&[issuer, bad]), &settings(&[("OP_KEYS", "")])).is_ok());
+            assert!(merge_settings(settings(&[issuer, bad]), &settings(&[("OTHER", "1")])).is_ok());
+            assert!(merge_settings(settings(&[issuer, bad]), &settings(&[("OP_KEYS", "")])).is_ok());
         }
         for keys in [HTML, DISCOVERY] {
-            assert!(changed(Settings::new(), &settings(&[("OP_KEYS", keys)])).is_err());
+            assert!(merge_settings(Settings::new(), &settings(&[("OP_KEYS", keys)])).is_err());
         }
         for (discovery, cause) in [(HTML, "an HTML page"), (&good, "no \"issuer\""), (&DISCOVERY[..20], "not JSON")] {
             let before = settings(&[("OP_KEYS", &good), ("OP_CLIENT", "shop")]);
-            let why = changed(before, &settings(&[("OP", discovery)])).unwrap_err();
-            assert!(why.contains("the setting OP is") && why.contains(cause), "{why}");
+            let reason = merge_settings(before, &settings(&[("OP", discovery)])).unwrap_err();
+            assert!(reason.contains("the setting OP is") && reason.contains(cause), "{reason}");
         }
     }
 
     #[test]
     fn a_large_jwks_is_stored_without_certificate_chains() {
         let large = jwks(&[rsa(256, &json!({ "x5c": ["A".repeat(VERBATIM_BYTES_MAX)] }))]);
-        let stored = changed(Settings::new(), &settings(&[("OP", DISCOVERY), ("OP_KEYS", &large), ("B_KEYS", &large)]));
+        let stored =
+            merge_settings(Settings::new(), &settings(&[("OP", DISCOVERY), ("OP_KEYS", &large), ("B_KEYS", &large)]));
         let small = jwks(&[rsa(256, &json!({}))]);
         assert_eq!(stored, Ok(settings(&[("OP", DISCOVERY), ("OP_KEYS", &small), ("B_KEYS", &large)])));
     }
@@ -245,7 +246,7 @@ mod tests {
             &[("JWT", "https://id.example"), ("JWT_CLIENT", "shop"), ("JWT_KEYS", &jwks(&[ec]))],
             &[("JWT_KEYS", &jwks(&[ed25519]))],
         ] {
-            assert_eq!(changed(Settings::new(), &settings(set)), Ok(settings(set)));
+            assert_eq!(merge_settings(Settings::new(), &settings(set)), Ok(settings(set)));
         }
     }
 }

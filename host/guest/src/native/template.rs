@@ -52,25 +52,27 @@ impl Template {
         (engine.precompile_compatibility_hash(), counts_depth, depth::VERSION).hash(&mut settings);
         let hash = blake3::Hasher::new().update(&settings.finish().to_le_bytes()).update(&self.component).finalize();
         let name = format!("{}.code", hash.to_hex());
-        if let Some(kept) = cache::find(dir, &name) {
-            return Ok(self.filled(&kept));
+        if let Some(cached) = cache::find(dir, &name) {
+            return Ok(self.insert_image(&cached));
         }
-        let Some(kept) = compile(&self.component).and_then(|code| self.cut(&code)) else { return Ok(None) };
+        let Some(cached) = compile(&self.component).and_then(|code| self.remove_placeholder(&code)) else {
+            return Ok(None);
+        };
         std::fs::create_dir_all(dir)?;
-        cache::keep(dir, &name, &kept)?;
-        Ok(self.filled(&kept))
+        cache::save(dir, &name, &cached)?;
+        Ok(self.insert_image(&cached))
     }
 
     /// Returns the placeholder's offset, followed by the code without the placeholder.
-    fn cut(&self, code: &[u8]) -> Option<Vec<u8>> {
+    fn remove_placeholder(&self, code: &[u8]) -> Option<Vec<u8>> {
         let placeholder = placeholder(self.image.len());
         let at = (0..code.len()).find(|&at| code[at] == FILL && code[at..].starts_with(&placeholder))?;
         Some([&(at as u64).to_le_bytes(), &code[..at], &code[at + placeholder.len()..]].concat())
     }
 
-    /// The reverse of [`Template::cut`], with the image instead of the placeholder.
-    fn filled(&self, kept: &[u8]) -> Option<Vec<u8>> {
-        let (at, code) = kept.split_first_chunk()?;
+    /// The reverse of [`Template::remove_placeholder`], with the image instead of the placeholder.
+    fn insert_image(&self, cached: &[u8]) -> Option<Vec<u8>> {
+        let (at, code) = cached.split_first_chunk()?;
         let (before, after) = code.split_at_checked(u64::from_le_bytes(*at) as usize)?;
         Some([before, &self.image, after].concat())
     }
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_is_more_than_the_initial_content_of_a_memory_is_not_replaced() {
+    fn only_plain_initial_memory_data_is_replaced() {
         let cases = [
             (r#"(import "a" "b" (memory 40))"#, ""),
             (MEMORY, r#"(data "passive")"#),
@@ -216,7 +218,7 @@ mod tests {
         for (memory, data) in cases {
             assert!(Template::of(&component(memory, 0, data)).is_none(), "{memory} {data}");
         }
-        let whole = component(MEMORY, 0, "");
-        assert!([0, 7, 20, whole.len() - 1].iter().all(|&end| Template::of(&whole[..end]).is_none()));
+        let complete = component(MEMORY, 0, "");
+        assert!([0, 7, 20, complete.len() - 1].iter().all(|&end| Template::of(&complete[..end]).is_none()));
     }
 }

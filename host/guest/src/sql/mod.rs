@@ -10,7 +10,7 @@ use wasmtime::component::{ComponentType, Lift, Linker, Lower};
 pub use self::sandbox::MODULE;
 use self::sandbox::call;
 pub(super) use self::sandbox::{Session, Sqlite};
-use super::fault::Stop;
+use super::fault::HostError;
 use super::host::{Backing, Caller, HostState, SQL};
 
 #[derive(ComponentType, Lift, Lower)]
@@ -120,7 +120,8 @@ pub(super) fn transaction(caller: &mut Caller<'_>, only: &Call) -> wasmtime::Res
 /// Ends a request or a step. The SDKs have committed already, so that they can respond to an error.
 pub(super) fn finish(caller: &mut Caller<'_>) -> wasmtime::Result<()> {
     if caller.data().sql.has_uncommitted() {
-        commit(caller)?.map_err(|error| Stop::Contract(format!("its SQL transaction can't be committed: {error}")))?;
+        commit(caller)?
+            .map_err(|error| HostError::Contract(format!("its SQL transaction can't be committed: {error}")))?;
     }
     caller.data_mut().sql.reset();
     Ok(())

@@ -15,8 +15,8 @@ use wasmparser::{DataKind, Operator, Parser, Payload};
 use wasmtime::{AsContextMut as _, InstancePre, Linker, Memory, Trap, TypedFunc};
 
 use crate::engine::Engine;
-use crate::fault::{Stop, of_call};
-use crate::host::{self, Caller, FUEL_CALL, FUEL_KEY, FUEL_WRITE, HostState, breach};
+use crate::fault::{HostError, normalize_call_error};
+use crate::host::{self, Caller, FUEL_CALL, FUEL_KEY, FUEL_WRITE, HostState, contract_violation};
 use crate::module::ModuleError;
 use crate::{cache, native};
 
@@ -122,7 +122,7 @@ fn instance(caller: &mut Caller<'_>) -> wasmtime::Result<Instance> {
     if let Some(instance) = &caller.data().sql.instance {
         return Ok(instance.clone());
     }
-    let code = caller.data().sql.code.clone().ok_or_else(|| breach("the module doesn't import `sql`"))?;
+    let code = caller.data().sql.code.clone().ok_or_else(|| contract_violation("the module doesn't import `sql`"))?;
     let exports = code.pre.instantiate(&mut *caller)?;
     let instance = Instance {
         memory: exports.get_memory(&mut *caller, "memory").expect("the module exports it"),
@@ -138,8 +138,8 @@ fn instance(caller: &mut Caller<'_>) -> wasmtime::Result<Instance> {
 }
 
 /// The error if SQLite's memory is corrupt, which would take a bug in it.
-fn broken() -> Stop {
-    breach("SQLite has returned an invalid result")
+fn invalid_result() -> HostError {
+    contract_violation("SQLite has returned an invalid result")
 }
 
 impl Instance {
@@ -174,7 +174,7 @@ impl Instance {
 
     fn save(&self, caller: &mut Caller<'_>) -> wasmtime::Result<Vec<u8>> {
         let variables = self.variables(caller)?;
-        Ok(self.memory.data(&*caller).get(variables).ok_or_else(broken)?.to_vec())
+        Ok(self.memory.data(&*caller).get(variables).ok_or_else(invalid_result)?.to_vec())
     }
 
     fn restore(&self, caller: &mut Caller<'_>, copy: fn(&Session) -> &Vec<u8>) -> wasmtime::Result<()> {
@@ -182,8 +182,8 @@ impl Instance {
         let (memory, state) = self.memory.data_and_store_mut(caller.as_context_mut());
         let copy = copy(&state.sql);
         let used = memory.get_mut(variables).and_then(|used| used.split_at_mut_checked(copy.len()));
-        let (kept, beyond) = used.ok_or_else(broken)?;
-        kept.copy_from_slice(copy);
+        let (restored, beyond) = used.ok_or_else(invalid_result)?;
+        restored.copy_from_slice(copy);
         beyond.fill(0);
         Ok(())
     }
@@ -191,13 +191,13 @@ impl Instance {
     fn exchange(&self, caller: &mut Caller<'_>, call: &Call) -> wasmtime::Result<Response> {
         let call = call.to_bytes();
         host::charge_bytes(caller, FUEL_CALL, call.len())?;
-        let at = self.input.call(&mut *caller, call.len() as u32).map_err(of_call)?;
-        self.memory.write(&mut *caller, at as usize, &call).map_err(|_| broken())?;
-        let place = self.run.call(&mut *caller, ()).map_err(of_call)?;
-        let (at, bytes) = ((place >> 32) as usize, place as u32 as usize);
+        let at = self.input.call(&mut *caller, call.len() as u32).map_err(normalize_call_error)?;
+        self.memory.write(&mut *caller, at as usize, &call).map_err(|_| invalid_result())?;
+        let packed = self.run.call(&mut *caller, ()).map_err(normalize_call_error)?;
+        let (at, bytes) = ((packed >> 32) as usize, packed as u32 as usize);
         host::charge_bytes(caller, 0, bytes)?;
         let response = self.memory.data(&*caller).get(at..at + bytes).and_then(Response::from_bytes);
-        let response = response.ok_or_else(broken)?;
+        let response = response.ok_or_else(invalid_result)?;
         host::charge(caller, FUEL_VALUE * response.as_ref().map_or(0, |rows| rows.values.len() as u64))?;
         Ok(response)
     }

@@ -13,9 +13,9 @@ use raftlet_machine::{Batch, Method};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, LogId, Proposal};
 use raftlet_program::{BatchReplies, Compiler as _, Limits};
-use raftlet_state::health::{Doubt, What, Why};
+use raftlet_state::health::{DigestKind, DigestMismatch, MismatchCause};
 use raftlet_state::snapshot::Snapshots;
-use raftlet_state::{Activation, Applied, ApplyControl, Backlog, Gate, StateMachine};
+use raftlet_state::{Activation, ApplyControl, ApplyObserver, Backlog, Gate, StateMachine};
 
 use super::assemble::mark_and;
 use super::{ENGINE, request};
@@ -24,14 +24,14 @@ use super::{ENGINE, request};
 #[derive(Default)]
 struct Recorder(Mutex<Vec<(u64, String)>>);
 
-impl Applied for Recorder {
+impl ApplyObserver for Recorder {
     fn applied(&self, id: BatchId, _: LogId, replies: BatchReplies) {
         let letters =
             replies.into_each().iter().map(|r| if format!("{r:?}").contains("Trap") { 'T' } else { '.' }).collect();
         self.0.lock().unwrap().push((id.sequence, letters));
     }
 
-    fn changed(&self, _: raftlet_state::Deployed) {}
+    fn changed(&self, _: raftlet_state::ChangeResult) {}
 
     fn term_began(&self, _: u64, _: &[BatchId]) {}
 
@@ -77,7 +77,7 @@ impl Setup {
         let snapshots = Snapshots::open(dir.path()).unwrap();
         let recorded = Arc::new(Recorder::default());
         let gate = Gate::open(dir.path(), &[], None).unwrap();
-        let control = ApplyControl { gate: gate.clone(), backlog: Box::new(Log), last_before: 0 };
+        let control = ApplyControl { gate: gate.clone(), backlog: Box::new(Log), last_index_at_start: 0 };
         let (machine, ..) =
             StateMachine::start(Arc::new(ENGINE.clone()), snapshots, recorded.clone(), Default::default(), control)
                 .unwrap();
@@ -106,7 +106,7 @@ impl Setup {
 }
 
 #[tokio::test]
-async fn what_openraft_knows_to_be_applied_is_and_in_the_logs_order() {
+async fn entries_are_applied_in_order_before_apply_returns() {
     let mut setup = Setup::new().await;
     setup.apply((2..200).map(|index| batch(index, 1))).await;
     let recorded = std::mem::take(&mut *setup.recorded.0.lock().unwrap());
@@ -114,13 +114,17 @@ async fn what_openraft_knows_to_be_applied_is_and_in_the_logs_order() {
 }
 
 #[tokio::test]
-async fn what_a_closed_gate_held_is_applied_before_what_comes_next() {
+async fn entries_held_by_gate_are_applied_before_later_ones() {
     let mut setup = Setup::new().await;
-    setup.gate.doubt(Doubt { what: What::Chain, index: 1, why: Why::NoMajority { digests: String::new() } });
+    setup.gate.mismatch(DigestMismatch {
+        what: DigestKind::Chain,
+        index: 1,
+        reason: MismatchCause::NoMajority { digests: String::new() },
+    });
     setup.apply([batch(2, 1), batch(3, 1)]).await;
     setup.apply([batch(4, 1)]).await;
     assert_eq!(setup.wait_for(0).await, []);
-    setup.gate.cleared(What::Chain, 1);
+    setup.gate.clear_mismatch(DigestKind::Chain, 1);
     // Read from the log again, whose entries have two commands.
     assert_eq!(setup.wait_for(3).await, [2, 3, 4].map(|index| (index, ".T".to_owned())));
     setup.apply([batch(5, 1)]).await;

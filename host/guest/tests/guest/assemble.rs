@@ -70,18 +70,18 @@ impl Guest {
     }
 
     /// The letters of a batch of `count`, and the store afterwards, whether the module counts how deep its calls go or not.
-    pub fn run(&self, limits: Limits, count: usize) -> (String, Shelf) {
+    pub fn run(&self, limits: Limits, count: usize) -> (String, ModelStore) {
         let [uncounted, counted] = self.run_both(limits, count);
         assert_eq!(uncounted, counted);
         counted
     }
 
     /// The same, without and with counting, which takes other fuel.
-    pub fn run_both(&self, limits: Limits, count: usize) -> [(String, Shelf); 2] {
+    pub fn run_both(&self, limits: Limits, count: usize) -> [(String, ModelStore); 2] {
         let batch = batch_of(count);
         [limits, Limits { counts_depth: true, ..limits }].map(|limits| {
-            let (replies, shelf) = self.module(limits).apply_on(valid(&batch), &[], Shelf::default()).unwrap();
-            (letters(&replies), shelf)
+            let (replies, model) = self.module(limits).apply_on(valid(&batch), &[], ModelStore::default()).unwrap();
+            (letters(&replies), model)
         })
     }
 

@@ -6,66 +6,66 @@ use super::assemble::{CONTRACT, Guest, mark_and};
 use super::*;
 
 #[test]
-fn a_module_that_never_calls_begin_gets_no_reply_through() {
+fn commands_fail_if_module_never_calls_begin() {
     let silent = Guest { begin: String::new(), ..Guest::new("(i32.const 0)") };
     assert_eq!(silent.run(Limits::default(), 3).0, "III");
     // Queries need not.
     let replies = silent
         .module(Limits::default())
-        .query(&CONTEXT, valid(&batch_of(3)), &[], Box::new(Shelf::default()), LONG)
+        .query(&CONTEXT, valid(&batch_of(3)), &[], Box::new(ModelStore::default()), LOOSE_BOUNDS)
         .unwrap();
     assert_eq!(letters(&replies), "...");
 }
 
 #[test]
-fn writing_before_begin_is_refused() {
+fn write_before_begin_is_rejected() {
     let early = Guest { before: "(call $mark (i32.const 99))".into(), ..mark_and(&[], "") };
-    let (replies, shelf) = early.run(Limits::default(), 2);
-    assert_eq!((replies.as_str(), shelf), ("TT", Shelf::default()));
+    let (replies, model) = early.run(Limits::default(), 2);
+    assert_eq!((replies.as_str(), model), ("TT", ModelStore::default()));
 }
 
 #[test]
-fn begin_has_one_order() {
+fn begin_must_be_called_in_order() {
     let shifted = "(drop (call $begin (i32.add (local.get $at) (i32.const 1))))";
     let twice = "(drop (call $begin (local.get $at))) (drop (call $begin (local.get $at)))";
     for begin in [shifted, twice] {
-        let (replies, shelf) = Guest { begin: begin.into(), ..mark_and(&[], "") }.run(Limits::default(), 3);
-        assert_eq!((replies.as_str(), shelf), ("TTT", Shelf::default()), "{begin}");
+        let (replies, model) = Guest { begin: begin.into(), ..mark_and(&[], "") }.run(Limits::default(), 3);
+        assert_eq!((replies.as_str(), model), ("TTT", ModelStore::default()), "{begin}");
     }
 }
 
 #[test]
 fn the_number_of_replies_is_checked() {
     for surplus in [-1, 1] {
-        let (replies, shelf) = Guest { surplus, ..mark_and(&[], "") }.run(Limits::default(), 3);
-        assert_eq!((replies.as_str(), shelf), ("III", Shelf::default()), "{surplus}");
+        let (replies, model) = Guest { surplus, ..mark_and(&[], "") }.run(Limits::default(), 3);
+        assert_eq!((replies.as_str(), model), ("III", ModelStore::default()), "{surplus}");
     }
 }
 
 #[test]
 fn one_command_that_ends_the_batch_early_is_found() {
     let guest = mark_and(&[1], "(return (i32.const 1))");
-    let (replies, shelf) = guest.run(Limits::default(), 3);
+    let (replies, model) = guest.run(Limits::default(), 3);
     assert_eq!(replies, ".I.");
-    assert_eq!(shelf.keys(), [0, 2]);
+    assert_eq!(model.keys(), [0, 2]);
 }
 
 #[test]
-fn a_status_that_http_lacks_is_refused() {
-    let (replies, shelf) = Guest { status: 99, ..mark_and(&[], "") }.run(Limits::default(), 2);
-    assert_eq!((replies.as_str(), shelf), ("II", Shelf::default()));
+fn invalid_http_status_is_rejected() {
+    let (replies, model) = Guest { status: 99, ..mark_and(&[], "") }.run(Limits::default(), 2);
+    assert_eq!((replies.as_str(), model), ("II", ModelStore::default()));
 }
 
 #[test]
-fn an_answer_that_is_no_archive_is_refused() {
+fn malformed_response_archive_is_rejected() {
     // The archives are overwritten while the module runs.
     let fill = "(memory.fill (i32.const 0x101004) (i32.const 0xff) (i32.const 0xff0))".to_string();
-    let (replies, shelf) = Guest { before: fill, ..mark_and(&[], "") }.run(Limits::default(), 1);
-    assert_eq!((replies.as_str(), shelf), ("I", Shelf::default()));
+    let (replies, model) = Guest { before: fill, ..mark_and(&[], "") }.run(Limits::default(), 1);
+    assert_eq!((replies.as_str(), model), ("I", ModelStore::default()));
 }
 
 #[test]
-fn pointers_out_of_memory_are_the_modules_fault() {
+fn out_of_bounds_pointers_are_module_failures() {
     let list = "(call $set (i32.const -8) (i32.const 64) (i32.const 16) (i32.const 4) (i32.const 48))";
     assert_eq!(mark_and(&[1], list).run(Limits::default(), 3).0, ".T.");
     let text = "(call $log (i32.const 2) (i32.const -8) (i32.const 64))";
@@ -85,13 +85,13 @@ fn pointers_out_of_memory_are_the_modules_fault() {
 
 /// wasmtime has an error for it that isn't in our list.
 #[test]
-fn half_a_character_is_the_modules_fault() {
+fn unpaired_surrogate_is_module_failure() {
     let half = "(i32.store16 (i32.const 16) (i32.const 0xd800)) (call $log (i32.const 2) (i32.const 16) (i32.const 1))";
     let utf16 = mark_and(&[1], half).core_of(CONTRACT, StringEncoding::UTF16);
     let module = Module::compile(&ENGINE, &utf16, Limits::default(), false).unwrap();
     let batch = batch_of(3);
-    let (replies, shelf) = module.apply_on(valid(&batch), &[], Shelf::default()).unwrap();
-    assert_eq!((letters(&replies).as_str(), shelf.keys()), (".T.", vec![0, 2]));
+    let (replies, model) = module.apply_on(valid(&batch), &[], ModelStore::default()).unwrap();
+    assert_eq!((letters(&replies).as_str(), model.keys()), (".T.", vec![0, 2]));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn pointers_to_results_are_aligned() {
 }
 
 #[test]
-fn a_guest_that_allocates_for_the_host_cannot_call_it() {
+fn guest_cannot_call_host_from_realloc() {
     let begin = "(drop (call $begin (i32.const 0)))";
     let set = "(call $set (i32.const 16) (i32.const 4) (i32.const 16) (i32.const 4) (i32.const 48))";
     let get = "(call $get (i32.const 16) (i32.const 4) (i32.const 32))";
@@ -117,13 +117,13 @@ fn a_guest_that_allocates_for_the_host_cannot_call_it() {
         // For what a command gets.
         let later = format!("(if (i32.eq (local.get 3) (i32.const 4)) (then {call}))");
         let guest = Guest { realloc: later, ..mark_and(&[1], get) };
-        let (replies, shelf) = guest.run(Limits::default(), 3);
-        assert_eq!((replies.as_str(), shelf.keys()), (".T.", vec![0, 2]), "{call}");
+        let (replies, model) = guest.run(Limits::default(), 3);
+        assert_eq!((replies.as_str(), model.keys()), (".T.", vec![0, 2]), "{call}");
     }
 }
 
 #[test]
-fn what_is_read_arrives() {
+fn store_reads_return_correct_values() {
     // The key is the position, and so is its value: found, not found, all of them, those from 1 on, backwards.
     let get = "(call $get (i32.const 16) (i32.const 4) (i32.const 32))
         (if (i32.ne (i32.load8_u (i32.const 32)) (i32.const 1)) (then unreachable))
@@ -158,14 +158,14 @@ fn nans_are_canonical() {
     let nan = "(i64.store (i32.const 16) (i64.reinterpret_f64 (f64.neg (f64.div (f64.const 0) (f64.const 0)))))
         (i64.store (i32.const 24) (i64.reinterpret_f64 (f64.add (f64.reinterpret_i64 (i64.const 0xfff8000000001234)) (f64.const 1))))
         (call $set (i32.const 16) (i32.const 4) (i32.const 24) (i32.const 8) (i32.const 48)) (i32.const 0)";
-    let (replies, shelf) = Guest::new(nan).run(Limits::default(), 1);
+    let (replies, model) = Guest::new(nan).run(Limits::default(), 1);
     assert_eq!(replies, ".");
-    let value = shelf.now.values().next().unwrap();
+    let value = model.current.values().next().unwrap();
     assert_eq!(u64::from_le_bytes(value.as_slice().try_into().unwrap()), 0x7ff8_0000_0000_0000);
 }
 
 #[test]
-fn messages_are_no_effect() {
+fn log_messages_do_not_affect_result() {
     let guest = mark_and(&[0], "(call $log (i32.const 2) (i32.const 1024) (i32.const 4))");
     assert_eq!(guest.run(Limits::default(), 1).0, ".");
 }

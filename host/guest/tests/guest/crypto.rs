@@ -8,14 +8,14 @@ use super::assemble::Guest;
 use super::*;
 
 /// The size of Argon2's memory that this test binary can't allocate.
-const REFUSED_KIB: u32 = 9_996;
+const UNALLOCATABLE_KIB: u32 = 9_996;
 
-struct Refusing;
+struct FailingAllocator;
 
 // SAFETY: it is the system's allocator, except that it may return null.
-unsafe impl GlobalAlloc for Refusing {
+unsafe impl GlobalAlloc for FailingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.size() == (REFUSED_KIB as usize) << 10 {
+        if layout.size() == (UNALLOCATABLE_KIB as usize) << 10 {
             std::ptr::null_mut()
         } else {
             unsafe { System.alloc(layout) }
@@ -28,7 +28,7 @@ unsafe impl GlobalAlloc for Refusing {
 }
 
 #[global_allocator]
-static ALLOCATOR: Refusing = Refusing;
+static ALLOCATOR: FailingAllocator = FailingAllocator;
 
 #[derive(Clone)]
 enum Argument {
@@ -80,7 +80,7 @@ fn calling(calls: &[Call]) -> Guest {
 
 fn outcome(call: &Call, limits: Limits) -> Result<String, LocalFault> {
     let module = calling(std::slice::from_ref(call)).module(limits);
-    let (replies, _) = module.apply_on(valid(&batch_of(1)), &[], Shelf::default())?;
+    let (replies, _) = module.apply_on(valid(&batch_of(1)), &[], ModelStore::default())?;
     Ok(if letters(&replies) == "T" { failure(&replies.into_each()[0]) } else { letters(&replies) })
 }
 
@@ -133,10 +133,10 @@ fn the_host_passes_the_shared_vectors() {
     let calls: Vec<Call> = cases.iter().map(|(_, call, _)| call.clone()).collect();
     let module = calling(&calls).module(Limits { fuel_per_command: 1_000_000_000, ..Limits::default() });
     assert_eq!(module.level_min(), Feature::HostCryptography.level());
-    let (replies, shelf) = module.apply_on(valid(&batch_of(1)), &[], Shelf::default()).unwrap();
+    let (replies, model) = module.apply_on(valid(&batch_of(1)), &[], ModelStore::default()).unwrap();
     assert_eq!(letters(&replies), ".");
     for (number, (vector, _, expected)) in cases.iter().enumerate() {
-        assert_eq!(shelf.get(&(number as u32).to_le_bytes()), Some(&expected[..]), "{vector}");
+        assert_eq!(model.get(&(number as u32).to_le_bytes()), Some(&expected[..]), "{vector}");
     }
 }
 
@@ -170,7 +170,7 @@ fn arguments_are_bounded() {
     for call in [argon2id(65_536, 64, [128, 10, 16, 64]), argon2id(0, 8, [65_536, 1, 1, 4])] {
         assert_eq!(outcome(&call, limits).unwrap(), ".");
     }
-    for (call, why) in [
+    for (call, reason) in [
         (argon2id(65_537, 8, [8, 1, 1, 4]), "the length of the password is 65537, and must be from 0 to 65536"),
         (argon2id(0, 7, [8, 1, 1, 4]), "the length of the salt is 7, and must be from 8 to 64"),
         (argon2id(0, 8, [8, 1, 1, 65]), "the length of the output is 65, and must be from 4 to 64"),
@@ -182,15 +182,15 @@ fn arguments_are_bounded() {
         (("digest", vec![Number(4), Long(0)]), "unexpected discriminant"),
     ] {
         let outcome = outcome(&call, limits).unwrap();
-        assert!(outcome.ends_with(why), "{outcome}");
+        assert!(outcome.ends_with(reason), "{outcome}");
     }
     let small = Guest { memory: Guest::new("").memory, ..calling(&[argon2id(0, 8, [8_196, 1, 1, 4])]) };
     assert_eq!(small.run(Limits { memory_bytes_max: 8 << 20, ..limits }, 1).0, "M");
 }
 
 #[test]
-fn a_failed_allocation_is_a_local_fault_and_is_tried_only_when_paid() {
-    let call = argon2id(0, 8, [REFUSED_KIB, 1, 1, 4]);
+fn failed_allocation_is_local_fault_and_fuel_is_charged_first() {
+    let call = argon2id(0, 8, [UNALLOCATABLE_KIB, 1, 1, 4]);
     assert!(outcome(&call, Limits::default()).unwrap_err().0.contains("argon2id"));
     let poor = Limits { fuel_per_command: 1_000_000, fuel_frame: 1_000_000, ..Limits::default() };
     assert_eq!(outcome(&call, poor).unwrap(), "F");

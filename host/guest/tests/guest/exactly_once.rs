@@ -30,7 +30,7 @@ impl Pair {
     }
 
     fn with_limits(module: &[u8], limits: Limits, idempotency: IdempotencyLimits) -> Pair {
-        let mut pair = Pair::founding();
+        let mut pair = Pair::without_module();
         let activation = Activation { idempotency, ..Activation::of(module, 7, limits, ENGINE.identity(LEVEL)) };
         pair.entry(Kind::ModuleChunk, module.to_vec());
         pair.entry(Kind::ActivateModule, activation.to_bytes().to_vec());
@@ -38,7 +38,7 @@ impl Pair {
     }
 
     /// Before a module is active.
-    fn founding() -> Pair {
+    fn without_module() -> Pair {
         let replica = || Replica::new(Arc::new(ENGINE.clone()), Arc::default());
         Pair { replicas: [replica(), replica()], index: 0, time_ms: 10_000 }
     }
@@ -54,9 +54,9 @@ impl Pair {
             let done = replica.apply(&entry).expect("no fault of this machine");
             done.map_or_else(Vec::new, |done| done.replies.into_each())
         });
-        let (ours, theirs) = (replies.next().unwrap(), replies.next().unwrap());
-        assert!(ours.iter().map(line).eq(theirs.iter().map(line)));
-        ours
+        let (first, second) = (replies.next().unwrap(), replies.next().unwrap());
+        assert!(first.iter().map(line).eq(second.iter().map(line)));
+        first
     }
 
     /// Applies one batch; a line for each reply.
@@ -86,7 +86,7 @@ impl Pair {
     }
 
     fn replays(&self) -> u64 {
-        self.replicas[0].tools.metrics.replays.get()
+        self.replicas[0].task_context.metrics.replays.get()
     }
 }
 
@@ -164,7 +164,7 @@ fn a_key_belongs_to_one_request() {
 }
 
 #[test]
-fn parts_of_a_request_cannot_be_shifted_into_each_other() {
+fn request_fingerprint_separates_fields() {
     let mut pair = Pair::new(KV, LIMITS);
     let of = |path: &str, query: &str, body: &str| Request {
         query: query.into(),
@@ -177,7 +177,7 @@ fn parts_of_a_request_cannot_be_shifted_into_each_other() {
 }
 
 #[test]
-fn a_key_is_known_for_the_window_and_not_longer() {
+fn key_expires_after_window() {
     let mut pair = Pair::new(KV, LIMITS);
     pair.batch(vec![keyed("k", put("a", "1"))]);
     pair.time_ms += LIMITS.window_ms;
@@ -193,7 +193,7 @@ fn a_key_is_known_for_the_window_and_not_longer() {
 }
 
 #[test]
-fn when_the_keys_are_full_new_ones_are_refused_and_known_ones_answered() {
+fn full_table_rejects_new_keys_and_replays_known_ones() {
     let mut pair = Pair::new(KV, LIMITS);
     let all: Vec<_> = (0..5).map(|n| keyed(&format!("k{n}"), put(&format!("{n}"), ""))).collect();
     let mut batch = all.clone();
@@ -209,7 +209,7 @@ fn when_the_keys_are_full_new_ones_are_refused_and_known_ones_answered() {
 }
 
 #[test]
-fn bytes_fill_the_keys_too() {
+fn byte_limit_also_fills_table() {
     let mut pair = Pair::new(KV, IdempotencyLimits { keys_max: 100, bytes_max: 200, ..LIMITS });
     let key = "k".repeat(255);
     assert_eq!(pair.batch(vec![keyed(&key, put("a", ""))]), ["201 \"1\""]);
@@ -250,7 +250,7 @@ fn failures_of_a_command_are_replayed() {
 }
 
 #[test]
-fn what_has_not_happened_is_not_kept() {
+fn commands_that_did_not_run_are_not_recorded() {
     // The first command burns its own fuel and with it the batch's: the others have none.
     let limits = Limits { fuel_per_command: 1_000_000, fuel_per_batch: 1_000_000, ..Limits::default() };
     let mut pair = Pair::with_limits(
@@ -268,7 +268,7 @@ fn what_has_not_happened_is_not_kept() {
 }
 
 #[test]
-fn a_key_that_no_listener_lets_through_is_none() {
+fn invalid_keys_are_ignored() {
     let mut pair = Pair::new(KV, LIMITS);
     for key in ["", "with space", "\u{e9}", &"k".repeat(256)] {
         pair.batch(vec![keyed(key, put("a", "")), keyed(key, put("a", "other"))]);
@@ -277,8 +277,8 @@ fn a_key_that_no_listener_lets_through_is_none() {
 }
 
 #[test]
-fn without_a_module_nothing_is_kept() {
-    let mut pair = Pair::founding();
+fn keys_are_not_recorded_without_module() {
+    let mut pair = Pair::without_module();
     let none = "no module answers this path";
     assert_eq!(pair.batch(vec![keyed("k", put("a", "")), keyed("k", put("a", ""))]), [none, none]);
     assert!(pair.state().mounts.is_empty());
@@ -299,7 +299,7 @@ fn the_clock_never_goes_back() {
 
 /// Comparing digests can't detect a write that all replicas lose in the same way.
 #[test]
-fn what_was_answered_is_in_the_state_after_many_batches() {
+fn acknowledged_writes_survive_many_batches() {
     let mut pair = Pair::new(KV, LIMITS);
     for number in 0..100 {
         let key = format!("k{number}");

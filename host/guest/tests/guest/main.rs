@@ -33,43 +33,43 @@ const CONTEXT: Context = Context {
     first_command: 100,
     seed: 3,
     store_bytes_max: 0,
-    own: None,
+    secrets: None,
 };
-const LONG: QueryBounds = QueryBounds {
+const LOOSE_BOUNDS: QueryBounds = QueryBounds {
     id: RequestId::of_commands(7),
-    within: Duration::from_secs(60),
+    timeout: Duration::from_secs(60),
     reply_bytes_max: usize::MAX,
     memory_bytes_max: None,
 };
 
 /// A simple model of a store.
 #[derive(Clone, Default, Debug, PartialEq)]
-pub(crate) struct Shelf {
+pub(crate) struct ModelStore {
     base: BTreeMap<Vec<u8>, Vec<u8>>,
     saved: BTreeMap<Vec<u8>, Vec<u8>>,
-    now: BTreeMap<Vec<u8>, Vec<u8>>,
+    current: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Shelf {
+impl ModelStore {
     fn of(keys: impl IntoIterator<Item = u32>) -> Self {
         let base: BTreeMap<_, _> = keys.into_iter().map(|key| (key.to_le_bytes().to_vec(), vec![1])).collect();
-        Shelf { saved: base.clone(), now: base.clone(), base }
+        ModelStore { saved: base.clone(), current: base.clone(), base }
     }
 
     /// The keys that the text guests write: a position as four bytes.
     fn keys(&self) -> Vec<u32> {
-        self.now.keys().filter_map(|key| Some(u32::from_le_bytes(key.as_slice().try_into().ok()?))).collect()
+        self.current.keys().filter_map(|key| Some(u32::from_le_bytes(key.as_slice().try_into().ok()?))).collect()
     }
 }
 
-impl ReadStore for Shelf {
+impl ReadStore for ModelStore {
     fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.now.get(key).map(Vec::as_slice)
+        self.current.get(key).map(Vec::as_slice)
     }
 
     fn scan<'a>(&'a self, range: KeyRange<'a>) -> Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a> {
         let inside = move |key: &[u8]| range.start.is_none_or(|s| key >= s) && range.end.is_none_or(|e| key < e);
-        let all = self.now.iter().map(|(k, v)| (k.as_slice(), v.as_slice())).filter(move |(k, _)| inside(k));
+        let all = self.current.iter().map(|(k, v)| (k.as_slice(), v.as_slice())).filter(move |(k, _)| inside(k));
         match range.order {
             Order::Ascending => Box::new(all),
             Order::Descending => Box::new(all.rev()),
@@ -77,31 +77,31 @@ impl ReadStore for Shelf {
     }
 }
 
-impl CommandStore for Shelf {
+impl CommandStore for ModelStore {
     fn set(&mut self, key: &[u8], value: &[u8]) -> Option<u64> {
-        self.now.insert(key.to_vec(), value.to_vec()).as_deref().map(head)
+        self.current.insert(key.to_vec(), value.to_vec()).as_deref().map(head)
     }
 
     fn delete(&mut self, key: &[u8]) -> bool {
-        self.now.remove(key).is_some()
+        self.current.remove(key).is_some()
     }
 
     fn delete_range(&mut self, range: KeyRange<'_>) -> u64 {
-        let doomed: Vec<Vec<u8>> = self.scan(range).map(|(key, _)| key.to_vec()).collect();
-        doomed.iter().for_each(|key| drop(self.now.remove(key)));
-        doomed.len() as u64
+        let keys: Vec<Vec<u8>> = self.scan(range).map(|(key, _)| key.to_vec()).collect();
+        keys.iter().for_each(|key| drop(self.current.remove(key)));
+        keys.len() as u64
     }
 
     fn begin(&mut self) {
-        self.saved = self.now.clone();
+        self.saved = self.current.clone();
     }
 
     fn rollback(&mut self) {
-        self.now = self.saved.clone();
+        self.current = self.saved.clone();
     }
 
     fn discard(&mut self) {
-        self.now = self.base.clone();
+        self.current = self.base.clone();
         self.saved = self.base.clone();
     }
 }
@@ -114,14 +114,24 @@ fn on_stack<T: Send>(run: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// [`Program::apply`] with this kind of store.
+/// [`CompiledModule::apply`] with this kind of store.
 trait ApplyOn {
-    fn apply_on(&self, batch: ValidBatch<'_>, run: &[u32], shelf: Shelf) -> Result<(BatchReplies, Shelf), LocalFault>;
+    fn apply_on(
+        &self,
+        batch: ValidBatch<'_>,
+        run: &[u32],
+        model: ModelStore,
+    ) -> Result<(BatchReplies, ModelStore), LocalFault>;
 }
 
 impl ApplyOn for Module {
-    fn apply_on(&self, batch: ValidBatch<'_>, run: &[u32], shelf: Shelf) -> Result<(BatchReplies, Shelf), LocalFault> {
-        let Applied { replies, store, .. } = on_stack(|| self.apply(&CONTEXT, batch, run, Box::new(shelf)))?;
+    fn apply_on(
+        &self,
+        batch: ValidBatch<'_>,
+        run: &[u32],
+        model: ModelStore,
+    ) -> Result<(BatchReplies, ModelStore), LocalFault> {
+        let ApplyOutput { replies, store, .. } = on_stack(|| self.apply(&CONTEXT, batch, run, Box::new(model)))?;
         let store: Box<dyn std::any::Any> = store;
         Ok((replies, *store.downcast().expect("the store comes back")))
     }

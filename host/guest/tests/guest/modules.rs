@@ -5,7 +5,7 @@ use wit_component::StringEncoding;
 use super::assemble::{CONTRACT, Guest, mark_and};
 use super::*;
 
-fn refusal(bytes: &[u8]) -> String {
+fn compile_error(bytes: &[u8]) -> String {
     Module::compile(&ENGINE, bytes, Limits::default(), false).unwrap_err().to_string()
 }
 
@@ -18,7 +18,7 @@ fn a_core_module_and_its_component_are_both_hosted() {
         assert_eq!(module.inspection().is_core, is_core);
         assert_eq!(module.digest(), blake3::hash(bytes).as_bytes());
         assert_eq!((module.description().name.as_str(), module.description().schema), ("test", 9));
-        let (replies, _) = module.apply_on(valid(&batch_of(2)), &[], Shelf::default()).unwrap();
+        let (replies, _) = module.apply_on(valid(&batch_of(2)), &[], ModelStore::default()).unwrap();
         assert_eq!(letters(&replies), "..");
     }
 }
@@ -33,7 +33,7 @@ fn a_core_module_may_have_to_be_initialized() {
 
 /// The types look the same as a core module's.
 #[test]
-fn other_types_of_the_same_shape_are_refused() {
+fn other_types_with_same_core_signature_are_rejected() {
     let other = CONTRACT.replace("batch: list<u8>", "batch: string");
     assert_ne!(other, CONTRACT);
     let core = mark_and(&[], "").core_of(&other, StringEncoding::UTF8);
@@ -44,7 +44,7 @@ fn other_types_of_the_same_shape_are_refused() {
 fn a_failure_of_describe_shows_the_panic_message_or_the_limit() {
     let panic = "(call $log (i32.const 0) (i32.const 1024) (i32.const 4)) unreachable";
     for (describe, expected) in [(panic, "unreachable executed; test"), ("(call $forever)", "; fuel_frame is ")] {
-        let error = refusal(&Guest { describe: describe.into(), ..mark_and(&[], "") }.core());
+        let error = compile_error(&Guest { describe: describe.into(), ..mark_and(&[], "") }.core());
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -57,19 +57,19 @@ fn a_description_is_bounded_and_utf8() {
         (0..6).map(|at| format!("(i32.store (i32.const {}) (i32.const 0x300000))", 260 + 8 * at)).collect();
     let limits = Limits { memory_bytes_max: 8 << 20, ..Limits::default() };
     let not_utf8 = "(i32.store (i32.const 1024) (i32.const -1))";
-    for (more, fits) in [("", true), (routes, true), (&format!("{routes} {strings}"), false), (not_utf8, false)] {
+    for (more, is_valid) in [("", true), (routes, true), (&format!("{routes} {strings}"), false), (not_utf8, false)] {
         let guest = Guest { describe: more.into(), ..mark_and(&[], "") };
         let core = guest.core();
         for bytes in [&core, &encode(&core).unwrap()] {
             let described = Module::compile(&ENGINE, bytes, limits, false);
-            assert_eq!(described.is_ok(), fits, "{more}: {:?}", described.err());
+            assert_eq!(described.is_ok(), is_valid, "{more}: {:?}", described.err());
         }
     }
 }
 
 /// The limit applies only to new modules, because another release may have accepted one that is already in the log.
 #[test]
-fn a_new_modules_description_is_short() {
+fn description_size_of_new_module_is_limited() {
     let routes = |count: u32, summary_bytes: u32| {
         // Nothing is written there: each route has an empty method and path, and a summary of zeros.
         let place = "(i32.store (i32.const 148) (i32.const 0x200000))";
@@ -79,7 +79,7 @@ fn a_new_modules_description_is_short() {
         format!("{place} (i32.store (i32.const 152) (i32.const {count})) {first}")
     };
     let limits = Limits { memory_bytes_max: 8 << 20, ..Limits::default() };
-    for (more, word) in [
+    for (more, expected) in [
         (routes(1_000, 0), None),
         (routes(1_001, 0), Some("declares 1001 routes")),
         (routes(1, 256_000), None),
@@ -88,16 +88,16 @@ fn a_new_modules_description_is_short() {
         let core = Guest { describe: more.clone(), ..mark_and(&[], "") }.core();
         let described = |is_new| Module::compile(&ENGINE, &core, limits, is_new).map(drop).map_err(|e| e.to_string());
         assert_eq!(described(false), Ok(()), "{more}");
-        match (described(true), word) {
-            (Err(why), Some(word)) => assert!(why.contains(word), "{why}"),
-            (described, _) => assert_eq!((described, word), (Ok(()), None), "{more}"),
+        match (described(true), expected) {
+            (Err(reason), Some(expected)) => assert!(reason.contains(expected), "{reason}"),
+            (described, _) => assert_eq!((described, expected), (Ok(()), None), "{more}"),
         }
     }
 }
 
 /// This must hold whether or not the module's metadata lists them. Other toolchains list them, and the SDK doesn't.
 #[test]
-fn functions_that_came_later_need_a_level() {
+fn newer_imports_require_feature_level() {
     let import =
         r#"(import "raftlet:machine/store@0.1.0" "count" (func (param i32 i32 i32 i32 i32 i32 i32) (result i64)))"#;
     let later = Guest { imports: import.into(), ..mark_and(&[], "") };
@@ -113,19 +113,19 @@ fn functions_that_came_later_need_a_level() {
 #[test]
 fn a_forbidden_import_is_named() {
     let core = wat::parse_str("(module (import \"wasi_snapshot_preview1\" \"fd_write\" (func)))").unwrap();
-    assert!(refusal(&core).contains("wasi_snapshot_preview1"), "{}", refusal(&core));
+    assert!(compile_error(&core).contains("wasi_snapshot_preview1"), "{}", compile_error(&core));
     let component = wat::parse_str("(component (import \"wasi:clocks/wall-clock@0.2.0\" (instance)))").unwrap();
-    assert!(refusal(&component).contains("wasi:clocks/wall-clock@0.2.0"), "{}", refusal(&component));
+    assert!(compile_error(&component).contains("wasi:clocks/wall-clock@0.2.0"), "{}", compile_error(&component));
 }
 
 #[test]
 fn missing_exports_are_named() {
     let component = wat::parse_str("(component)").unwrap();
-    assert!(refusal(&component).contains("describe, apply, query, migrate"), "{}", refusal(&component));
+    assert!(compile_error(&component).contains("describe, apply, query, migrate"), "{}", compile_error(&component));
 }
 
 #[test]
-fn wrong_types_are_refused() {
+fn wrong_export_types_are_rejected() {
     let core = "(core module $m (func (export \"f\"))) (core instance $i (instantiate $m))
         (func $f (canon lift (core func $i \"f\")))";
     let exports: String =
@@ -133,26 +133,26 @@ fn wrong_types_are_refused() {
     let component = wat::parse_str(format!("(component {core} {exports})")).unwrap();
     assert!(matches!(Module::compile(&ENGINE, &component, Limits::default(), false), Err(ModuleError::Types(_))));
     let named = "describe is func(), but the contract requires func() -> {name: string, ";
-    let refused = Module::compile(&ENGINE, &component, Limits::default(), true).unwrap_err().to_string();
-    assert!(refused.contains(named), "{refused}");
+    let error = Module::compile(&ENGINE, &component, Limits::default(), true).unwrap_err().to_string();
+    assert!(error.contains(named), "{error}");
 }
 
 #[test]
-fn bytes_that_are_no_module_are_refused() {
-    let whole = mark_and(&[], "").core();
-    let mut damaged = whole.clone();
+fn malformed_modules_are_rejected() {
+    let intact = mark_and(&[], "").core();
+    let mut damaged = intact.clone();
     damaged[40] ^= 0xff;
-    for bytes in [&b""[..], b"hello", b"\0asm", &whole[..whole.len() / 2], &damaged] {
+    for bytes in [&b""[..], b"hello", b"\0asm", &intact[..intact.len() / 2], &damaged] {
         assert!(Module::compile(&ENGINE, bytes, Limits::default(), false).is_err());
     }
     // Any cut is an error, never a panic.
-    for len in (0..whole.len().min(600)).step_by(7) {
-        assert!(Module::compile(&ENGINE, &whole[..len], Limits::default(), false).is_err(), "{len}");
+    for len in (0..intact.len().min(600)).step_by(7) {
+        assert!(Module::compile(&ENGINE, &intact[..len], Limits::default(), false).is_err(), "{len}");
     }
 }
 
 #[test]
-fn threads_and_relaxed_simd_are_refused() {
+fn threads_and_relaxed_simd_are_rejected() {
     let shared = Guest { memory: "(memory (export \"memory\") 64 64 shared)".into(), ..mark_and(&[], "") };
     let relaxed = "(func (result v128) (i8x16.relaxed_swizzle (v128.const i64x2 0 0) (v128.const i64x2 0 0)))";
     let relaxed = Guest { more: relaxed.into(), ..mark_and(&[], "") };
@@ -162,33 +162,33 @@ fn threads_and_relaxed_simd_are_refused() {
 }
 
 #[test]
-fn limits_that_no_node_can_keep_are_refused() {
+fn limits_above_caps_are_rejected() {
     let limits = Limits { memory_bytes_max: MEMORY_BYTES_CAP + 1, ..Limits::default() };
     assert!(matches!(Module::compile(&ENGINE, &mark_and(&[], "").core(), limits, false), Err(ModuleError::Limits(_))));
 }
 
 #[test]
-fn a_module_that_needs_more_memory_than_it_may_have_is_refused() {
+fn initial_memory_above_limit_is_rejected() {
     let limits = Limits { memory_bytes_max: 1 << 20, ..Limits::default() };
-    let refused = Module::compile(&ENGINE, &mark_and(&[], "").core(), limits, false);
-    let refused = refused.unwrap_err();
-    assert!(matches!(refused, ModuleError::Describe { failure: Failure::OutOfMemory, .. }), "{refused}");
-    assert!(refused.to_string().contains("memory_bytes_max is 1048576"), "{refused}");
+    let error = Module::compile(&ENGINE, &mark_and(&[], "").core(), limits, false);
+    let error = error.unwrap_err();
+    assert!(matches!(error, ModuleError::Describe { failure: Failure::OutOfMemory, .. }), "{error}");
+    assert!(error.to_string().contains("memory_bytes_max is 1048576"), "{error}");
     // A new one is refused before it is compiled.
     for module in [mark_and(&[], "").core(), encode(&mark_and(&[], "").core()).unwrap()] {
-        let refused = Module::compile(&ENGINE, &module, limits, true).unwrap_err();
-        assert!(matches!(refused, ModuleError::Memory { max, .. } if max == 1 << 20), "{refused}");
+        let error = Module::compile(&ENGINE, &module, limits, true).unwrap_err();
+        assert!(matches!(error, ModuleError::Memory { max, .. } if max == 1 << 20), "{error}");
     }
 }
 
 #[test]
-fn a_table_that_no_instance_could_have_is_the_modules_fault() {
+fn oversized_tables_are_module_errors() {
     let table = Guest { more: "(table 100001 funcref)".into(), ..mark_and(&[], "") };
-    let refused = Module::compile(&ENGINE, &table.core(), Limits::default(), true);
-    assert_eq!(refused.unwrap_err(), ModuleError::Table { elements: 100_001 });
+    let error = Module::compile(&ENGINE, &table.core(), Limits::default(), true);
+    assert_eq!(error.unwrap_err(), ModuleError::Table { elements: 100_001 });
     let tables = Guest { more: "(table 1 funcref)".repeat(5), ..mark_and(&[], "") };
-    let refused = Module::compile(&ENGINE, &tables.core(), Limits::default(), true);
-    assert!(matches!(refused, Err(ModuleError::Invalid(_))), "{refused:?}");
+    let error = Module::compile(&ENGINE, &tables.core(), Limits::default(), true);
+    assert!(matches!(error, Err(ModuleError::Invalid(_))), "{error:?}");
 }
 
 #[test]

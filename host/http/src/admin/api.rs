@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::{broadcast, watch};
 
 use crate::client_certificate::CertificateMatch;
-use raftlet_program::{Answer, Caller, ChangeError, Refusal, RestoreProgress, Scope};
+use raftlet_program::{Caller, ChangeError, ModuleResponse, RequestError, RestoreProgress, Scope};
 
 /// A change to a module.
 #[derive(Debug, Clone)]
@@ -86,11 +86,17 @@ pub trait Admin: Send + Sync + 'static {
     /// Prepares to receive a backup for the module at `path`.
     async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String>;
     /// Sends a POST for `to` to the module at `path`, with the header that marks it as an operator's.
-    async fn ask_module(&self, path: &str, to: &str, body: Bytes, tenant: Option<&Scope>) -> Result<Answer, Refusal>;
+    async fn call_module(
+        &self,
+        path: &str,
+        to: &str,
+        body: Bytes,
+        tenant: Option<&Scope>,
+    ) -> Result<ModuleResponse, RequestError>;
     /// Lists the modules, or only those in `scope`.
     fn modules(&self, scope: Option<&Scope>) -> Vec<u8>;
     /// Whether the cluster's feature level enforces the paths of admin tokens. All nodes agree on this.
-    fn limits_operators(&self) -> bool;
+    fn enforces_tenant_scopes(&self) -> bool;
     /// Lists the cluster's members.
     async fn nodes(&self) -> Vec<u8>;
     async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError>;
@@ -98,7 +104,7 @@ pub trait Admin: Send + Sync + 'static {
     async fn upgrade(&self) -> Result<Vec<u8>, ChangeError>;
     /// Lists the tokens.
     fn tokens(&self) -> Vec<u8>;
-    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError>;
+    async fn change_tokens(&self, request: TokenRequest) -> Result<Vec<u8>, ChangeError>;
     /// The data of the status page for operators: `status`, `nodes`, `schedule`, and the recent problems in `log`.
     async fn overview(&self) -> Vec<u8>;
     /// The same metrics as on the client port.
@@ -115,11 +121,11 @@ pub trait Admin: Send + Sync + 'static {
     ) -> Result<DataResponse, DataError>;
     /// Lists the scheduled requests.
     fn schedule(&self) -> Vec<u8>;
-    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError>;
+    async fn change_schedule(&self, request: ScheduleRequest) -> Result<Vec<u8>, ChangeError>;
     /// Recent and future log lines of the modules on this node.
     fn module_lines(&self) -> ModuleLines;
     /// Whether a tenant's operator may read this line of [`Admin::module_lines`].
-    fn is_tenants_line(&self, line: &[u8], tenant: &Scope) -> bool;
+    fn is_tenant_log_line(&self, line: &[u8], tenant: &Scope) -> bool;
     /// Rate-limits a backup download: returns when another `bytes` may be sent.
     async fn pace(&self, bytes: u64);
 }

@@ -22,7 +22,7 @@ use crate::page::{OVERVIEW, PAGE};
 use crate::problem::Problem;
 
 /// The default lifetime of an invitation.
-const INVITED_FOR: Duration = Duration::from_secs(3600);
+const INVITATION_TTL: Duration = Duration::from_secs(3600);
 const DEFAULT_PATH: &str = "/";
 /// A header with a module's settings, as a JSON object. They aren't in the URL, because proxies log URLs.
 const SETTINGS: &str = "raftlet-settings";
@@ -59,7 +59,7 @@ pub(super) enum Operation {
     /// The module itself is the request's body.
     Deploy {
         at: String,
-        order: ModuleSpec,
+        spec: ModuleSpec,
         is_dry_run: bool,
     },
     Remove {
@@ -72,15 +72,15 @@ pub(super) enum Operation {
     Restore {
         at: String,
         revoke_tokens: bool,
-        shows_progress: bool,
+        reports_progress: bool,
     },
     ImportDatabase {
         at: String,
         baseline: Option<u64>,
-        shows_progress: bool,
+        reports_progress: bool,
     },
     /// `to` is a path within the module.
-    Ask {
+    CallModule {
         at: String,
         to: String,
     },
@@ -160,7 +160,7 @@ const ROUTES: &[Route] = &[
          current value."),
         deploy),
     (("DELETE", "/_/modules?at=&revoke_tokens=", JSON, "Remove a module and delete its data"),
-        |input| input.target().map(|Target { at, order, .. }| Operation::Remove { at, revoke_tokens: order.revoke_tokens })),
+        |input| input.target().map(|Target { at, spec, .. }| Operation::Remove { at, revoke_tokens: spec.revoke_tokens })),
     (("POST", "/_/modules/rollback?at=", JSON, "Roll back to the module's previous version"),
         |input| Ok(Operation::Rollback { at: input.target()?.at })),
     (("POST", "/_/modules/restore?at=&revoke_tokens=", JSON,
@@ -171,7 +171,7 @@ const ROUTES: &[Route] = &[
     (("POST", "/_/modules/ask/{*path}?at=", BYTES,
         "Call a module as an operator. The module receives a POST with this body and the header `raftlet-operator`, \
          so that it can skip its own authentication. Returns the module's response."),
-        |input| Ok(Operation::Ask { at: input.target()?.at, to: format!("/{}", input.segment) })),
+        |input| Ok(Operation::CallModule { at: input.target()?.at, to: format!("/{}", input.segment) })),
     (("GET", "/_/modules/logs?follow=", TEXT, "Get the recent log lines of the modules on this node"),
         |input| Ok(Operation::ModuleLogs { follow: input.query.split('&').any(|parameter| parameter == "follow") })),
     (("GET", "/_/nodes", JSON,
@@ -211,11 +211,11 @@ const ROUTES: &[Route] = &[
 ];
 
 /// The routes, for `/_/openapi.json`.
-pub(crate) fn pages() -> Vec<Page> {
+pub(crate) fn endpoints() -> Vec<Page> {
     ROUTES.iter().map(|(page, _)| *page).collect()
 }
 
-/// Whether a tenant's operator may use a route of [`pages`] on its own module, for the manual.
+/// Whether a tenant's operator may use a route of [`endpoints`] on its own module, for the manual.
 #[cfg(test)]
 pub(crate) fn is_open_to_tenants(method: &str, target: &str) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -238,7 +238,7 @@ impl Operation {
         let mut at_path = ROUTES.iter().filter(|route| pattern_of(route) == pattern);
         let method = if parts.method == Method::HEAD { "GET" } else { parts.method.as_str() };
         let allowed = at_path.clone().map(|((method, ..), _)| if *method == "GET" { "GET, HEAD" } else { method });
-        let Some((_, parse)) = at_path.find(|((own, ..), _)| *own == method) else {
+        let Some((_, parse)) = at_path.find(|((route_method, ..), _)| *route_method == method) else {
             return Err(Problem::method_not_allowed(parts.method.as_str(), allowed.collect::<Vec<_>>().join(", ")));
         };
         let segment = match (pattern.find('{'), pattern.find('}')) {
@@ -251,10 +251,11 @@ impl Operation {
     /// Whether a tenant's operator (`--role admin --path /team-a/`) may do this. The cluster's operators may do everything.
     pub(super) fn authorize(&self, Caller { name, path: scope, .. }: &Caller) -> Result<(), Problem> {
         use Operation::*;
-        let refused =
-            |why: &str| Err(Problem::not_allowed(format!("the token {name:?} is limited to {}; {why}", scope.path())));
-        let elsewhere =
-            || refused(&format!("specify a module under that path, for example with --at {}", scope.module()));
+        let reject = |reason: &str| {
+            Err(Problem::not_allowed(format!("the token {name:?} is limited to {}; {reason}", scope.path())))
+        };
+        let out_of_scope =
+            || reject(&format!("specify a module under that path, for example with --at {}", scope.module()));
         match self {
             // Their results are filtered by the scope.
             Document | ListModules | ModuleLogs { .. } => Ok(()),
@@ -265,19 +266,19 @@ impl Operation {
             | Rollback { at }
             | Restore { at, .. }
             | ImportDatabase { at, .. }
-            | Ask { at, .. }
+            | CallModule { at, .. }
                 if !scope.has_module(at) =>
             {
-                elsewhere()
+                out_of_scope()
             }
-            DownloadCluster => elsewhere(),
-            Deploy { order: ModuleSpec { limits, hosts, host_only, public, .. }, .. }
+            DownloadCluster => out_of_scope(),
+            Deploy { spec: ModuleSpec { limits, hosts, host_only, public, .. }, .. }
                 if !limits.is_empty() || hosts.is_some() || host_only.is_some() || public.is_some() =>
             {
-                refused("only operators of the whole cluster can set limits, host names and --public")
+                reject("only operators of the whole cluster can set limits, host names and --public")
             }
-            Deploy { order: ModuleSpec { revoke_tokens: true, .. }, .. } | Restore { revoke_tokens: true, .. } => {
-                refused("only operators of the whole cluster can revoke tokens")
+            Deploy { spec: ModuleSpec { revoke_tokens: true, .. }, .. } | Restore { revoke_tokens: true, .. } => {
+                reject("only operators of the whole cluster can revoke tokens")
             }
             ReadStore { .. }
             | Data { .. }
@@ -286,7 +287,7 @@ impl Operation {
             | Rollback { .. }
             | Restore { .. }
             | ImportDatabase { .. }
-            | Ask { .. } => Ok(()),
+            | CallModule { .. } => Ok(()),
             Page
             | Metrics
             | Overview { .. }
@@ -299,7 +300,7 @@ impl Operation {
             | CreateToken { .. }
             | RevokeToken(_)
             | ListSchedule
-            | ChangeSchedule(_) => refused("only operators of the whole cluster can do this"),
+            | ChangeSchedule(_) => reject("only operators of the whole cluster can do this"),
         }
     }
 }
@@ -316,7 +317,7 @@ struct Input<'a> {
 /// The parameters of the routes that change a module.
 struct Target {
     at: String,
-    order: ModuleSpec,
+    spec: ModuleSpec,
     is_dry_run: bool,
 }
 
@@ -331,8 +332,8 @@ impl Input<'_> {
         Ok(Operation::ChangeNodes(change(id)))
     }
 
-    fn scheduled(&self, order: fn(String, String) -> ScheduleRequest) -> Result<Operation, Problem> {
-        Ok(Operation::ChangeSchedule(order(self.at()?, self.name()?)))
+    fn scheduled(&self, request: fn(String, String) -> ScheduleRequest) -> Result<Operation, Problem> {
+        Ok(Operation::ChangeSchedule(request(self.at()?, self.name()?)))
     }
 
     /// The decoded value of a parameter that may be given once. Other parameters are ignored.
@@ -359,7 +360,7 @@ impl Input<'_> {
         Ok(Operation::Data { at: self.at_with(names)?, request })
     }
 
-    fn shows_progress(&self) -> bool {
+    fn reports_progress(&self) -> bool {
         self.headers.get(hyper::header::ACCEPT).is_some_and(|accepted| accepted == NDJSON)
     }
 
@@ -367,8 +368,8 @@ impl Input<'_> {
     fn at_with(&self, names: &[&str]) -> Result<String, Problem> {
         let valid = [&["at"], names].concat().join(", ");
         let unknown =
-            |other: &str| invalid_parameter(|why| Problem::new(ProblemType::BadParameter, why), other, &valid);
-        self.each(None, |name, _| (name == "at" || names.contains(&name)).then_some(()), unknown)?;
+            |other: &str| invalid_parameter(|reason| Problem::new(ProblemType::BadParameter, reason), other, &valid);
+        self.for_each_parameter(None, |name, _| (name == "at" || names.contains(&name)).then_some(()), unknown)?;
         self.at()
     }
 
@@ -381,12 +382,12 @@ impl Input<'_> {
         Ok(self.module()?.unwrap_or_else(|| DEFAULT_PATH.into()))
     }
 
-    /// Passes each parameter to `take`, as it was sent. Only the one named `repeatable` may be given more than once. `unknown` makes the
-    /// error for a parameter that `take` rejects.
-    fn each(
+    /// Passes each parameter to `visit`, as it was sent. Only the one named `repeatable` may be given more than once. `unknown` makes the
+    /// error for a parameter that `visit` rejects.
+    fn for_each_parameter(
         &self,
         repeatable: Option<&str>,
-        mut take: impl FnMut(&str, &str) -> Option<()>,
+        mut visit: impl FnMut(&str, &str) -> Option<()>,
         unknown: impl Fn(&str) -> Problem,
     ) -> Result<(), Problem> {
         let mut seen = BTreeSet::new();
@@ -395,26 +396,26 @@ impl Input<'_> {
             if !seen.insert(name) && Some(name) != repeatable {
                 return Err(Problem::repeated_parameter(name));
             }
-            take(name, value).ok_or_else(|| unknown(parameter))?;
+            visit(name, value).ok_or_else(|| unknown(parameter))?;
         }
         Ok(())
     }
 
     /// Parameters that aren't named here are limits, as in `fuel_per_command=1000000`.
     fn target(&self) -> Result<Target, Problem> {
-        let (mut order, mut is_dry_run) = (ModuleSpec::default(), false);
-        let take = |name: &str, value: &str| {
+        let (mut spec, mut is_dry_run) = (ModuleSpec::default(), false);
+        let visit = |name: &str, value: &str| {
             match (name, value) {
                 ("at", _) => {}
                 ("dry_run", "true") => is_dry_run = true,
-                ("host", name) => order.hosts.get_or_insert_default().push(name.into()),
-                ("host_only", value) => order.host_only = Some(value.parse().ok()?),
-                ("public", value) => order.public = Some(value.parse().ok()?),
-                ("revoke_tokens", value) => order.revoke_tokens = value.parse().ok()?,
+                ("host", name) => spec.hosts.get_or_insert_default().push(name.into()),
+                ("host_only", value) => spec.host_only = Some(value.parse().ok()?),
+                ("public", value) => spec.public = Some(value.parse().ok()?),
+                ("revoke_tokens", value) => spec.revoke_tokens = value.parse().ok()?,
                 (limit, value) if limit.contains("_bytes_") => {
-                    order.limits.push((limit.into(), raftlet_config::size(0..=usize::MAX)(value).ok()? as u64));
+                    spec.limits.push((limit.into(), raftlet_config::size(0..=usize::MAX)(value).ok()? as u64));
                 }
-                (limit, value) => order.limits.push((limit.into(), value.parse().ok()?)),
+                (limit, value) => spec.limits.push((limit.into(), value.parse().ok()?)),
             }
             Some(())
         };
@@ -422,8 +423,8 @@ impl Input<'_> {
             let valid = "at=PATH, host=NAME, dry_run=true, LIMIT=NUMBER, and host_only, public or revoke_tokens=BOOL";
             invalid_parameter(Problem::not_deployed, other, valid)
         };
-        self.each(Some("host"), take, unknown)?;
-        Ok(Target { at: self.at()?, order, is_dry_run })
+        self.for_each_parameter(Some("host"), visit, unknown)?;
+        Ok(Target { at: self.at()?, spec, is_dry_run })
     }
 }
 
@@ -472,19 +473,19 @@ fn delete_data(input: &Input<'_>) -> Result<Operation, Problem> {
 }
 
 fn deploy(input: &Input<'_>) -> Result<Operation, Problem> {
-    let Target { at, order, is_dry_run } = input.target()?;
+    let Target { at, spec, is_dry_run } = input.target()?;
     let settings =
         input.headers.get(SETTINGS).map_or(Ok(BTreeMap::new()), |json| serde_json::from_slice(json.as_bytes()));
     // serde's message would quote the value, which may be a secret.
     let settings = settings.map_err(|error| {
         Problem::not_deployed(format!("{SETTINGS} must be a JSON object of strings; see byte {}", error.column()))
     })?;
-    Ok(Operation::Deploy { at, order: ModuleSpec { settings, ..order }, is_dry_run })
+    Ok(Operation::Deploy { at, spec: ModuleSpec { settings, ..spec }, is_dry_run })
 }
 
 fn invite(input: &Input<'_>) -> Result<Operation, Problem> {
-    let (mut expires_in, mut is_learner, mut replaces) = (INVITED_FOR, false, None);
-    let take = |name: &str, value: &str| {
+    let (mut expires_in, mut is_learner, mut replaces) = (INVITATION_TTL, false, None);
+    let visit = |name: &str, value: &str| {
         match (name, value) {
             ("expires_in", seconds) => expires_in = Duration::from_secs(seconds.parse().ok()?),
             ("learner", "true") => is_learner = true,
@@ -494,13 +495,13 @@ fn invite(input: &Input<'_>) -> Result<Operation, Problem> {
         Some(())
     };
     let valid = "expires_in=SECONDS, learner=true, replace=ID";
-    input.each(None, take, |other| invalid_parameter(Problem::not_changed, other, valid))?;
+    input.for_each_parameter(None, visit, |other| invalid_parameter(Problem::not_changed, other, valid))?;
     Ok(Operation::ChangeNodes(NodeChange::Invite { expires_in, is_learner, replaces }))
 }
 
 fn restore(input: &Input<'_>) -> Result<Operation, Problem> {
-    let Target { at, order, .. } = input.target()?;
-    Ok(Operation::Restore { at, revoke_tokens: order.revoke_tokens, shows_progress: input.shows_progress() })
+    let Target { at, spec, .. } = input.target()?;
+    Ok(Operation::Restore { at, revoke_tokens: spec.revoke_tokens, reports_progress: input.reports_progress() })
 }
 
 fn import_database(input: &Input<'_>) -> Result<Operation, Problem> {
@@ -508,17 +509,17 @@ fn import_database(input: &Input<'_>) -> Result<Operation, Problem> {
     Ok(Operation::ImportDatabase {
         at: input.at_with(&["baseline"])?,
         baseline,
-        shows_progress: input.shows_progress(),
+        reports_progress: input.reports_progress(),
     })
 }
 
 fn transfer_leadership(input: &Input<'_>) -> Result<Operation, Problem> {
     let mut to = None;
-    let take = |name: &str, id: &str| {
+    let visit = |name: &str, id: &str| {
         to = Some(id.parse().ok().filter(|_| name == "to")?);
         Some(())
     };
-    input.each(None, take, |other| invalid_parameter(Problem::not_changed, other, "to=ID"))?;
+    input.for_each_parameter(None, visit, |other| invalid_parameter(Problem::not_changed, other, "to=ID"))?;
     Ok(Operation::ChangeNodes(NodeChange::TransferLeadership(to)))
 }
 
@@ -526,11 +527,11 @@ fn transfer_leadership(input: &Input<'_>) -> Result<Operation, Problem> {
 fn create_token(input: &Input<'_>) -> Result<Operation, Problem> {
     let (mut token, mut access, mut path) = (String::new(), Access::Read, DEFAULT_PATH.to_owned());
     let (mut certificate_name, mut certificate_issuer, mut groups) = (None, None, BTreeSet::new());
-    let take = |name: &str, value: &str| {
+    let visit = |name: &str, value: &str| {
         match name {
             "group" => drop(groups.insert(value.to_owned())),
             "name" => token = value.into(),
-            "role" => access = Access::named(value)?,
+            "role" => access = Access::from_name(value)?,
             "path" => path = value.into(),
             "certificate_name" => certificate_name = Some(percent_decode(value.as_bytes()).decode_utf8().ok()?.into()),
             "certificate_issuer" => certificate_issuer = Some(value.into()),
@@ -539,7 +540,7 @@ fn create_token(input: &Input<'_>) -> Result<Operation, Problem> {
         Some(())
     };
     let valid = "name, role=read|write|admin, path, group, certificate_name, certificate_issuer";
-    input.each(Some("group"), take, |other| invalid_parameter(Problem::not_changed, other, valid))?;
+    input.for_each_parameter(Some("group"), visit, |other| invalid_parameter(Problem::not_changed, other, valid))?;
     let caller = Caller::new(&token, access, &path).and_then(|caller| caller.in_groups(groups));
     Ok(Operation::CreateToken { caller: caller.map_err(Problem::not_changed)?, certificate_name, certificate_issuer })
 }

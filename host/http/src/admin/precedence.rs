@@ -44,7 +44,7 @@ mod tests {
     use super::Precedence;
 
     #[test]
-    fn a_tenant_waits_for_all_claims_of_its_path_and_for_no_others() {
+    fn tenant_waits_only_for_claims_of_its_path() {
         let precedence = Precedence::default();
         let is_free = |path| precedence.wait(path).now_or_never().is_some();
         let (first, second) = (precedence.claim("/a"), precedence.claim("/a/b"));

@@ -22,7 +22,7 @@ use crate::text::counted;
 pub(super) const NDJSON: &str = "application/x-ndjson";
 pub(super) const SQLITE: &str = "application/vnd.sqlite3";
 /// Size of one read from the snapshot file.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// What the status page shows, as server-sent events.
 pub(super) fn overview(node: Node, operator: Operator) -> Response {
@@ -34,9 +34,9 @@ pub(super) fn overview(node: Node, operator: Operator) -> Response {
         }
     };
     // The admin port has no graceful shutdown for streams, so this channel never fires.
-    let (never, ending) = watch::channel(());
-    let events = page::changes(render, ending).map(move |event| {
-        let _open = &never;
+    let (shutdown_tx, shutdown) = watch::channel(());
+    let events = page::changes(render, shutdown).map(move |event| {
+        let _open = &shutdown_tx;
         Ok::<_, Infallible>(event)
     });
     (live::event_headers(), Body::from_stream(events)).into_response()
@@ -46,13 +46,13 @@ pub(super) fn overview(node: Node, operator: Operator) -> Response {
 pub(super) fn module_lines(node: &Node, operator: Operator, follow: bool) -> Response {
     let ModuleLines { recent, live } = node.module_lines();
     let (node, scope) = (node.clone(), operator.scope.clone());
-    let is_shown = move |line: &[u8]| scope.as_ref().is_none_or(|scope| node.is_tenants_line(line, scope));
-    let recent: Vec<Bytes> = recent.into_iter().filter(|line| is_shown(line)).collect();
-    let live = stream::unfold(Some((live, operator, is_shown)), |reading| async move {
-        let (mut live, operator, is_shown) = reading?;
+    let is_visible = move |line: &[u8]| scope.as_ref().is_none_or(|scope| node.is_tenant_log_line(line, scope));
+    let recent: Vec<Bytes> = recent.into_iter().filter(|line| is_visible(line)).collect();
+    let live = stream::unfold(Some((live, operator, is_visible)), |reading| async move {
+        let (mut live, operator, is_visible) = reading?;
         let next = loop {
             match live.recv().await {
-                Ok(line) if !is_shown(&line) => {}
+                Ok(line) if !is_visible(&line) => {}
                 next => break next,
             }
         };
@@ -64,8 +64,8 @@ pub(super) fn module_lines(node: &Node, operator: Operator, follow: bool) -> Res
             Err(RecvError::Closed) => return None,
         };
         match operator.check() {
-            Ok(()) => Some((line, Some((live, operator, is_shown)))),
-            Err(why) => Some((format!("({})\n", why.detail).into(), None)),
+            Ok(()) => Some((line, Some((live, operator, is_visible)))),
+            Err(problem) => Some((format!("({})\n", problem.detail).into(), None)),
         }
     });
     let recent = stream::iter(recent);
@@ -100,18 +100,18 @@ pub(super) async fn snapshot(node: Node, operator: Operator, module: Option<&str
     if let Ok(tag) = HeaderValue::from_str(&format!("\"{}\"", backup.name)) {
         headers.insert(ETAG, tag);
     }
-    let pieces = (0..backup.bytes).step_by(PIECE_BYTES);
-    let pieces = stream::iter(pieces).then(move |at| {
+    let chunks = (0..backup.bytes).step_by(CHUNK_BYTES);
+    let chunks = stream::iter(chunks).then(move |at| {
         let (node, read, operator) = (node.clone(), backup.read.clone(), operator.clone());
-        let length = (backup.bytes - at).min(PIECE_BYTES as u64);
+        let length = (backup.bytes - at).min(CHUNK_BYTES as u64);
         async move {
             node.pace(length).await;
-            operator.check().map_err(|why| io::Error::other(why.detail))?;
-            let piece = tokio::task::spawn_blocking(move || read(length as usize, at)).await?;
-            piece.inspect_err(|error| tracing::error!("a backup failed, because the snapshot can't be read: {error}"))
+            operator.check().map_err(|problem| io::Error::other(problem.detail))?;
+            let chunk = tokio::task::spawn_blocking(move || read(length as usize, at)).await?;
+            chunk.inspect_err(|error| tracing::error!("a backup failed, because the snapshot can't be read: {error}"))
         }
     });
-    Ok((headers, Body::from_stream(pieces)).into_response())
+    Ok((headers, Body::from_stream(chunks)).into_response())
 }
 
 /// Streams an export. If the operator's token is revoked meanwhile, the response is aborted.
@@ -119,16 +119,16 @@ pub(super) fn export(
     node: Node,
     operator: Operator,
     content_type: &'static str,
-    pieces: Box<dyn Iterator<Item = Bytes> + Send>,
+    chunks: Box<dyn Iterator<Item = Bytes> + Send>,
 ) -> Response {
-    let pieces = stream::try_unfold(pieces, move |mut pieces| {
+    let chunks = stream::try_unfold(chunks, move |mut chunks| {
         let (node, operator) = (node.clone(), operator.clone());
         async move {
-            let next = tokio::task::spawn_blocking(move || pieces.next().map(|piece| (piece, pieces))).await?;
-            node.pace(next.as_ref().map_or(0, |(piece, _)| piece.len() as u64)).await;
-            operator.check().map_err(|why| io::Error::other(why.detail))?;
+            let next = tokio::task::spawn_blocking(move || chunks.next().map(|chunk| (chunk, chunks))).await?;
+            node.pace(next.as_ref().map_or(0, |(chunk, _)| chunk.len() as u64)).await;
+            operator.check().map_err(|problem| io::Error::other(problem.detail))?;
             Ok::<_, io::Error>(next)
         }
     });
-    ([(CONTENT_TYPE, content_type)], Body::from_stream(pieces)).into_response()
+    ([(CONTENT_TYPE, content_type)], Body::from_stream(chunks)).into_response()
 }

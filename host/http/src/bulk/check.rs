@@ -17,78 +17,78 @@ const HEADER_FRAME_BYTES: usize = 4;
 
 /// The limits for each request.
 #[derive(Debug, Clone)]
-pub(super) struct Bounds {
+pub(super) struct RequestLimits {
     body_bytes_max: usize,
     header_bytes_max: usize,
     headers_max: usize,
     /// The additional headers that modules have requested.
-    asked: Arc<[String]>,
+    requested: Arc<[String]>,
 }
 
 /// What is wrong with a batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fault {
+pub(super) struct BatchError {
     /// The position of the request, from 0, or `None` if the fault concerns the whole batch.
     pub(super) at: Option<usize>,
     /// A limit is exceeded.
     pub(super) too_large: bool,
-    pub(super) why: String,
+    pub(super) reason: String,
 }
 
 /// What is known about a valid batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Checked {
+pub(super) struct BatchInfo {
     /// True if all requests are queries, false if all are commands.
     pub(super) queries: bool,
     /// Positions of the HEAD requests, ascending: their replies have no body.
     pub(super) heads: Vec<usize>,
 }
 
-impl Bounds {
-    pub(super) fn of(limits: &HttpLimits, asked: Arc<[String]>) -> Self {
+impl RequestLimits {
+    pub(super) fn of(limits: &HttpLimits, requested: Arc<[String]>) -> Self {
         let HttpLimits { body_bytes_max, header_bytes_max, headers_max, .. } = *limits;
-        Bounds { body_bytes_max, header_bytes_max, headers_max, asked }
+        RequestLimits { body_bytes_max, header_bytes_max, headers_max, requested }
     }
 }
 
-impl Fault {
-    pub(super) fn wrong(why: impl Into<String>) -> Self {
-        Fault { at: None, too_large: false, why: why.into() }
+impl BatchError {
+    pub(super) fn invalid(reason: impl Into<String>) -> Self {
+        BatchError { at: None, too_large: false, reason: reason.into() }
     }
 
-    fn too_large(why: impl Into<String>) -> Self {
-        Fault { too_large: true, ..Fault::wrong(why) }
+    fn too_large(reason: impl Into<String>) -> Self {
+        BatchError { too_large: true, ..BatchError::invalid(reason) }
     }
 
     pub(super) fn at(self, at: usize) -> Self {
-        Fault { at: Some(at), ..self }
+        BatchError { at: Some(at), ..self }
     }
 }
 
-pub(super) fn check(batch: &ArchivedBatch, bounds: &Bounds) -> Result<Checked, Fault> {
+pub(super) fn check(batch: &ArchivedBatch, request_limits: &RequestLimits) -> Result<BatchInfo, BatchError> {
     count(batch.commands.len())?;
     let queries = is_query(batch.commands[0].method);
     let mut heads = Vec::new();
     for (at, request) in batch.commands.iter().enumerate() {
         if is_query(request.method) != queries {
-            let (own, first) = if queries { ("a write", "a read") } else { ("a read", "a write") };
-            let why = format!("it is {own}, but request 0 is {first}; a batch can't mix reads and writes");
-            return Err(Fault::wrong(why).at(at));
+            let (kind, first) = if queries { ("a write", "a read") } else { ("a read", "a write") };
+            let reason = format!("it is {kind}, but request 0 is {first}; a batch can't mix reads and writes");
+            return Err(BatchError::invalid(reason).at(at));
         }
-        one(request, queries, bounds).map_err(|fault| fault.at(at))?;
+        check_request(request, queries, request_limits).map_err(|error| error.at(at))?;
         if request.method == ArchivedMethod::Head {
             heads.push(at);
         }
     }
-    Ok(Checked { queries, heads })
+    Ok(BatchInfo { queries, heads })
 }
 
 /// Checks the number of requests in a batch.
-pub(super) fn count(count: usize) -> Result<(), Fault> {
+pub(super) fn count(count: usize) -> Result<(), BatchError> {
     match count {
-        0 => Err(Fault::wrong("the batch contains no requests")),
+        0 => Err(BatchError::invalid("the batch contains no requests")),
         1..=BATCH_COMMANDS_MAX => Ok(()),
-        more => Err(Fault::too_large(format!("the batch has {more} requests; the limit is {BATCH_COMMANDS_MAX}"))),
+        more => Err(BatchError::too_large(format!("the batch has {more} requests; the limit is {BATCH_COMMANDS_MAX}"))),
     }
 }
 
@@ -96,68 +96,77 @@ fn is_query(method: ArchivedMethod) -> bool {
     matches!(method, ArchivedMethod::Get | ArchivedMethod::Head)
 }
 
-fn one(request: &ArchivedRequest, is_query: bool, bounds: &Bounds) -> Result<(), Fault> {
+fn check_request(request: &ArchivedRequest, is_query: bool, request_limits: &RequestLimits) -> Result<(), BatchError> {
     let (path, query) = (request.path.as_bytes(), request.query.as_bytes());
     if path.first() != Some(&b'/') {
-        return Err(Fault::wrong("the path must start with /"));
+        return Err(BatchError::invalid("the path must start with /"));
     }
     if request.path.starts_with(request::HOST_PREFIX) {
-        return Err(Fault::wrong("a batch can't call the built-in endpoints under /_/"));
+        return Err(BatchError::invalid("a batch can't call the built-in endpoints under /_/"));
     }
     if let Some(byte) = path.iter().find(|byte| !IN_PATH[usize::from(**byte)]) {
-        return Err(Fault::wrong(format!("the byte 0x{byte:02x} must be percent-encoded in a path")));
+        return Err(BatchError::invalid(format!("the byte 0x{byte:02x} must be percent-encoded in a path")));
     }
     if let Some(byte) = query.iter().find(|byte| !IN_QUERY[usize::from(**byte)]) {
-        return Err(Fault::wrong(format!("the byte 0x{byte:02x} must be percent-encoded in a query string")));
+        return Err(BatchError::invalid(format!("the byte 0x{byte:02x} must be percent-encoded in a query string")));
     }
-    if is_query && request::names_consistency(&request.query) {
-        return Err(Fault::wrong("set consistency in the URL of the batch, where it applies to all of its reads"));
+    if is_query && request::has_consistency_parameter(&request.query) {
+        return Err(BatchError::invalid(
+            "set consistency in the URL of the batch, where it applies to all of its reads",
+        ));
     }
-    if request.body.len() > bounds.body_bytes_max {
-        let (bytes, max) = (request.body.len(), bounds.body_bytes_max);
-        return Err(Fault::too_large(format!("the body has {bytes} bytes; the limit is {max} (--body-bytes-max)")));
+    if request.body.len() > request_limits.body_bytes_max {
+        let (bytes, max) = (request.body.len(), request_limits.body_bytes_max);
+        return Err(BatchError::too_large(format!(
+            "the body has {bytes} bytes; the limit is {max} (--body-bytes-max)"
+        )));
     }
     let target_bytes = path.len() + 1 + query.len();
-    if target_bytes > TARGET_BYTES_MAX.min(bounds.header_bytes_max) {
-        return Err(Fault::too_large(format!("the path and query string are too long ({target_bytes} bytes)")));
+    if target_bytes > TARGET_BYTES_MAX.min(request_limits.header_bytes_max) {
+        return Err(BatchError::too_large(format!("the path and query string are too long ({target_bytes} bytes)")));
     }
-    headers(request, target_bytes, is_query, bounds)
+    headers(request, target_bytes, is_query, request_limits)
 }
 
-fn headers(request: &ArchivedRequest, target_bytes: usize, is_query: bool, bounds: &Bounds) -> Result<(), Fault> {
-    if request.headers.len() > bounds.headers_max {
-        let (count, max) = (request.headers.len(), bounds.headers_max);
-        return Err(Fault::too_large(format!("it has {count} headers; the limit is {max}")));
+fn headers(
+    request: &ArchivedRequest,
+    target_bytes: usize,
+    is_query: bool,
+    request_limits: &RequestLimits,
+) -> Result<(), BatchError> {
+    if request.headers.len() > request_limits.headers_max {
+        let (count, max) = (request.headers.len(), request_limits.headers_max);
+        return Err(BatchError::too_large(format!("it has {count} headers; the limit is {max}")));
     }
     let mut head_bytes = target_bytes;
     let mut has_key = false;
     for header in request.headers.iter() {
         let (name, value) = (header.name.as_str(), header.value.as_slice());
-        if !request::is_forwarded(name, &bounds.asked) {
+        if !request::is_forwarded(name, &request_limits.requested) {
             let name = name.escape_default();
-            return Err(Fault::wrong(format!(
+            return Err(BatchError::invalid(format!(
                 "the header \"{name}\" is not forwarded to modules; remove it, or write its name in lower case"
             )));
         }
         if name == IDEMPOTENCY_KEY {
             if is_query {
-                return Err(Fault::wrong("a read can't have an idempotency-key"));
+                return Err(BatchError::invalid("a read can't have an idempotency-key"));
             }
             if std::mem::replace(&mut has_key, true) {
-                return Err(Fault::wrong("idempotency-key is given more than once"));
+                return Err(BatchError::invalid("idempotency-key is given more than once"));
             }
-            request::check_key(value).map_err(Fault::wrong)?;
+            request::check_key(value).map_err(BatchError::invalid)?;
         }
         let is_outer_blank = |byte: Option<&u8>| byte.is_some_and(|byte| b" \t".contains(byte));
         let is_text = |byte: &u8| (*byte >= b' ' && *byte != 0x7f) || *byte == b'\t';
         if !value.iter().all(is_text) || is_outer_blank(value.first()) || is_outer_blank(value.last()) {
-            return Err(Fault::wrong(format!("the value of {name} is not a valid HTTP header value")));
+            return Err(BatchError::invalid(format!("the value of {name} is not a valid HTTP header value")));
         }
         head_bytes += name.len() + value.len() + HEADER_FRAME_BYTES;
     }
-    if head_bytes > bounds.header_bytes_max {
-        let max = bounds.header_bytes_max;
-        return Err(Fault::too_large(format!(
+    if head_bytes > request_limits.header_bytes_max {
+        let max = request_limits.header_bytes_max;
+        return Err(BatchError::too_large(format!(
             "the path, query and headers have {head_bytes} bytes; the limit is {max} (--header-bytes-max)"
         )));
     }
@@ -196,11 +205,11 @@ mod tests {
             let all = |table: &[bool; 256]| character.to_string().bytes().all(|byte| table[usize::from(byte)]);
             // Accepted, and not treated as a delimiter.
             let path = PathAndQuery::try_from(format!("/{character}x"));
-            let is_taken = path.is_ok_and(|p| p.path() == format!("/{character}x"));
-            assert_eq!(all(&IN_PATH), is_taken, "{character:?} in a path");
+            let is_accepted = path.is_ok_and(|p| p.path() == format!("/{character}x"));
+            assert_eq!(all(&IN_PATH), is_accepted, "{character:?} in a path");
             let query = PathAndQuery::try_from(format!("/?{character}x"));
-            let is_taken = query.is_ok_and(|p| p.query() == Some(&format!("{character}x")));
-            assert_eq!(all(&IN_QUERY), is_taken, "{character:?} in a query");
+            let is_accepted = query.is_ok_and(|p| p.query() == Some(&format!("{character}x")));
+            assert_eq!(all(&IN_QUERY), is_accepted, "{character:?} in a query");
         }
         let long = |bytes: usize| format!("/{}", "x".repeat(bytes - 1));
         assert!(PathAndQuery::try_from(long(TARGET_BYTES_MAX)).is_ok());

@@ -12,7 +12,7 @@ use serde::de::Error as _;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::check::{self, Fault};
+use super::check::{self, BatchError};
 
 /// Parsing stops after this many headers in one request.
 const HEADERS_READ_MAX: usize = 1_000;
@@ -61,13 +61,13 @@ impl<'de> Deserialize<'de> for Headers {
 }
 
 /// Parses one request per line. `check.rs` validates them.
-pub(super) fn read(text: &[u8]) -> Result<Batch, Fault> {
+pub(super) fn read(text: &[u8]) -> Result<Batch, BatchError> {
     let count = lines(text).count();
     if count > 0 {
         check::count(count)?;
     }
     let commands = lines(text).enumerate();
-    let commands = commands.map(|(at, (_, line))| request(line).map_err(|why| Fault::wrong(why).at(at)));
+    let commands = commands.map(|(at, (_, line))| request(line).map_err(|reason| BatchError::invalid(reason).at(at)));
     Ok(Batch { commands: commands.collect::<Result<_, _>>()? })
 }
 
@@ -90,8 +90,8 @@ fn request(line: &[u8]) -> Result<Request, String> {
     let Line { method, path, headers, body, body_base64 } = serde_json::from_slice(line).map_err(|e| {
         let text = e.to_string();
         // Drop serde's line number, which is always 1.
-        let what = text.rsplit_once(" at line ").map_or(text.as_str(), |(what, _)| what);
-        format!("{what}, at byte {} of the line", e.column())
+        let message = text.rsplit_once(" at line ").map_or(text.as_str(), |(message, _)| message);
+        format!("{message}, at byte {} of the line", e.column())
     })?;
     let method = match method.as_str() {
         "GET" => Method::Get,

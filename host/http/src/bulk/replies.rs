@@ -8,48 +8,49 @@ use raftlet_machine::{ArchivedReply, Header, Replies, Reply};
 
 use super::super::problem::Problem;
 use super::super::reply;
-use super::check::Checked;
+use super::check::BatchInfo;
 use raftlet_program::{BatchReplies, CommandReply, RequestId};
 
 /// An upper bound on the archive's overhead for one response or header.
 const FRAME_BYTES: usize = 64;
 
-pub(super) fn archive(replies: BatchReplies, id: RequestId, checked: &Checked) -> Bytes {
+pub(super) fn archive(replies: BatchReplies, id: RequestId, info: &BatchInfo) -> Bytes {
     match &replies {
-        BatchReplies::Whole(whole) if checked.heads.is_empty() && whole.get().iter().all(is_as_sent) => {
-            whole.archive().clone()
+        BatchReplies::Whole(archived) if info.heads.is_empty() && archived.get().iter().all(can_send_unchanged) => {
+            archived.archive().clone()
         }
-        _ => Replies { replies: each(replies, id, checked) }.to_bytes().into(),
+        _ => Replies { replies: build_each(replies, id, info) }.to_bytes().into(),
     }
 }
 
 /// Whether a response can be sent unchanged: it has no forbidden body, and its headers are in lower case and not
 /// reserved.
-fn is_as_sent(reply: &ArchivedReply) -> bool {
+fn can_send_unchanged(reply: &ArchivedReply) -> bool {
     let is_lower = |name: &str| !name.bytes().any(|byte| byte.is_ascii_uppercase());
     (reply.body.is_empty() || !reply::is_bodiless(reply.status.to_native()))
-        && reply.headers.iter().all(|header| is_lower(&header.name) && !reply::is_hosts(&header.name))
+        && reply.headers.iter().all(|header| is_lower(&header.name) && !reply::is_reserved_header(&header.name))
 }
 
 /// Builds each response as for a single request. One that exceeds the batch's total size limit is replaced by an error.
-pub(super) fn each(replies: BatchReplies, id: RequestId, checked: &Checked) -> Vec<Reply> {
+pub(super) fn build_each(replies: BatchReplies, id: RequestId, info: &BatchInfo) -> Vec<Reply> {
     let mut bytes_left = REPLIES_BYTES_MAX;
-    let mut one = |(at, reply): (usize, CommandReply)| {
-        let own = taken_apart(reply::of_one(&reply, Some(id.at(at)), checked.heads.binary_search(&at).is_ok()));
-        let headers: usize = own.headers.iter().map(|h| FRAME_BYTES + h.name.len() + h.value.len()).sum();
-        let bytes = FRAME_BYTES + own.content_type.len() + headers + own.body.len();
+    let mut build_one = |(at, reply): (usize, CommandReply)| {
+        let response =
+            to_batch_reply(reply::from_batch_item(&reply, Some(id.at(at)), info.heads.binary_search(&at).is_ok()));
+        let headers: usize = response.headers.iter().map(|h| FRAME_BYTES + h.name.len() + h.value.len()).sum();
+        let bytes = FRAME_BYTES + response.content_type.len() + headers + response.body.len();
         match bytes_left.checked_sub(bytes) {
             Some(left) => {
                 bytes_left = left;
-                own
+                response
             }
-            None => taken_apart(reply::of_problem(Problem::replies_too_large(checked.queries))),
+            None => to_batch_reply(reply::from_problem(Problem::replies_too_large(info.queries))),
         }
     };
-    replies.into_each().into_iter().enumerate().map(&mut one).collect()
+    replies.into_each().into_iter().enumerate().map(&mut build_one).collect()
 }
 
-fn taken_apart(reply: reply::Reply) -> Reply {
+fn to_batch_reply(reply: reply::Reply) -> Reply {
     let (parts, body) = reply.into_parts();
     let (mut content_type, mut headers) = (String::new(), Vec::new());
     for (name, value) in &parts.headers {

@@ -12,7 +12,7 @@ use super::*;
 /// Larger than one chunk, and not a multiple of the chunk size.
 const BYTES: usize = 1_000_000;
 
-struct Snapshots {
+struct MockAdmin {
     /// The size that the snapshot claims. The file has [`BYTES`].
     bytes: u64,
 }
@@ -20,14 +20,14 @@ struct Snapshots {
 /// With a snapshot of this size, the outcome of every change is unknown.
 const UNCONFIRMED: usize = 1;
 
-impl Snapshots {
+impl MockAdmin {
     fn confirm(&self) -> Result<(), ChangeError> {
         if self.bytes == UNCONFIRMED as u64 { Err(ChangeError::Unknown("no quorum".into())) } else { Ok(()) }
     }
 }
 
 #[async_trait]
-impl Admin for Snapshots {
+impl Admin for MockAdmin {
     async fn snapshot(&self, _: Option<&str>) -> Result<Backup, String> {
         let content = Bytes::from(content());
         let read = move |bytes, at| content.get(at as usize..at as usize + bytes).map(Bytes::copy_from_slice);
@@ -64,15 +64,21 @@ impl Admin for Snapshots {
         })
     }
 
-    async fn ask_module(&self, path: &str, to: &str, body: Bytes, _: Option<&Scope>) -> Result<Answer, Refusal> {
-        Err(Refusal::Held(format!("{path} {to} {}", body.escape_ascii())))
+    async fn call_module(
+        &self,
+        path: &str,
+        to: &str,
+        body: Bytes,
+        _: Option<&Scope>,
+    ) -> Result<ModuleResponse, RequestError> {
+        Err(RequestError::Held(format!("{path} {to} {}", body.escape_ascii())))
     }
 
     fn modules(&self, _: Option<&Scope>) -> Vec<u8> {
         b"[]".to_vec()
     }
 
-    fn limits_operators(&self) -> bool {
+    fn enforces_tenant_scopes(&self) -> bool {
         true
     }
 
@@ -98,9 +104,9 @@ impl Admin for Snapshots {
         b"[2]".to_vec()
     }
 
-    async fn change_tokens(&self, order: TokenRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_tokens(&self, request: TokenRequest) -> Result<Vec<u8>, ChangeError> {
         self.confirm()?;
-        Ok(format!("{order:?}").into_bytes())
+        Ok(format!("{request:?}").into_bytes())
     }
 
     async fn overview(&self) -> Vec<u8> {
@@ -124,9 +130,9 @@ impl Admin for Snapshots {
         b"[3]".to_vec()
     }
 
-    async fn change_schedule(&self, order: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_schedule(&self, request: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
         self.confirm()?;
-        Ok(format!("{order:?}").into_bytes())
+        Ok(format!("{request:?}").into_bytes())
     }
 
     fn module_lines(&self) -> ModuleLines {
@@ -137,7 +143,7 @@ impl Admin for Snapshots {
         ModuleLines { recent: vec!["one\n".into()], live }
     }
 
-    fn is_tenants_line(&self, _: &[u8], _: &Scope) -> bool {
+    fn is_tenant_log_line(&self, _: &[u8], _: &Scope) -> bool {
         false
     }
 
@@ -148,23 +154,27 @@ fn content() -> Vec<u8> {
     (0..BYTES).map(|at| (at % 251) as u8).collect()
 }
 
-pub(super) async fn ask(bytes: usize, request: &str) -> (Server, Raw) {
-    ask_at(Authenticator::default(), bytes, request).await
+pub(super) async fn send_request(bytes: usize, request: &str) -> (Server, RawClient) {
+    send_request_with(Authenticator::default(), bytes, request).await
 }
 
-pub(super) async fn ask_at(authenticator: Authenticator, bytes: usize, request: &str) -> (Server, Raw) {
+pub(super) async fn send_request_with(
+    authenticator: Authenticator,
+    bytes: usize,
+    request: &str,
+) -> (Server, RawClient) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let snapshots = Arc::new(Snapshots { bytes: bytes as u64 });
-    let server = Server::start_admin(listener, Arc::new(authenticator), snapshots, Default::default());
-    let mut client = Raw { socket: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() };
+    let admin = Arc::new(MockAdmin { bytes: bytes as u64 });
+    let server = Server::start_admin(listener, Arc::new(authenticator), admin, Default::default());
+    let mut client = RawClient { socket: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() };
     client.send(format!("{request} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
     (server, client)
 }
 
 #[tokio::test]
 async fn every_route_that_changes_something_reports_an_unknown_outcome() {
-    let (_server, mut client) = ask(0, "GET /_/openapi.json").await;
+    let (_server, mut client) = send_request(0, "GET /_/openapi.json").await;
     let document: serde_json::Value = serde_json::from_slice(&client.reply().await.body).unwrap();
     let mut checked = 0;
     for (route, methods) in document["paths"].as_object().unwrap() {
@@ -179,7 +189,8 @@ async fn every_route_that_changes_something_reports_an_unknown_outcome() {
                 ("delete", "/_/data") => "?key=a",
                 _ => "",
             };
-            let (_server, mut client) = ask(UNCONFIRMED, &format!("{} {path}{query}", method.to_uppercase())).await;
+            let (_server, mut client) =
+                send_request(UNCONFIRMED, &format!("{} {path}{query}", method.to_uppercase())).await;
             let seen = client.reply().await;
             let problem: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
             let outcome = (seen.status, problem["outcome"].as_str());
@@ -193,7 +204,7 @@ async fn every_route_that_changes_something_reports_an_unknown_outcome() {
 #[tokio::test]
 async fn a_change_is_reported_as_rejected_only_if_no_step_of_it_had_an_effect() {
     for (at, status, outcome) in [("/refused", 409, "rejected"), ("/partly", 504, "unknown")] {
-        let (_server, mut client) = ask(0, &format!("DELETE /_/modules?at={at}")).await;
+        let (_server, mut client) = send_request(0, &format!("DELETE /_/modules?at={at}")).await;
         let seen = client.reply().await;
         let problem: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
         assert_eq!((seen.status, problem["outcome"].as_str()), (status, Some(outcome)), "{problem}");
@@ -202,27 +213,27 @@ async fn a_change_is_reported_as_rejected_only_if_no_step_of_it_had_an_effect() 
 }
 
 #[tokio::test]
-async fn a_snapshot_is_downloaded_or_only_taken() {
-    let (_server, mut client) = ask(BYTES, "GET /_/snapshot").await;
+async fn get_downloads_snapshot_and_post_only_takes_it() {
+    let (_server, mut client) = send_request(BYTES, "GET /_/snapshot").await;
     let seen = client.reply().await;
     assert_eq!((seen.status, seen.header("etag"), seen.header("raftlet-index")), (200, Some("\"seven\""), Some("42")));
     assert!(seen.body == content());
-    let (_server, mut client) = ask(BYTES, "POST /_/snapshot").await;
-    let made: serde_json::Value = serde_json::from_slice(&client.reply().await.body).unwrap();
-    assert_eq!(made, serde_json::json!({ "index": 42, "term": 7, "name": "seven", "bytes": BYTES }));
+    let (_server, mut client) = send_request(BYTES, "POST /_/snapshot").await;
+    let created: serde_json::Value = serde_json::from_slice(&client.reply().await.body).unwrap();
+    assert_eq!(created, serde_json::json!({ "index": 42, "term": 7, "name": "seven", "bytes": BYTES }));
 }
 
 #[tokio::test]
-async fn a_snapshot_that_can_not_be_read_to_its_end_is_seen_to_be_short() {
-    let (_server, mut client) = ask(BYTES + 1, "GET /_/snapshot").await;
+async fn snapshot_read_error_truncates_response() {
+    let (_server, mut client) = send_request(BYTES + 1, "GET /_/snapshot").await;
     assert!(client.head().await.contains(&format!("content-length: {}\r\n", BYTES + 1)));
-    while client.more().await > 0 {}
+    while client.read_more().await > 0 {}
     assert!(client.buffer.len() <= BYTES);
 }
 
 #[tokio::test]
-async fn a_module_is_named_by_its_path_and_limits_by_their_names() {
-    for (request, status, says) in [
+async fn routes_parse_paths_and_parameters() {
+    for (request, status, expected) in [
         ("GET /_/modules", 200, "[]"),
         (
             "POST /_/modules?at=/a&fuel_per_command=7",
@@ -257,10 +268,10 @@ async fn a_module_is_named_by_its_path_and_limits_by_their_names() {
         ("DELETE /_/nodes/9", 409, "it votes"),
         ("DELETE /_/nodes/x", 404, "/_/nodes/x"),
     ] {
-        let (_server, mut client) = ask(BYTES, request).await;
+        let (_server, mut client) = send_request(BYTES, request).await;
         let seen = client.reply().await;
         let body = String::from_utf8_lossy(&seen.body).into_owned();
-        assert!(seen.status == status && body.contains(says), "{request}: {} {body}", seen.status);
+        assert!(seen.status == status && body.contains(expected), "{request}: {} {body}", seen.status);
     }
 }
 
@@ -277,7 +288,7 @@ async fn cross_site_requests_are_rejected() {
         ("/_/", "cross-site", "no-cors", 403),
     ] {
         let request = format!("GET {path} HTTP/1.1\r\nSec-Fetch-Site: {site}\r\nSec-Fetch-Mode: {mode}\r\nX:");
-        let (_server, mut client) = ask(0, &request).await;
+        let (_server, mut client) = send_request(0, &request).await;
         let head = client.head().await;
         assert_eq!(&head[9..12], status.to_string(), "{path} {site} {mode}");
     }
@@ -285,10 +296,10 @@ async fn cross_site_requests_are_rejected() {
 
 #[tokio::test]
 async fn every_documented_route_exists() {
-    for (method, path, ..) in crate::admin::pages() {
+    for (method, path, ..) in crate::admin::endpoints() {
         let key = if (method, path) == ("DELETE", "/_/data?at=&table=&key=") { "?key=a" } else { "" };
         let path = path.split('?').next().unwrap().replace("{id}", "7") + key;
-        let (_server, mut client) = ask(BYTES, &format!("{method} {path}")).await;
+        let (_server, mut client) = send_request(BYTES, &format!("{method} {path}")).await;
         let head = client.head().await;
         // 503: the module that is asked here has no answer.
         assert!(["200", "409", "503"].contains(&&head[9..12]), "{method} {path}: {head}");
@@ -296,32 +307,32 @@ async fn every_documented_route_exists() {
 }
 
 #[tokio::test]
-async fn head_is_answered_as_get_without_the_body() {
+async fn head_matches_get_without_body() {
     for path in
         ["/_/", "/_/metrics", "/_/modules", "/_/nodes", "/_/tokens", "/_/schedule", "/_/overview", "/_/snapshot"]
     {
-        let (_server, mut client) = ask(BYTES, &format!("GET {path}")).await;
-        let whole = client.reply().await;
-        let (_server, mut client) = ask(BYTES, &format!("HEAD {path}")).await;
+        let (_server, mut client) = send_request(BYTES, &format!("GET {path}")).await;
+        let full = client.reply().await;
+        let (_server, mut client) = send_request(BYTES, &format!("HEAD {path}")).await;
         client.send("GET /_/nodes HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
         let head = client.head().await;
-        let length = format!("content-length: {}\r\n", whole.body.len());
+        let length = format!("content-length: {}\r\n", full.body.len());
         assert!(head.starts_with("HTTP/1.1 200") && head.contains(&length), "{path}: {head}");
-        assert!(head.contains(whole.header("content-type").expect("a type")), "{path}: {head}");
+        assert!(head.contains(full.header("content-type").expect("a type")), "{path}: {head}");
         assert_eq!(client.reply().await.body, b"[1]", "{path} has a body");
     }
-    let (_server, mut client) = ask(BYTES, "GET /_/metrics").await;
+    let (_server, mut client) = send_request(BYTES, "GET /_/metrics").await;
     assert_eq!(client.reply().await.header("content-type"), Some(crate::reply::OPENMETRICS));
 }
 
 #[tokio::test]
 async fn module_logs_can_be_read_or_followed() {
     for (request, lines) in [("GET /_/modules/logs", 1), ("GET /_/modules/logs?follow", 3)] {
-        let (_server, mut client) = ask(BYTES, request).await;
+        let (_server, mut client) = send_request(BYTES, request).await;
         assert!(client.head().await.contains("text/plain"));
         // The end of a body in chunks.
         while !client.buffer.ends_with(b"0\r\n\r\n") {
-            client.more().await;
+            client.read_more().await;
         }
         let text = String::from_utf8(client.buffer).unwrap();
         assert_eq!(["one\n", "two\n", "three\n"].map(|line| text.contains(line)), [true, lines > 1, lines > 2]);
@@ -329,16 +340,16 @@ async fn module_logs_can_be_read_or_followed() {
 }
 
 #[tokio::test]
-async fn what_is_no_snapshot_is_refused() {
+async fn unknown_path_or_method_is_rejected() {
     for (request, status) in [("GET /", 404), ("DELETE /_/snapshot", 405)] {
-        let (_server, mut client) = ask(BYTES, request).await;
+        let (_server, mut client) = send_request(BYTES, request).await;
         let seen = client.reply().await;
         assert_eq!((seen.status, seen.outcome().as_str()), (status, "rejected"));
     }
 }
 
 #[tokio::test]
-async fn a_path_names_its_methods_and_others_are_unknown() {
+async fn wrong_method_gets_allow_header_and_unknown_path_gets_404() {
     for (request, status, allow) in [
         ("PUT /_/modules", 405, Some("GET, HEAD, POST, DELETE")),
         ("GET /_/nodes/3", 405, Some("DELETE")),
@@ -349,7 +360,7 @@ async fn a_path_names_its_methods_and_others_are_unknown() {
         ("DELETE /_/tokens/", 404, None),
         ("POST /_/nodes/x/promote", 404, None),
     ] {
-        let (_server, mut client) = ask(BYTES, request).await;
+        let (_server, mut client) = send_request(BYTES, request).await;
         let head = client.head().await;
         let allowed = head.lines().find_map(|line| line.strip_prefix("allow: "));
         assert!(head.starts_with(&format!("HTTP/1.1 {status}")) && allowed == allow, "{request}: {head}");

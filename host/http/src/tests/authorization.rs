@@ -19,13 +19,13 @@ const TOKEN: &str = "raftlet_alice";
 enum Cause {
     Revoked,
     /// The same certificate or token now belongs to a caller with other permissions.
-    OtherRights,
+    OtherPermissions,
     OtherModule,
     Private,
     ByHostOnly,
 }
 
-use Cause::{ByHostOnly, OtherModule, OtherRights, Private, Revoked};
+use Cause::{ByHostOnly, OtherModule, OtherPermissions, Private, Revoked};
 
 /// Knows the token, until it is revoked.
 struct Guarded {
@@ -37,33 +37,33 @@ impl Guarded {
     async fn new() -> Guarded {
         let callers = Arc::new(Mutex::new(BTreeSet::from(["alice"])));
         let known = callers.clone();
-        let authenticator = Authenticator::new(None, true, move |shown| {
+        let authenticator = Authenticator::new(None, true, move |credential| {
             let name = known.lock().unwrap().first().copied()?;
             let caller = Caller::new(name, Access::Write, "/").expect("a name");
-            (*shown == *blake3::hash(TOKEN.as_bytes()).as_bytes()).then_some(caller)
+            (*credential == *blake3::hash(TOKEN.as_bytes()).as_bytes()).then_some(caller)
         });
-        let rig = Rig::behind(authenticator, HttpLimits::default()).await;
-        rig.node.behave(reply(200, "one", &[]));
+        let rig = Rig::with_authenticator(authenticator, HttpLimits::default()).await;
+        rig.node.set_behaviour(reply(200, "one", &[]));
         Guarded { rig, callers }
     }
 
     /// Whether the affected client sends a token.
     fn token(cause: Cause) -> &'static str {
-        if matches!(cause, Revoked | OtherRights) { TOKEN } else { "" }
+        if matches!(cause, Revoked | OtherPermissions) { TOKEN } else { "" }
     }
 
     /// Applies the cause, and triggers an update that the client must not receive.
-    fn happens(&self, cause: Cause) {
+    fn trigger(&self, cause: Cause) {
         let mut admission = self.rig.node.admission.lock().unwrap();
         match cause {
             Revoked => self.callers.lock().unwrap().clear(),
-            OtherRights => *self.callers.lock().unwrap() = ["bob"].into(),
+            OtherPermissions => *self.callers.lock().unwrap() = ["bob"].into(),
             OtherModule => admission.since = 9,
             Private => admission.is_public = false,
             ByHostOnly => admission.is_by_host_only = true,
         }
         drop(admission);
-        self.rig.node.behave(reply(200, "secret", &[(FOLLOW, "after=2")]));
+        self.rig.node.set_behaviour(reply(200, "secret", &[(FOLLOW, "after=2")]));
         self.rig.node.changed.notify_one();
     }
 
@@ -72,34 +72,34 @@ impl Guarded {
     }
 }
 
-const CAUSES: [Cause; 5] = [Revoked, OtherRights, OtherModule, Private, ByHostOnly];
+const CAUSES: [Cause; 5] = [Revoked, OtherPermissions, OtherModule, Private, ByHostOnly];
 
-fn says_why(cause: Cause, text: &str) {
-    let why = match cause {
-        Revoked | OtherRights => "has been revoked",
+fn assert_reason(cause: Cause, text: &str) {
+    let reason = match cause {
+        Revoked | OtherPermissions => "has been revoked",
         OtherModule => "is gone",
         Private => "authentication is required",
         ByHostOnly => "at its own host name",
     };
-    assert!(text.contains(why) && !text.contains("secret"), "{cause:?}: {text}");
+    assert!(text.contains(reason) && !text.contains("secret"), "{cause:?}: {text}");
 }
 
-fn asked(method: &str, headers: &str, token: &str) -> String {
+fn raw_request(method: &str, headers: &str, token: &str) -> String {
     let authorization = if token.is_empty() { String::new() } else { format!("Authorization: Bearer {token}\r\n") };
     format!("{method} /open/a HTTP/1.1\r\nHost: localhost\r\n{authorization}{headers}\r\n")
 }
 
 #[tokio::test]
-async fn events_end() {
+async fn event_stream_ends() {
     for cause in CAUSES {
         let guarded = Guarded::new().await;
         let mut client = guarded.rig.client().await;
-        client.send(asked("GET", "Accept: text/event-stream\r\n", Guarded::token(cause))).await;
+        client.send(raw_request("GET", "Accept: text/event-stream\r\n", Guarded::token(cause))).await;
         client.until("data: one\n").await;
-        guarded.happens(cause);
+        guarded.trigger(cause);
         let end = client.until("\r\n0\r\n\r\n").await;
         assert!(end.contains("event: end\n"), "{end}");
-        says_why(cause, &end);
+        assert_reason(cause, &end);
     }
 }
 
@@ -107,16 +107,16 @@ async fn events_end() {
 async fn a_long_poll_ends_without_the_next_response() {
     for cause in CAUSES {
         let guarded = Guarded::new().await;
-        let first = guarded.rig.ask(asked("GET", "Prefer: wait=30\r\n", Guarded::token(cause))).await;
+        let first = guarded.rig.send_request(raw_request("GET", "Prefer: wait=30\r\n", Guarded::token(cause))).await;
         let tag = first.header("etag").unwrap();
         let mut client = guarded.rig.client().await;
         let more = format!("Prefer: wait=30\r\nIf-None-Match: {tag}\r\n");
-        client.send(asked("GET", &more, Guarded::token(cause))).await;
+        client.send(raw_request("GET", &more, Guarded::token(cause))).await;
         guarded.rig.until("it waits", |rig| rig.node.seen.lock().unwrap().len() == 2).await;
-        guarded.happens(cause);
-        let refused = client.reply().await;
-        assert!(refused.status >= 400, "{refused:?}");
-        says_why(cause, &String::from_utf8(refused.body).unwrap());
+        guarded.trigger(cause);
+        let rejected = client.reply().await;
+        assert!(rejected.status >= 400, "{rejected:?}");
+        assert_reason(cause, &String::from_utf8(rejected.body).unwrap());
     }
 }
 
@@ -124,50 +124,50 @@ async fn a_long_poll_ends_without_the_next_response() {
 async fn a_plain_stream_ends() {
     for cause in CAUSES {
         let guarded = Guarded::new().await;
-        guarded.rig.node.behave(reply(200, "one\n", &[(FOLLOW, "after=1"), (STREAM, "")]));
+        guarded.rig.node.set_behaviour(reply(200, "one\n", &[(FOLLOW, "after=1"), (STREAM, "")]));
         let mut client = guarded.rig.client().await;
-        client.send(asked("POST", "Content-Length: 0\r\n", Guarded::token(cause))).await;
+        client.send(raw_request("POST", "Content-Length: 0\r\n", Guarded::token(cause))).await;
         client.until("one\n\r\n").await;
-        guarded.rig.until("it is followed", |rig| rig.node.was_asked("after=1")).await;
-        guarded.happens(cause);
-        says_why(cause, &client.until("\r\n0\r\n\r\n").await);
+        guarded.rig.until("it is followed", |rig| rig.node.last_query_is("after=1")).await;
+        guarded.trigger(cause);
+        assert_reason(cause, &client.until("\r\n0\r\n\r\n").await);
     }
 }
 
 #[tokio::test]
-async fn a_websocket_ends_with_the_next_message_and_with_the_next_answer() {
-    for (cause, says) in CAUSES.into_iter().flat_map(|cause| [(cause, true), (cause, false)]) {
+async fn websocket_ends_at_next_message_or_update() {
+    for (cause, sends_message) in CAUSES.into_iter().flat_map(|cause| [(cause, true), (cause, false)]) {
         let guarded = Guarded::new().await;
         let mut socket = open_at(&guarded.rig, "/open/a", Guarded::token(cause)).await;
         assert_eq!(next(&mut socket).await, Message::text("one"));
         // Nobody follows, so that nothing but the message can end it.
-        guarded.rig.node.behave(reply(200, "said", &if says { vec![(FOLLOW, "")] } else { vec![] }));
+        guarded.rig.node.set_behaviour(reply(200, "said", &if sends_message { vec![(FOLLOW, "")] } else { vec![] }));
         socket.send(Message::text("x")).await.unwrap();
         assert_eq!(next(&mut socket).await, Message::text("said"));
-        guarded.happens(cause);
-        if says {
+        guarded.trigger(cause);
+        if sends_message {
             socket.send(Message::text("x")).await.unwrap();
         }
-        says_why(cause, &close(&mut socket).await.1);
+        assert_reason(cause, &close(&mut socket).await.1);
         assert_eq!(guarded.commands(), 1, "{cause:?}: the second one must not reach the node");
     }
 }
 
 #[tokio::test]
-async fn a_call_ends_with_the_next_message() {
+async fn grpc_call_ends_at_next_message() {
     for cause in CAUSES {
         let guarded = Guarded::new().await;
         let authorization = format!("Bearer {}", Guarded::token(cause));
         let headers = [("authorization", &*authorization)];
         let headers = if Guarded::token(cause).is_empty() { &[][..] } else { &headers };
-        let (saying, mut reply) = call(&guarded.rig, "/open/Say", headers).await;
-        saying.send(message(b"one")).unwrap();
+        let (sender, mut reply) = call(&guarded.rig, "/open/Say", headers).await;
+        sender.send(message(b"one")).unwrap();
         assert_eq!(part(&mut reply).await, message(b"one"));
-        guarded.happens(cause);
-        saying.send(message(b"two")).unwrap();
-        let (messages, _, why) = rest(reply).await;
+        guarded.trigger(cause);
+        sender.send(message(b"two")).unwrap();
+        let (messages, _, reason) = rest(reply).await;
         assert!(messages.is_empty());
-        says_why(cause, &why);
+        assert_reason(cause, &reason);
         assert_eq!(guarded.commands(), 1, "{cause:?}: the second one must not reach the node");
     }
 }
@@ -175,17 +175,17 @@ async fn a_call_ends_with_the_next_message() {
 #[tokio::test]
 async fn a_request_is_authorized_again_after_a_slow_body() {
     // Another module takes it as it would take a new request.
-    for cause in [Revoked, OtherRights, Private, ByHostOnly] {
+    for cause in [Revoked, OtherPermissions, Private, ByHostOnly] {
         let guarded = Guarded::new().await;
         let mut client = guarded.rig.client().await;
-        client.send(asked("PUT", "Content-Length: 3\r\n", Guarded::token(cause)) + "ab").await;
+        client.send(raw_request("PUT", "Content-Length: 3\r\n", Guarded::token(cause)) + "ab").await;
         // The connection takes its requests one after the other, so the head was seen when this one's client has its answer.
         guarded.rig.until("it is read", |rig| rig.metrics.requests_in_flight.get() == 1).await;
-        guarded.happens(cause);
+        guarded.trigger(cause);
         client.send("c").await;
-        let refused = client.reply().await;
-        assert!(refused.status >= 400, "{refused:?}");
-        says_why(cause, &String::from_utf8(refused.body).unwrap());
+        let rejected = client.reply().await;
+        assert!(rejected.status >= 400, "{rejected:?}");
+        assert_reason(cause, &String::from_utf8(rejected.body).unwrap());
         assert_eq!(guarded.commands(), 0);
     }
 }
@@ -193,20 +193,20 @@ async fn a_request_is_authorized_again_after_a_slow_body() {
 #[tokio::test]
 async fn a_host_only_module_is_not_served_by_path() {
     let rig = Rig::new(HttpLimits::default()).await;
-    let ask = async |path: &str, host: &str| {
-        let seen = rig.ask(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await;
+    let send_request = async |path: &str, host: &str| {
+        let seen = rig.send_request(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await;
         (seen.status, String::from_utf8(seen.body).unwrap())
     };
-    assert_eq!(ask("/own/a", "team.example").await.0, 200);
-    assert_eq!(ask("/own/a", "team.example.:8080").await.0, 200, "a name may end with a dot");
-    let (status, why) = ask("/team/own/a", "localhost").await;
-    assert!(status == 403 && why.contains("at its own host name"), "{status} {why}");
+    assert_eq!(send_request("/own/a", "team.example").await.0, 200);
+    assert_eq!(send_request("/own/a", "team.example.:8080").await.0, 200, "a name may end with a dot");
+    let (status, reason) = send_request("/team/own/a", "localhost").await;
+    assert!(status == 403 && reason.contains("at its own host name"), "{status} {reason}");
     let line = r#"{"method":"GET","path":"/team/own/a"}"#;
     let batch = format!(
         "POST /_/batch HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-ndjson\r\nContent-Length: {}\r\n\r\n{line}",
         line.len()
     );
-    let refused = rig.ask(batch).await;
-    let why = String::from_utf8(refused.body).unwrap();
-    assert!(refused.status == 403 && why.contains("request 0"), "{why}");
+    let rejected = rig.send_request(batch).await;
+    let reason = String::from_utf8(rejected.body).unwrap();
+    assert!(rejected.status == 403 && reason.contains("request 0"), "{reason}");
 }

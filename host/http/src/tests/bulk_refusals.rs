@@ -12,7 +12,7 @@ fn small() -> HttpLimits {
 }
 
 #[track_caller]
-fn refused(seen: &Seen, status: u16, words: &[&str]) {
+fn assert_rejected(seen: &RawResponse, status: u16, words: &[&str]) {
     assert_eq!((seen.status, seen.outcome().as_str()), (status, "rejected"), "{seen:?}");
     let document: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
     let detail = document["detail"].as_str().unwrap();
@@ -27,12 +27,12 @@ fn with(change: impl FnOnce(&mut Request)) -> Request {
     one
 }
 
-fn headed(headers: &[(&str, &str)]) -> Request {
+fn with_headers(headers: &[(&str, &str)]) -> Request {
     with(|r| r.headers = headers.iter().map(|(name, value)| header(name, value)).collect())
 }
 
 #[tokio::test]
-async fn each_wrong_request_is_named_and_nothing_happens() {
+async fn invalid_request_is_identified_and_fails_batch() {
     let rig = Rig::new(small()).await;
     let cases = [
         (400, "must start with /", with(|r| r.path = "a".into())),
@@ -57,28 +57,28 @@ async fn each_wrong_request_is_named_and_nothing_happens() {
                 r.headers = vec![header("accept", &"x".repeat(90))];
             }),
         ),
-        (413, "6 headers; the limit is 5", headed(&[("accept", "x"); 6])),
-        (400, "\"host\"", headed(&[("host", "h")])),
-        (400, "\"Accept\"", headed(&[("Accept", "x")])),
-        (400, "\"\"", headed(&[("", "x")])),
-        (400, "valid HTTP header value", headed(&[("accept", "a\nb")])),
-        (400, "valid HTTP header value", headed(&[("accept", "a\x7f")])),
-        (400, "valid HTTP header value", headed(&[("accept", " a")])),
-        (400, "valid HTTP header value", headed(&[("accept", "a\t")])),
-        (400, "more than once", headed(&[("idempotency-key", "a"), ("idempotency-key", "b")])),
-        (400, "has 0 bytes", headed(&[("idempotency-key", "")])),
-        (400, "has 256 bytes", headed(&[("idempotency-key", &"k".repeat(256))])),
-        (400, "visible ASCII", headed(&[("idempotency-key", "a b")])),
+        (413, "6 headers; the limit is 5", with_headers(&[("accept", "x"); 6])),
+        (400, "\"host\"", with_headers(&[("host", "h")])),
+        (400, "\"Accept\"", with_headers(&[("Accept", "x")])),
+        (400, "\"\"", with_headers(&[("", "x")])),
+        (400, "valid HTTP header value", with_headers(&[("accept", "a\nb")])),
+        (400, "valid HTTP header value", with_headers(&[("accept", "a\x7f")])),
+        (400, "valid HTTP header value", with_headers(&[("accept", " a")])),
+        (400, "valid HTTP header value", with_headers(&[("accept", "a\t")])),
+        (400, "more than once", with_headers(&[("idempotency-key", "a"), ("idempotency-key", "b")])),
+        (400, "has 0 bytes", with_headers(&[("idempotency-key", "")])),
+        (400, "has 256 bytes", with_headers(&[("idempotency-key", &"k".repeat(256))])),
+        (400, "visible ASCII", with_headers(&[("idempotency-key", "a b")])),
         (400, "it is a read", request(Get, "/a", b"")),
     ];
     let mut client = rig.client().await;
-    for (status, word, wrong) in cases {
+    for (status, word, invalid) in cases {
         client
-            .send(post("", ARCHIVE, &archive(vec![request(Put, "/a", b""), request(Delete, "/a", b""), wrong])))
+            .send(post("", ARCHIVE, &archive(vec![request(Put, "/a", b""), request(Delete, "/a", b""), invalid])))
             .await;
-        refused(&client.reply().await, status, &["request 2:", word]);
+        assert_rejected(&client.reply().await, status, &["request 2:", word]);
     }
-    for (word, wrong) in [
+    for (word, invalid) in [
         ("it is a write", request(Put, "/a", b"")),
         ("all of its reads", Request { query: "a&consistency=stale".into(), ..request(Get, "/a", b"") }),
         (
@@ -86,8 +86,8 @@ async fn each_wrong_request_is_named_and_nothing_happens() {
             Request { headers: vec![header("idempotency-key", "k")], ..request(Get, "/a", b"") },
         ),
     ] {
-        client.send(post("", ARCHIVE, &archive(vec![request(Get, "/a", b""), wrong]))).await;
-        refused(&client.reply().await, 400, &["request 1:", word]);
+        client.send(post("", ARCHIVE, &archive(vec![request(Get, "/a", b""), invalid]))).await;
+        assert_rejected(&client.reply().await, 400, &["request 1:", word]);
     }
     assert_eq!(rig.node.batches.lock().unwrap().len(), 0);
 }
@@ -95,24 +95,24 @@ async fn each_wrong_request_is_named_and_nothing_happens() {
 #[tokio::test]
 async fn requests_at_each_limit_are_accepted() {
     let rig = Rig::new(small()).await;
-    let right = vec![
+    let valid = vec![
         with(|r| r.body = vec![0; 100]),
         with(|r| r.path = format!("/{}", "x".repeat(8190))),
-        headed(&[("accept", "x"); 5]),
-        headed(&[("idempotency-key", &"k".repeat(255))]),
-        headed(&[("idempotency-key", "\"quoted\\")]),
-        headed(&[("accept", ""), ("prefer", "a b\t\u{e9}")]),
+        with_headers(&[("accept", "x"); 5]),
+        with_headers(&[("idempotency-key", &"k".repeat(255))]),
+        with_headers(&[("idempotency-key", "\"quoted\\")]),
+        with_headers(&[("accept", ""), ("prefer", "a b\t\u{e9}")]),
         with(|r| (r.path, r.query) = ("/_x/%20\u{e9}".into(), "consistency=the-modules".into())),
         with(|r| r.path = "/_".into()),
     ];
-    let count = right.len();
-    let seen = rig.ask(post("", ARCHIVE, &archive(right))).await;
+    let count = valid.len();
+    let seen = rig.send_request(post("", ARCHIVE, &archive(valid))).await;
     assert_eq!(seen.status, 200, "{seen:?}");
     assert_eq!(Replies::from_bytes(&seen.body).unwrap().replies.len(), count);
 }
 
 #[tokio::test]
-async fn each_wrong_line_is_named() {
+async fn invalid_json_line_is_identified() {
     let rig = Rig::new(small()).await;
     let mut client = rig.client().await;
     let good = r#"{"method":"PUT","path":"/a"}"#;
@@ -138,66 +138,75 @@ async fn each_wrong_line_is_named() {
         (413, "101 bytes", &format!(r#"{{"method":"PUT","path":"/","body":"{}"}}"#, "x".repeat(101))),
     ] {
         client.send(post("", LINES, format!("{good}\n{line}\n{good}\n").as_bytes())).await;
-        refused(&client.reply().await, status, &["request 1 (line 2):", word]);
+        assert_rejected(&client.reply().await, status, &["request 1 (line 2):", word]);
     }
     client.send(post("", LINES, format!("\n{good}\n \r\n\nx\n").as_bytes())).await;
-    refused(&client.reply().await, 400, &["request 1 (line 5):", "one JSON object"]);
+    assert_rejected(&client.reply().await, 400, &["request 1 (line 5):", "one JSON object"]);
     let not_text = [good.as_bytes(), b"\n{\"method\":\"PUT\",\"path\":\"/\xff\"}"].concat();
     client.send(post("", LINES, &not_text)).await;
-    refused(&client.reply().await, 400, &["request 1 (line 2):"]);
+    assert_rejected(&client.reply().await, 400, &["request 1 (line 2):"]);
     assert_eq!(rig.node.batches.lock().unwrap().len(), 0);
 }
 
 #[tokio::test]
-async fn the_number_of_requests_and_the_bytes_of_all_are_bounded() {
+async fn request_count_and_batch_size_are_limited() {
     let rig = Rig::new(HttpLimits { bulk_bytes_max: 4 << 20, ..small() }).await;
     for (form, empty) in [(ARCHIVE, archive(vec![])), (LINES, vec![])] {
-        refused(&rig.ask(post("", form, &empty)).await, 400, &["no request"]);
+        assert_rejected(&rig.send_request(post("", form, &empty)).await, 400, &["no request"]);
     }
-    refused(&rig.ask(post("", ARCHIVE, b"")).await, 400, &["not a valid archive"]);
+    assert_rejected(&rig.send_request(post("", ARCHIVE, b"")).await, 400, &["not a valid archive"]);
     let line = b"{\"method\":\"PUT\",\"path\":\"/\"}\n";
     let most = archive(vec![request(Put, "/a", b""); 65_536]);
-    assert_eq!(rig.ask(post("", ARCHIVE, &most)).await.status, 200);
-    assert_eq!(rig.ask(post("", LINES, &line.repeat(65_536))).await.status, 200);
+    assert_eq!(rig.send_request(post("", ARCHIVE, &most)).await.status, 200);
+    assert_eq!(rig.send_request(post("", LINES, &line.repeat(65_536))).await.status, 200);
     let more = archive(vec![request(Put, "/a", b""); 65_537]);
-    refused(&rig.ask(post("", ARCHIVE, &more)).await, 413, &["65537 requests; the limit is 65536"]);
-    refused(&rig.ask(post("", LINES, &line.repeat(65_537))).await, 413, &["65537 requests; the limit is 65536"]);
+    assert_rejected(&rig.send_request(post("", ARCHIVE, &more)).await, 413, &["65537 requests; the limit is 65536"]);
+    assert_rejected(
+        &rig.send_request(post("", LINES, &line.repeat(65_537))).await,
+        413,
+        &["65537 requests; the limit is 65536"],
+    );
 
     // To the byte.
     let one = |bytes: usize| archive(vec![request(Put, "/a", &vec![7; bytes])]);
     let max = one(1000).len();
     let rig = Rig::new(HttpLimits { bulk_bytes_max: max, body_bytes_max: 1 << 20, ..small() }).await;
-    assert_eq!(rig.ask(post("", ARCHIVE, &one(1000))).await.status, 200);
-    let seen = rig.ask(post("", ARCHIVE, &one(1001))).await;
-    refused(&seen, 413, &[&max.to_string()]);
+    assert_eq!(rig.send_request(post("", ARCHIVE, &one(1000))).await.status, 200);
+    let seen = rig.send_request(post("", ARCHIVE, &one(1001))).await;
+    assert_rejected(&seen, 413, &[&max.to_string()]);
     assert_eq!(seen.header("connection"), Some("close"));
     // Few bytes of JSON, and more in the archive.
     let text = b"{\"method\":\"PUT\",\"path\":\"/\"}\n".repeat(max / 30);
     assert!(text.len() <= max);
-    refused(&rig.ask(post("", LINES, &text)).await, 413, &["in binary form"]);
+    assert_rejected(&rig.send_request(post("", LINES, &text)).await, 413, &["in binary form"]);
 }
 
 #[tokio::test]
-async fn other_forms_methods_and_headers_are_refused() {
+async fn unsupported_content_types_methods_and_headers_are_rejected() {
     let rig = Rig::new(small()).await;
     let body = archive(vec![request(Put, "/a", b"")]);
     for other in ["application/json", "application/vnd.raftlet.batch2", ""] {
-        refused(
-            &rig.ask(post("", other, &body)).await,
+        assert_rejected(
+            &rig.send_request(post("", other, &body)).await,
             415,
             &["application/vnd.raftlet.batch", "application/x-ndjson"],
         );
     }
     let bare = "POST /_/batch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
-    refused(&rig.ask(bare).await, 415, &["Content-Type"]);
+    assert_rejected(&rig.send_request(bare).await, 415, &["Content-Type"]);
     for method in ["GET", "PUT"] {
-        let seen = rig.ask(format!("{method} /_/batch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n")).await;
-        refused(&seen, 405, &["POST"]);
+        let seen = rig
+            .send_request(format!("{method} /_/batch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n"))
+            .await;
+        assert_rejected(&seen, 405, &["POST"]);
         assert_eq!(seen.header("allow"), Some("POST"));
     }
     let keyed = String::from_utf8(post("", LINES, b"{}"))
         .unwrap()
         .replace("Host: localhost", "Host: localhost\r\nIdempotency-Key: k");
-    refused(&rig.ask(keyed).await, 400, &["each write"]);
-    assert_eq!(rig.ask("POST /_/batch/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n").await.status, 404);
+    assert_rejected(&rig.send_request(keyed).await, 400, &["each write"]);
+    assert_eq!(
+        rig.send_request("POST /_/batch/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n").await.status,
+        404
+    );
 }

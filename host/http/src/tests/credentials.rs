@@ -18,20 +18,20 @@ fn session(module: &str, name: &str, id: u128) -> String {
 }
 
 fn seen(headers: &[Header]) -> Vec<String> {
-    let asked = ["cookie", "authorization", "x-asked", "raftlet-session"];
-    let asked = headers.iter().filter(|header| asked.contains(&header.name.as_str()));
-    asked.map(|Header { name, value }| format!("{name}: {}", String::from_utf8_lossy(value))).collect()
+    let requested = ["cookie", "authorization", "x-asked", "raftlet-session"];
+    let requested = headers.iter().filter(|header| requested.contains(&header.name.as_str()));
+    requested.map(|Header { name, value }| format!("{name}: {}", String::from_utf8_lossy(value))).collect()
 }
 
 /// The headers that the module receives for this one. They must be the same in a single request and in a batch.
 async fn forwarded(rig: &Rig, name: &str, value: &[u8]) -> Vec<String> {
     let head = b"POST /team/x HTTP/1.1\r\nHost: localhost\r\nraftlet-session: 7\r\nContent-Length: 0\r\n";
-    rig.ask([head, name.as_bytes(), b": ", value, b"\r\n\r\n"].concat()).await;
-    let single = seen(&rig.node.last_seen().0.headers);
+    rig.send_request([head, name.as_bytes(), b": ", value, b"\r\n\r\n"].concat()).await;
+    let single = seen(&rig.node.last_request().0.headers);
 
     let mut command = request(Method::Post, "/team/x", b"");
     command.headers.push(Header { name: name.into(), value: value.into() });
-    assert_eq!(rig.ask(post("", ARCHIVE, &archive(vec![command]))).await.status, 200);
+    assert_eq!(rig.send_request(post("", ARCHIVE, &archive(vec![command]))).await.status, 200);
     let batches = rig.node.batches.lock().unwrap();
     let batch = Batch::access(&batches.last().unwrap().0).unwrap();
     assert_eq!(seen(&batch.commands[0].to_request().headers), single, "{} in a batch", value.escape_ascii());
@@ -39,7 +39,7 @@ async fn forwarded(rig: &Rig, name: &str, value: &[u8]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_module_gets_a_sessions_id_and_never_what_proves_it() {
+async fn module_gets_session_id_without_signature() {
     let rig = Rig::new(HttpLimits::default()).await;
     let (own, forged) = (session("/team", "session", 7), format!("session={:064x}", 7));
     let named = |id: u128| format!("raftlet-session: {id:032x}");
@@ -108,7 +108,7 @@ async fn a_cluster_token_is_removed_in_any_scheme() {
         ("Bearer my-raftlet_1".into(), true),
     ] {
         let mut headers = vec![header("authorization", &value)];
-        crate::credentials::protect(&mut headers, "/team/x", &*rig.node);
+        crate::credentials::strip(&mut headers, "/team/x", &*rig.node);
         assert_eq!(headers.len(), usize::from(is_kept), "{value}");
     }
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 
-async fn get(rig: &Rig, path: &str) -> Seen {
-    rig.ask(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await
+async fn get(rig: &Rig, path: &str) -> RawResponse {
+    rig.send_request(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await
 }
 
 #[tokio::test]
@@ -24,7 +24,7 @@ async fn health_ready_and_metrics() {
 }
 
 #[tokio::test]
-async fn status_is_json_with_the_agreed_names() {
+async fn status_has_documented_json_fields() {
     let rig = Rig::new(HttpLimits::default()).await;
     let reply = get(&rig, "/_/status?pretty").await;
     assert_eq!(reply.header("content-type"), Some("application/json"));
@@ -46,7 +46,7 @@ async fn status_is_json_with_the_agreed_names() {
 }
 
 #[tokio::test]
-async fn the_document_has_the_pages_that_there_are() {
+async fn openapi_document_lists_only_existing_endpoints() {
     let rig = Rig::new(HttpLimits::default()).await;
     let reply = get(&rig, "/_/openapi.json").await;
     let document: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
@@ -58,30 +58,30 @@ async fn the_document_has_the_pages_that_there_are() {
 }
 
 #[tokio::test]
-async fn other_paths_and_methods_of_the_hosts_are_refused() {
+async fn unknown_built_in_paths_and_methods_are_rejected() {
     let rig = Rig::new(HttpLimits::default()).await;
     for path in ["/_/nothing", "/_/health/", "/_//health"] {
         let reply = get(&rig, path).await;
         assert_eq!((reply.status, reply.outcome().as_str()), (404, "rejected"), "{path}");
     }
     for (method, status) in [("DELETE", 405), ("OPTIONS", 204)] {
-        let reply = rig.ask(format!("{method} /_/status HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
+        let reply = rig.send_request(format!("{method} /_/status HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
         assert_eq!((reply.status, reply.header("allow")), (status, Some("GET, HEAD")));
     }
     // What the module names, or else everything.
     for (path, allow) in [("/seats", "GET, HEAD, POST"), ("/other", "GET, HEAD, POST, PUT, PATCH, DELETE")] {
-        let reply = rig.ask(format!("OPTIONS {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
+        let reply = rig.send_request(format!("OPTIONS {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
         assert_eq!((reply.status, reply.header("allow")), (204, Some(allow)));
     }
     assert!(rig.node.seen.lock().unwrap().is_empty());
     for path in ["/_", "/__/health", "/%5F/health", "/_x/"] {
         assert_eq!(get(&rig, path).await.status, 200, "{path} is the module's");
-        assert_eq!(rig.node.last_seen().0.path, path);
+        assert_eq!(rig.node.last_request().0.path, path);
     }
 }
 
 #[tokio::test]
-async fn there_is_a_page_for_people_that_follows_the_cluster() {
+async fn status_page_is_served_and_streams_updates() {
     let rig = Rig::new(HttpLimits::default()).await;
     let page = get(&rig, "/_/").await;
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/html; charset=utf-8")));
@@ -95,17 +95,17 @@ async fn there_is_a_page_for_people_that_follows_the_cluster() {
 }
 
 #[tokio::test]
-async fn a_modules_pages_find_its_client_below_its_path() {
+async fn generated_client_is_served_under_module_path() {
     let rig = Rig::new(HttpLimits::default()).await;
     let page = get(&rig, "/team/_/client.js").await;
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/javascript; charset=utf-8")));
     assert!(String::from_utf8_lossy(&page.body).contains("export class TeamA {"));
-    let by_name = rig.ask("GET /_/client.js HTTP/1.1\r\nHost: team.example\r\n\r\n").await;
+    let by_name = rig.send_request("GET /_/client.js HTTP/1.1\r\nHost: team.example\r\n\r\n").await;
     assert_eq!(by_name.body, page.body);
     let tag = page.header("etag").expect("a tag");
     for (known, status) in [(format!("\"other\", W/{tag}"), 304), ("\"other\"".into(), 200)] {
         let head = format!("GET /team/_/client.js HTTP/1.1\r\nHost: localhost\r\nIf-None-Match: {known}\r\n\r\n");
-        let again = rig.ask(head).await;
+        let again = rig.send_request(head).await;
         assert_eq!((again.status, again.header("etag")), (status, Some(tag)));
     }
     assert!(rig.node.seen.lock().unwrap().is_empty());
@@ -113,6 +113,6 @@ async fn a_modules_pages_find_its_client_below_its_path() {
     assert_eq!(get(&rig, "/_/client.js").await.status, 404);
     for path in ["/team/client.js", "/team/a/_/client.js", "/a/_/client.js"] {
         assert_eq!(get(&rig, path).await.status, 200);
-        assert_eq!(rig.node.last_seen().0.path, path, "it is the module's");
+        assert_eq!(rig.node.last_request().0.path, path, "it is the module's");
     }
 }

@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 use super::super::body::PROGRESS_BYTES_MIN;
 use super::*;
 
-const BRIEF: Duration = Duration::from_millis(150);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(150);
 
 fn short() -> HttpLimits {
-    let long = PATIENCE * 10;
-    HttpLimits { body_read_timeout: BRIEF, idle_timeout: long, write_timeout: long, ..HttpLimits::default() }
+    let long = TEST_TIMEOUT * 10;
+    HttpLimits { body_read_timeout: SHORT_TIMEOUT, idle_timeout: long, write_timeout: long, ..HttpLimits::default() }
 }
 
 fn put(bytes: usize) -> Vec<u8> {
@@ -36,11 +36,11 @@ fn chunked(bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_body_over_the_limit_is_refused_by_its_length_and_by_its_bytes() {
+async fn oversized_body_is_rejected_with_or_without_content_length() {
     let limits = HttpLimits { body_bytes_max: 1 << 20, ..HttpLimits::default() };
     let rig = Rig::new(limits).await;
-    for within in [put(1 << 20), chunked(1 << 20)] {
-        let seen = rig.ask(within).await;
+    for allowed in [put(1 << 20), chunked(1 << 20)] {
+        let seen = rig.send_request(allowed).await;
         assert_eq!((seen.status, seen.body.len()), (200, 1 << 20));
     }
     assert_eq!(rig.node.seen.lock().unwrap().len(), 2);
@@ -57,7 +57,7 @@ async fn a_body_over_the_limit_is_refused_by_its_length_and_by_its_bytes() {
 }
 
 #[tokio::test]
-async fn a_refused_client_may_still_be_sending() {
+async fn rejected_client_can_finish_sending() {
     let rig = Rig::new(HttpLimits { body_bytes_max: 1 << 20, ..HttpLimits::default() }).await;
     let over = put((1 << 20) + 1);
     for early in [0, 100_000] {
@@ -67,51 +67,53 @@ async fn a_refused_client_may_still_be_sending() {
         assert_eq!(client.reply().await.status, 413);
         client.closed().await;
         // A reset would make these fail.
-        for piece in over[head + early..].chunks(64 << 10) {
-            client.send(piece).await;
+        for chunk in over[head + early..].chunks(64 << 10) {
+            client.send(chunk).await;
             tokio::task::yield_now().await;
         }
     }
 }
 
 #[tokio::test]
-async fn an_announced_body_over_the_limit_is_refused_before_it_is_sent() {
+async fn oversized_content_length_is_rejected_before_body() {
     let rig = Rig::new(HttpLimits { body_bytes_max: 10, ..HttpLimits::default() }).await;
-    let seen =
-        rig.ask("PUT /a HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 11\r\n\r\n").await;
+    let seen = rig
+        .send_request("PUT /a HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 11\r\n\r\n")
+        .await;
     assert_eq!(seen.status, 413);
-    let seen = rig.ask("PUT /a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 18446744073709551615\r\n\r\n").await;
+    let seen =
+        rig.send_request("PUT /a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 18446744073709551615\r\n\r\n").await;
     assert!(matches!(seen.status, 400 | 413 | 431), "{seen:?}");
 }
 
 #[tokio::test]
-async fn all_bodies_together_are_limited() {
+async fn total_body_memory_is_limited() {
     let limits = HttpLimits { bodies_bytes_max: 100 << 10, body_bytes_max: 1 << 20, ..HttpLimits::default() };
     let rig = Rig::new(limits).await;
-    assert_eq!(rig.ask(put(100 << 10)).await.status, 200);
-    let seen = rig.ask(put(200 << 10)).await;
+    assert_eq!(rig.send_request(put(100 << 10)).await.status, 200);
+    let seen = rig.send_request(put(200 << 10)).await;
     assert_eq!((seen.status, seen.header("retry-after"), seen.outcome().as_str()), (503, Some("1"), "rejected"));
-    assert_eq!(rig.ask(put(100 << 10)).await.status, 200, "the refused one's share was given back");
+    assert_eq!(rig.send_request(put(100 << 10)).await.status, 200, "the refused one's share was given back");
 }
 
 #[tokio::test]
-async fn half_sent_bodies_of_one_connection_are_limited_too() {
+async fn partial_http2_bodies_count_against_memory_limit() {
     let rig = Rig::new(HttpLimits { bodies_bytes_max: 100 << 10, ..HttpLimits::default() }).await;
     let stream = TcpStream::connect(rig.address).await.unwrap();
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     for _ in 0..20 {
         let begun =
             stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from(vec![0; 10_000])))]).chain(stream::pending());
         sender.ready().await.unwrap();
-        answers.spawn(
+        responses.spawn(
             sender.send_request(hyper::Request::put("http://localhost/a").body(StreamBody::new(begun)).unwrap()),
         );
     }
     for _ in 0..10 {
-        assert_eq!(answers.join_next().await.unwrap().unwrap().unwrap().status(), 503);
+        assert_eq!(responses.join_next().await.unwrap().unwrap().unwrap().status(), 503);
     }
 }
 
@@ -135,7 +137,7 @@ async fn long_lived_http2_streams_are_limited() {
     assert_eq!(follow().await.status(), 503);
     open.pop();
     let again = async { while follow().await.status() != 200 {} };
-    timeout(PATIENCE, again).await.expect("one that ended has made room");
+    timeout(TEST_TIMEOUT, again).await.expect("one that ended has made room");
 }
 
 #[tokio::test]
@@ -147,19 +149,19 @@ async fn a_connection_with_many_subscriptions_still_gets_responses() {
     tokio::spawn(connection);
     let mut open = Vec::new();
     for accept in [vec!["text/event-stream"; 300], vec!["*/*"]].concat() {
-        let asked = hyper::Request::get("http://localhost/a").header("accept", accept);
-        let reply = sender.send_request(asked.body(Full::<Bytes>::default()).unwrap());
-        open.push(timeout(PATIENCE, reply).await.expect("it is answered").unwrap());
+        let request = hyper::Request::get("http://localhost/a").header("accept", accept);
+        let reply = sender.send_request(request.body(Full::<Bytes>::default()).unwrap());
+        open.push(timeout(TEST_TIMEOUT, reply).await.expect("it is answered").unwrap());
     }
     assert!(open.iter().all(|reply| reply.status() == 200));
 }
 
 #[tokio::test]
-async fn heads_over_the_limits_are_refused() {
+async fn oversized_headers_are_rejected() {
     let rig = Rig::new(HttpLimits { header_bytes_max: 8192, headers_max: 20, ..HttpLimits::default() }).await;
     let sized = |bytes: usize| format!("GET / HTTP/1.1\r\nHost: localhost\r\nX-Long: {}\r\n\r\n", "x".repeat(bytes));
-    assert_eq!(rig.ask(sized(8000)).await.status, 200);
-    assert_eq!(rig.ask(sized(9000)).await.status, 431);
+    assert_eq!(rig.send_request(sized(8000)).await.status, 200);
+    assert_eq!(rig.send_request(sized(9000)).await.status, 431);
     let mut client = rig.client().await;
     client.send(&sized(300_000)[..20_000]).await;
     assert_eq!(client.reply().await.status, 431);
@@ -170,13 +172,13 @@ async fn heads_over_the_limits_are_refused() {
         tokio::task::yield_now().await;
     }
     let many = |count: usize| format!("GET / HTTP/1.1\r\nHost: localhost\r\n{}\r\n", "X-Many: 1\r\n".repeat(count));
-    assert_eq!(rig.ask(many(19)).await.status, 200);
-    assert_eq!(rig.ask(many(20)).await.status, 431);
+    assert_eq!(rig.send_request(many(19)).await.status, 200);
+    assert_eq!(rig.send_request(many(20)).await.status, 431);
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_finish_its_head_is_cut() {
-    let rig = Rig::new(HttpLimits { idle_timeout: BRIEF, ..short() }).await;
+async fn incomplete_request_head_times_out() {
+    let rig = Rig::new(HttpLimits { idle_timeout: SHORT_TIMEOUT, ..short() }).await;
     for first in ["P", "PRI * HT", "GET / HTTP/1.1\r\nHost:"] {
         let mut client = rig.client().await;
         client.send(first).await;
@@ -191,8 +193,8 @@ async fn a_client_that_does_not_finish_its_head_is_cut() {
 }
 
 #[tokio::test]
-async fn a_head_that_drips_is_timed_out_as_a_whole() {
-    let rig = Rig::new(HttpLimits { idle_timeout: BRIEF, ..short() }).await;
+async fn slow_request_head_has_overall_timeout() {
+    let rig = Rig::new(HttpLimits { idle_timeout: SHORT_TIMEOUT, ..short() }).await;
     let mut client = rig.client().await;
     let mut sent = 0;
     let drip = async {
@@ -201,7 +203,7 @@ async fn a_head_that_drips_is_timed_out_as_a_whole() {
             sent += 1;
         }
     };
-    timeout(PATIENCE, drip).await.expect("the server ends it");
+    timeout(TEST_TIMEOUT, drip).await.expect("the server ends it");
     assert!(sent > 1);
     client.closed().await;
 }
@@ -220,31 +222,31 @@ async fn a_slow_body_is_timed_out() {
 }
 
 #[tokio::test]
-async fn a_body_that_makes_progress_may_take_several_periods() {
+async fn body_that_makes_progress_does_not_time_out() {
     let rig = Rig::new(HttpLimits { body_read_timeout: Duration::from_millis(400), ..short() }).await;
-    let piece = vec![b'x'; PROGRESS_BYTES_MIN as usize * 2];
+    let chunk = vec![b'x'; PROGRESS_BYTES_MIN as usize * 2];
     let mut client = rig.client().await;
-    client.send(format!("PUT / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", piece.len() * 10)).await;
+    client.send(format!("PUT / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", chunk.len() * 10)).await;
     for _ in 0..10 {
-        client.send(&piece).await;
+        client.send(&chunk).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(client.reply().await.body.len(), piece.len() * 10);
+    assert_eq!(client.reply().await.body.len(), chunk.len() * 10);
 }
 
 #[tokio::test]
 async fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
-    let rig = Rig::new(HttpLimits { idle_timeout: BRIEF, ..short() }).await;
+    let rig = Rig::new(HttpLimits { idle_timeout: SHORT_TIMEOUT, ..short() }).await;
     let mut silent = rig.client().await;
     let mut served = rig.client().await;
     served.send(put(1)).await;
     assert_eq!(served.reply().await.status, 200);
-    rig.node.behave(Behaviour::Gate);
+    rig.node.set_behaviour(Behaviour::Gate);
     let mut busy = rig.client().await;
     busy.send(put(1)).await;
     silent.closed().await;
     served.closed().await;
-    rig.until_inside(1).await;
+    rig.until_in_flight(1).await;
     rig.node.gate.add_permits(1);
     let reply = busy.reply().await;
     assert_eq!((reply.status, reply.header("connection")), (200, None), "it was not told to go");
@@ -252,10 +254,10 @@ async fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_is_cut() {
-    let rig = Rig::new(HttpLimits { write_timeout: BRIEF, ..short() }).await;
+async fn client_that_does_not_read_is_disconnected() {
+    let rig = Rig::new(HttpLimits { write_timeout: SHORT_TIMEOUT, ..short() }).await;
     let body = vec![0; 64 << 20];
-    rig.node.behave(Behaviour::Reply(Reply { status: 200, content_type: String::new(), headers: vec![], body }));
+    rig.node.set_behaviour(Behaviour::Reply(Reply { status: 200, content_type: String::new(), headers: vec![], body }));
     let mut client = rig.client().await;
     client.send("GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     rig.until("the reply", |rig| rig.node.seen.lock().unwrap().len() == 1).await;
@@ -266,7 +268,7 @@ async fn a_client_that_does_not_read_is_cut() {
 }
 
 #[tokio::test]
-async fn idle_connections_make_room_for_more() {
+async fn idle_connections_are_evicted_at_limit() {
     let rig = Rig::new(HttpLimits { connections_max: 2, ..HttpLimits::default() }).await;
     let (mut one, mut two) = (rig.client().await, rig.client().await);
     for client in [&mut one, &mut two] {
@@ -274,13 +276,13 @@ async fn idle_connections_make_room_for_more() {
         assert_eq!(client.reply().await.status, 200);
     }
     // The second one is at work, so it stays, although it has been open for as long.
-    rig.node.behave(Behaviour::Gate);
+    rig.node.set_behaviour(Behaviour::Gate);
     two.send(put(1)).await;
-    rig.until_inside(1).await;
+    rig.until_in_flight(1).await;
     let mut three = rig.client().await;
     one.closed().await;
     three.send(put(1)).await;
-    rig.until_inside(2).await;
+    rig.until_in_flight(2).await;
     let mut four = rig.client().await;
     four.send(put(1)).await;
     rig.until("the fourth is accepted", |rig| rig.metrics.connections_accepted.get() == 4).await;
@@ -291,7 +293,7 @@ async fn idle_connections_make_room_for_more() {
 }
 
 #[tokio::test]
-async fn a_subscriber_is_the_last_to_make_room() {
+async fn subscribers_are_evicted_last() {
     let rig = Rig::new(HttpLimits { connections_max: 2, ..HttpLimits::default() }).await;
     let subscribe = async || {
         let mut client = rig.client().await;
@@ -304,5 +306,5 @@ async fn a_subscriber_is_the_last_to_make_room() {
     assert_eq!(idle.reply().await.status, 200);
     let _newest = subscribe().await;
     idle.closed().await;
-    assert_eq!(rig.ask(put(1)).await.status, 200);
+    assert_eq!(rig.send_request(put(1)).await.status, 200);
 }

@@ -60,10 +60,10 @@ fn the_error_reference_lists_every_problem_type() {
 
 #[test]
 fn the_admin_reference_describes_every_route_and_parameter() {
-    let pages = admin::pages();
-    let document: Value = serde_json::from_slice(&openapi::document("0", &[], &pages)).unwrap();
+    let endpoints = admin::endpoints();
+    let document: Value = serde_json::from_slice(&openapi::document("0", &[], &endpoints)).unwrap();
     let mut text = String::from("\n## Routes\n");
-    for (method, target, ..) in pages {
+    for (method, target, ..) in endpoints {
         let path = target.split('?').next().unwrap().replace("{*", "{");
         let operation = &document["paths"][&path][method.to_lowercase()];
         writeln!(text, "\n### `{method} {path}`").unwrap();

@@ -39,11 +39,11 @@ use super::{Admission, Api, Authenticator, Client, Consistency, Member, MemberRo
 use raftlet_config::HttpLimits;
 use raftlet_metrics::HttpMetrics;
 use raftlet_program::{
-    Answer, BatchAnswer, BatchReplies, CommandReply, Failure, Refusal, RequestId, Route, Scope, Secret,
+    BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, RequestError, RequestId, Route, Scope, Secret,
 };
 
 /// The timeout for every wait, so that a hanging server fails the test instead of hanging the run.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the node does with the next requests.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ pub(super) enum Behaviour {
     /// 200 with the request's body.
     Echo,
     Reply(Reply),
-    Refuse(Refusal),
+    Reject(RequestError),
     Fail(Failure),
     /// Responds as if the idempotency key had been used before.
     Replay(CommandReply),
@@ -71,24 +71,28 @@ pub(super) struct Node {
     /// Wakes a subscriber.
     pub(super) changed: Arc<Notify>,
     /// Requests inside the node now.
-    pub(super) inside: AtomicUsize,
+    pub(super) in_flight: AtomicUsize,
     pub(super) ready: Mutex<Result<(), String>>,
     /// The admission rules of the module at `/open`.
     pub(super) admission: Mutex<Admission>,
 }
 
-struct Inside<'a>(&'a AtomicUsize);
+struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Inside<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }
 }
 
 impl Node {
-    async fn answer(&self, request: Request, consistency: Option<Consistency>) -> Result<Answer, Refusal> {
-        self.inside.fetch_add(1, SeqCst);
-        let _inside = Inside(&self.inside);
+    async fn response(
+        &self,
+        request: Request,
+        consistency: Option<Consistency>,
+    ) -> Result<ModuleResponse, RequestError> {
+        self.in_flight.fetch_add(1, SeqCst);
+        let _in_flight = InFlightGuard(&self.in_flight);
         let behaviour = self.behaviour.lock().unwrap().clone();
         let (body, after) = (request.body.clone(), request.query.parse::<u64>());
         self.seen.lock().unwrap().push((request, consistency));
@@ -96,7 +100,7 @@ impl Node {
         let reply = match behaviour {
             Behaviour::Echo => module(echo),
             Behaviour::Reply(reply) => module(reply),
-            Behaviour::Refuse(refusal) => return Err(refusal),
+            Behaviour::Reject(error) => return Err(error),
             Behaviour::Fail(failure) => CommandReply::Failed(failure),
             Behaviour::Replay(first) => CommandReply::Replayed(Box::new(first)),
             Behaviour::Gate => {
@@ -112,18 +116,18 @@ impl Node {
             }
             Behaviour::Never => pending().await,
         };
-        Ok(Answer { index: 42, term: 7, id: RequestId::of_commands(42).at(3), reply, read_set: None })
+        Ok(ModuleResponse { index: 42, term: 7, id: RequestId::of_commands(42).at(3), reply, read_set: None })
     }
 
     /// Applies the same behaviour to every request of a batch.
-    async fn answer_batch(
+    async fn respond_to_batch(
         &self,
         archive: Bytes,
         count: usize,
         consistency: Option<Consistency>,
-    ) -> Result<BatchAnswer, Refusal> {
-        self.inside.fetch_add(1, SeqCst);
-        let _inside = Inside(&self.inside);
+    ) -> Result<BatchResponse, RequestError> {
+        self.in_flight.fetch_add(1, SeqCst);
+        let _in_flight = InFlightGuard(&self.in_flight);
         if matches!(*self.behaviour.lock().unwrap(), Behaviour::Gate) {
             self.gate.acquire().await.unwrap().forget();
         }
@@ -135,28 +139,28 @@ impl Node {
             headers: vec![],
             body: body.to_vec(),
         };
-        let whole = |replies| BatchReplies::whole(Replies { replies }.to_bytes().into()).unwrap();
+        let from_archive = |replies| BatchReplies::from_archive(Replies { replies }.to_bytes().into()).unwrap();
         let replies = match self.behaviour.lock().unwrap().clone() {
-            Behaviour::Reply(reply) => whole(vec![reply; count]),
-            Behaviour::Refuse(refusal) => return Err(refusal),
+            Behaviour::Reply(reply) => from_archive(vec![reply; count]),
+            Behaviour::Reject(error) => return Err(error),
             Behaviour::Fail(failure) => BatchReplies::Each(vec![CommandReply::Failed(failure); count]),
             Behaviour::Replay(first) => BatchReplies::Each(vec![CommandReply::Replayed(Box::new(first)); count]),
-            _ => whole(batch.commands.iter().map(|command| echo(&command.body)).collect()),
+            _ => from_archive(batch.commands.iter().map(|command| echo(&command.body)).collect()),
         };
         self.batches.lock().unwrap().push((archive, consistency));
-        Ok(BatchAnswer { index: 42, term: 7, id: RequestId::of_commands(42), replies })
+        Ok(BatchResponse { index: 42, term: 7, id: RequestId::of_commands(42), replies })
     }
 
-    pub(super) fn behave(&self, behaviour: Behaviour) {
+    pub(super) fn set_behaviour(&self, behaviour: Behaviour) {
         *self.behaviour.lock().unwrap() = behaviour;
     }
 
     /// Whether its last request had this query string.
-    pub(super) fn was_asked(&self, query: &str) -> bool {
+    pub(super) fn last_query_is(&self, query: &str) -> bool {
         self.seen.lock().unwrap().last().is_some_and(|(request, _)| request.query == query)
     }
 
-    pub(super) fn last_seen(&self) -> (Request, Option<Consistency>) {
+    pub(super) fn last_request(&self) -> (Request, Option<Consistency>) {
         self.seen.lock().unwrap().last().expect("a request came through").clone()
     }
 }
@@ -167,12 +171,17 @@ fn module(reply: Reply) -> CommandReply {
 
 #[async_trait]
 impl Api for Node {
-    async fn command(&self, _: &Client, request: Request, _: u64) -> Result<Answer, Refusal> {
-        self.answer(request, None).await
+    async fn command(&self, _: &Client, request: Request, _: u64) -> Result<ModuleResponse, RequestError> {
+        self.response(request, None).await
     }
 
-    async fn query(&self, _: &Client, request: Request, consistency: Consistency) -> Result<Answer, Refusal> {
-        self.answer(request, Some(consistency)).await
+    async fn query(
+        &self,
+        _: &Client,
+        request: Request,
+        consistency: Consistency,
+    ) -> Result<ModuleResponse, RequestError> {
+        self.response(request, Some(consistency)).await
     }
 
     async fn follow(
@@ -181,7 +190,7 @@ impl Api for Node {
         request: Request,
         consistency: Consistency,
         _: bool,
-    ) -> Result<raftlet_program::Followed, Refusal> {
+    ) -> Result<raftlet_program::SubscriptionResponse, RequestError> {
         let changed: raftlet_program::Changed = match self.behaviour.lock().unwrap().clone() {
             Behaviour::Feed(mut length) => {
                 length.mark_unchanged();
@@ -192,26 +201,38 @@ impl Api for Node {
                 Box::pin(async move { changed.notified().await })
             }
         };
-        let answer = self.answer(request, Some(consistency)).await?;
-        Ok(raftlet_program::Followed { answer, changed, parts: Vec::new() })
+        let response = self.response(request, Some(consistency)).await?;
+        Ok(raftlet_program::SubscriptionResponse { response, changed, parts: Vec::new() })
     }
 
-    async fn lost(&self) -> String {
+    async fn subscription_error(&self) -> String {
         pending().await
     }
 
-    async fn command_batch(&self, _: &Client, archive: Bytes, commands: usize, _: u64) -> Result<BatchAnswer, Refusal> {
-        self.answer_batch(archive, commands, None).await
+    async fn command_batch(
+        &self,
+        _: &Client,
+        archive: Bytes,
+        commands: usize,
+        _: u64,
+    ) -> Result<BatchResponse, RequestError> {
+        self.respond_to_batch(archive, commands, None).await
     }
 
-    async fn query_batch(&self, archive: Bytes, queries: usize, how: Consistency) -> Result<BatchAnswer, Refusal> {
-        self.answer_batch(archive, queries, Some(how)).await
+    async fn query_batch(
+        &self,
+        archive: Bytes,
+        queries: usize,
+        consistency: Consistency,
+    ) -> Result<BatchResponse, RequestError> {
+        self.respond_to_batch(archive, queries, Some(consistency)).await
     }
 
     fn request_headers(&self, path: Option<&str>) -> Option<Arc<[String]>> {
         let cookies = path.is_none_or(|path| path.starts_with("/team/"));
-        let asked = ["x-asked", "raftlet-follow", "cookie", "authorization"].iter().take(if cookies { 4 } else { 2 });
-        (path != Some("/nobody")).then(|| asked.map(|name| (*name).into()).collect())
+        let requested =
+            ["x-asked", "raftlet-follow", "cookie", "authorization"].iter().take(if cookies { 4 } else { 2 });
+        (path != Some("/nobody")).then(|| requested.map(|name| (*name).into()).collect())
     }
 
     fn methods(&self, path: &str) -> BTreeSet<String> {
@@ -230,7 +251,7 @@ impl Api for Node {
         (path == "/team" || path.starts_with("/team/")).then(|| "/team".into())
     }
 
-    fn post_reads(&self, path: &str) -> bool {
+    fn is_read_only_post(&self, path: &str) -> bool {
         path.ends_with("/Get")
     }
 
@@ -238,7 +259,7 @@ impl Api for Node {
         host.eq_ignore_ascii_case("team.example").then(|| "/team".into())
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_single_module(&self) -> bool {
         false
     }
 
@@ -317,17 +338,17 @@ pub(super) struct Rig {
 
 impl Rig {
     pub(super) async fn new(limits: HttpLimits) -> Rig {
-        Rig::behind(Authenticator::default(), limits).await
+        Rig::with_authenticator(Authenticator::default(), limits).await
     }
 
-    pub(super) async fn behind(authenticator: Authenticator, limits: HttpLimits) -> Rig {
+    pub(super) async fn with_authenticator(authenticator: Authenticator, limits: HttpLimits) -> Rig {
         let node = Arc::new(Node {
             behaviour: Mutex::new(Behaviour::Echo),
             seen: Mutex::default(),
             batches: Mutex::default(),
             gate: Semaphore::new(0),
             changed: Arc::default(),
-            inside: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
             ready: Mutex::new(Ok(())),
             admission: Mutex::new(Admission { since: 5, is_public: true, is_by_host_only: false, is_compiling: false }),
         });
@@ -338,12 +359,12 @@ impl Rig {
         Rig { node, server, metrics, address }
     }
 
-    pub(super) async fn client(&self) -> Raw {
-        Raw { socket: TcpStream::connect(self.address).await.unwrap(), buffer: Vec::new() }
+    pub(super) async fn client(&self) -> RawClient {
+        RawClient { socket: TcpStream::connect(self.address).await.unwrap(), buffer: Vec::new() }
     }
 
     /// Sends one request on a new connection.
-    pub(super) async fn ask(&self, request: impl AsRef<[u8]>) -> Seen {
+    pub(super) async fn send_request(&self, request: impl AsRef<[u8]>) -> RawResponse {
         let mut client = self.client().await;
         client.send(request).await;
         client.reply().await
@@ -356,29 +377,29 @@ impl Rig {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"));
+        timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"));
     }
 
-    pub(super) async fn until_inside(&self, count: usize) {
-        self.until("requests in the node", |rig| rig.node.inside.load(SeqCst) == count).await;
+    pub(super) async fn until_in_flight(&self, count: usize) {
+        self.until("requests in the node", |rig| rig.node.in_flight.load(SeqCst) == count).await;
     }
 }
 
-pub(super) struct Raw {
+pub(super) struct RawClient {
     pub(super) socket: TcpStream,
     buffer: Vec<u8>,
 }
 
 /// A reply as it was on the wire.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct RawResponse {
     pub(super) status: u16,
     /// Status line and headers.
     pub(super) head: String,
     pub(super) body: Vec<u8>,
 }
 
-impl Seen {
+impl RawResponse {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         let mut lines = self.head.lines().skip(1).filter_map(|line| line.split_once(": "));
         lines.find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, value)| value)
@@ -396,23 +417,23 @@ impl Seen {
     }
 }
 
-impl Raw {
+impl RawClient {
     pub(super) async fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.socket.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    async fn more(&mut self) -> usize {
+    async fn read_more(&mut self) -> usize {
         let read = self.socket.read_buf(&mut self.buffer);
-        timeout(PATIENCE, read).await.expect("the server says something").unwrap()
+        timeout(TEST_TIMEOUT, read).await.expect("the server says something").unwrap()
     }
 
     /// The next reply, by its Content-Length.
-    pub(super) async fn reply(&mut self) -> Seen {
+    pub(super) async fn reply(&mut self) -> RawResponse {
         let head = self.head().await;
-        let mut seen = Seen { status: head[9..12].parse().unwrap(), head, body: Vec::new() };
+        let mut seen = RawResponse { status: head[9..12].parse().unwrap(), head, body: Vec::new() };
         let length = seen.header("content-length").map_or(0, |length| length.parse().unwrap());
         while self.buffer.len() < length {
-            assert_ne!(self.more().await, 0, "the body ended early");
+            assert_ne!(self.read_more().await, 0, "the body ended early");
         }
         seen.body = self.buffer.drain(..length).collect();
         seen
@@ -424,7 +445,7 @@ impl Raw {
             if let Some(end) = self.buffer.windows(4).position(|w| w == b"\r\n\r\n") {
                 return String::from_utf8(self.buffer.drain(..end + 4).collect()).unwrap();
             }
-            assert_ne!(self.more().await, 0, "the head ended early");
+            assert_ne!(self.read_more().await, 0, "the head ended early");
         }
     }
 
@@ -434,13 +455,13 @@ impl Raw {
             if let Some(at) = self.buffer.windows(end.len()).position(|part| part == end.as_bytes()) {
                 return String::from_utf8_lossy(&self.buffer.drain(..at + end.len()).collect::<Vec<_>>()).into_owned();
             }
-            assert_ne!(self.more().await, 0, "it ended before {end:?}");
+            assert_ne!(self.read_more().await, 0, "it ended before {end:?}");
         }
     }
 
     /// Asserts that the server closes the connection without sending anything.
     pub(super) async fn closed(&mut self) {
-        let read = timeout(PATIENCE, self.socket.read_buf(&mut self.buffer)).await.expect("the server closes");
+        let read = timeout(TEST_TIMEOUT, self.socket.read_buf(&mut self.buffer)).await.expect("the server closes");
         assert_eq!(read.unwrap_or(0), 0);
         assert!(self.buffer.is_empty(), "{:?}", String::from_utf8_lossy(&self.buffer));
     }

@@ -23,7 +23,7 @@ async fn a_connection_is_kept_alive() {
 }
 
 #[tokio::test]
-async fn pipelined_requests_are_answered_in_order() {
+async fn pipelined_responses_are_in_order() {
     let rig = Rig::new(HttpLimits::default()).await;
     let mut client = rig.client().await;
     let put =
@@ -45,7 +45,7 @@ async fn a_reply_does_not_wait_for_the_rest_of_the_next_request() {
 }
 
 #[tokio::test]
-async fn http_1_0_closes_unless_keep_alive_is_asked() {
+async fn http_1_0_closes_unless_keep_alive_is_requested() {
     let rig = Rig::new(HttpLimits::default()).await;
     let mut client = rig.client().await;
     for _ in 0..2 {
@@ -76,11 +76,11 @@ async fn http_2_with_prior_knowledge() {
     assert_eq!(one.headers()["raftlet-index"], "42");
     assert_eq!(one.into_body().collect().await.unwrap().to_bytes().as_ref(), b"\0\xff");
     assert_eq!(two.into_body().collect().await.unwrap().to_bytes().as_ref(), b"two");
-    assert_eq!(rig.node.last_seen().0.path, "/a%2Fb");
-    assert_eq!(rig.node.last_seen().0.query, "x=%00");
+    assert_eq!(rig.node.last_request().0.path, "/a%2Fb");
+    assert_eq!(rig.node.last_request().0.query, "x=%00");
 
-    let whole = hyper::Request::put("http://localhost/big").body(Full::new(Bytes::from(big.clone()))).unwrap();
-    let reply = sender.send_request(whole).await.unwrap();
+    let large_request = hyper::Request::put("http://localhost/big").body(Full::new(Bytes::from(big.clone()))).unwrap();
+    let reply = sender.send_request(large_request).await.unwrap();
     assert_eq!(reply.into_body().collect().await.unwrap().to_bytes(), big);
 
     let head = sender.send_request(request("HEAD", b"")).await.unwrap();
@@ -89,7 +89,7 @@ async fn http_2_with_prior_knowledge() {
 }
 
 #[tokio::test]
-async fn http_2_refuses_a_body_over_the_limit_and_too_many_headers() {
+async fn http_2_rejects_oversized_body_and_too_many_headers() {
     let rig = Rig::new(HttpLimits { body_bytes_max: 100, headers_max: 5, ..HttpLimits::default() }).await;
     let stream = TcpStream::connect(rig.address).await.unwrap();
     let (mut sender, connection) =
@@ -107,7 +107,7 @@ async fn http_2_refuses_a_body_over_the_limit_and_too_many_headers() {
 }
 
 #[tokio::test]
-async fn the_bytes_of_a_request_arrive_as_they_were_sent() {
+async fn request_bytes_reach_module_unchanged() {
     let rig = Rig::new(HttpLimits::default()).await;
     let mut client = rig.client().await;
     let body = b"|BATCH|\0\r\n\r\n\xff\xfe\x80";
@@ -116,7 +116,7 @@ async fn the_bytes_of_a_request_arrive_as_they_were_sent() {
         .await;
     client.send(body).await;
     assert_eq!(client.reply().await.body, body);
-    let (request, consistency) = rig.node.last_seen();
+    let (request, consistency) = rig.node.last_request();
     assert_eq!(request.method, Method::Patch);
     assert_eq!(request.path, "/kv/a%2Fb%00%zz/../c//%C3%A9");
     assert_eq!(request.query, "q=%26&consistency=stale&=", "in a command the parameter is the module's");
@@ -137,36 +137,37 @@ async fn chunked_bodies_and_expect_continue() {
 }
 
 #[tokio::test]
-async fn only_the_agreed_headers_reach_the_module() {
+async fn only_forwarded_headers_reach_module() {
     let rig = Rig::new(HttpLimits::default()).await;
     let head = b"GET / HTTP/1.1\r\nHost: localhost\r\nIF-Match: \"1\"\r\nif-match: \"2\"\r\nCookie: c\r\nX-Other: o\r\nX-Asked: x\xe9y\r\n\
                 Content-Type: a/b\r\nConnection: keep-alive\r\nAuthorization: secret\r\n\r\n";
-    assert_eq!(rig.ask(head).await.status, 200);
-    let mut headers = rig.node.last_seen().0.headers;
+    assert_eq!(rig.send_request(head).await.status, 200);
+    let mut headers = rig.node.last_request().0.headers;
     headers.sort_by(|a, b| (&a.name, &a.value).cmp(&(&b.name, &b.value)));
-    let asked = Header { name: "x-asked".into(), value: b"x\xe9y".to_vec() };
-    let expected = vec![header("content-type", "a/b"), header("if-match", "\"1\""), header("if-match", "\"2\""), asked];
+    let requested = Header { name: "x-asked".into(), value: b"x\xe9y".to_vec() };
+    let expected =
+        vec![header("content-type", "a/b"), header("if-match", "\"1\""), header("if-match", "\"2\""), requested];
     assert_eq!(headers, expected);
 }
 
 #[tokio::test]
-async fn reads_are_linearizable_unless_stale_is_asked() {
+async fn reads_are_linearizable_unless_stale_is_requested() {
     let rig = Rig::new(HttpLimits::default()).await;
-    let ask = |query: &str| rig.ask(format!("GET /a{query} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
-    ask("?b=1").await;
-    assert_eq!(rig.node.last_seen().1, Some(Consistency::Linearizable));
-    ask("?b=1&consistency=stale&c").await;
-    let (request, consistency) = rig.node.last_seen();
+    let send_request = |query: &str| rig.send_request(format!("GET /a{query} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
+    send_request("?b=1").await;
+    assert_eq!(rig.node.last_request().1, Some(Consistency::Linearizable));
+    send_request("?b=1&consistency=stale&c").await;
+    let (request, consistency) = rig.node.last_request();
     assert_eq!((request.query.as_str(), consistency), ("b=1&c", Some(Consistency::Stale)));
-    let refused = ask("?consistency=eventual").await;
-    assert_eq!((refused.status, refused.outcome().as_str()), (400, "rejected"));
+    let rejected = send_request("?consistency=eventual").await;
+    assert_eq!((rejected.status, rejected.outcome().as_str()), (400, "rejected"));
 }
 
 #[tokio::test]
 async fn invalid_requests_are_rejected() {
     let rig = Rig::new(HttpLimits::default()).await;
     for method in ["TRACE /a", "CONNECT h:1", "BREW /a"] {
-        let reply = rig.ask(format!("{method} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
+        let reply = rig.send_request(format!("{method} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
         assert_eq!((reply.status, reply.outcome().as_str()), (405, "rejected"), "{method}");
         assert_eq!(reply.header("allow"), Some("GET, HEAD, POST, PUT, PATCH, DELETE"));
     }
@@ -176,7 +177,7 @@ async fn invalid_requests_are_rejected() {
         "GET / b HTTP/1.1\r\nHost: localhost",
         "GET / HTTP/1.1",
     ] {
-        assert_eq!(rig.ask(format!("{bad}\r\n\r\n")).await.status, 400, "{bad:?}");
+        assert_eq!(rig.send_request(format!("{bad}\r\n\r\n")).await.status, 400, "{bad:?}");
     }
     assert!(rig.node.seen.lock().unwrap().is_empty());
 }
@@ -184,11 +185,11 @@ async fn invalid_requests_are_rejected() {
 #[tokio::test]
 async fn a_client_can_half_close_after_its_request() {
     let rig = Rig::new(HttpLimits::default()).await;
-    rig.node.behave(Behaviour::Gate);
+    rig.node.set_behaviour(Behaviour::Gate);
     let mut client = rig.client().await;
     client.send("PUT /a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3\r\n\r\none").await;
     client.socket.shutdown().await.unwrap();
-    rig.until_inside(1).await;
+    rig.until_in_flight(1).await;
     rig.node.gate.add_permits(1);
     assert_eq!(client.reply().await.body, b"one");
 }
@@ -200,18 +201,19 @@ async fn partial_and_encoded_bodies_are_rejected() {
         ("Content-Range: bytes 3-9/10", 400),
         ("Content-Encoding: gzip", 200), // modules see it
     ] {
-        let seen =
-            rig.ask(format!("PUT /a HTTP/1.1\r\nHost: localhost\r\n{header}\r\nContent-Length: 1\r\n\r\nx")).await;
+        let seen = rig
+            .send_request(format!("PUT /a HTTP/1.1\r\nHost: localhost\r\n{header}\r\nContent-Length: 1\r\n\r\nx"))
+            .await;
         assert_eq!(seen.status, status, "{header}");
     }
     let chunks = "Transfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n";
-    assert_eq!(rig.ask(format!("PUT /a HTTP/1.1\r\nHost: localhost\r\n{chunks}")).await.status, 501);
+    assert_eq!(rig.send_request(format!("PUT /a HTTP/1.1\r\nHost: localhost\r\n{chunks}")).await.status, 501);
     assert_eq!(rig.node.seen.lock().unwrap().len(), 1);
 }
 
 /// Some clients report a stream error if the response arrives before they have finished sending.
 #[tokio::test]
-async fn a_refusal_over_http_2_waits_for_a_small_body() {
+async fn http_2_rejection_drains_small_body() {
     let rig = Rig::new(HttpLimits::default()).await;
     let stream = TcpStream::connect(rig.address).await.unwrap();
     let (mut sender, connection) =

@@ -13,8 +13,12 @@ fn reply(status: u16, headers: Vec<Header>, body: &[u8]) -> Behaviour {
 #[tokio::test]
 async fn the_modules_reply_is_sent_with_index_and_term() {
     let rig = Rig::new(HttpLimits::default()).await;
-    rig.node.behave(reply(201, vec![header("etag", "\"9\""), header("X-A", "1"), header("x-a", "2")], b"\0\xffbody"));
-    let seen = rig.ask(PUT).await;
+    rig.node.set_behaviour(reply(
+        201,
+        vec![header("etag", "\"9\""), header("X-A", "1"), header("x-a", "2")],
+        b"\0\xffbody",
+    ));
+    let seen = rig.send_request(PUT).await;
     assert_eq!((seen.status, seen.body.as_slice()), (201, b"\0\xffbody".as_slice()));
     assert_eq!(seen.header("content-type"), Some("application/x-own"));
     assert_eq!(seen.header("etag"), Some("\"9\""));
@@ -29,7 +33,7 @@ async fn a_module_cannot_set_the_hosts_headers() {
     let mut headers: Vec<_> = names.iter().map(|name| header(name, "module")).collect();
     headers.extend([header("bad name", "module"), header("", "module"), header("x-split", "module\r\nx-evil: 1")]);
     headers.push(header("x-good", "yes"));
-    rig.node.behave(reply(200, headers, b"x"));
+    rig.node.set_behaviour(reply(200, headers, b"x"));
     let mut client = rig.client().await;
     for _ in 0..2 {
         client.send(GET).await;
@@ -42,7 +46,7 @@ async fn a_module_cannot_set_the_hosts_headers() {
 #[tokio::test]
 async fn head_has_the_length_but_not_the_body() {
     let rig = Rig::new(HttpLimits::default()).await;
-    rig.node.behave(reply(200, vec![], b"12345"));
+    rig.node.set_behaviour(reply(200, vec![], b"12345"));
     let mut client = rig.client().await;
     client.send([HEAD, GET].concat()).await;
     let head = client.head().await;
@@ -56,55 +60,55 @@ async fn statuses_without_a_body_have_none() {
     let rig = Rig::new(HttpLimits::default()).await;
     let mut client = rig.client().await;
     for status in [204, 304, 205] {
-        rig.node.behave(reply(status, vec![header("etag", "\"1\"")], b"forbidden"));
+        rig.node.set_behaviour(reply(status, vec![header("etag", "\"1\"")], b"forbidden"));
         client.send(GET).await;
         let seen = client.reply().await;
         assert_eq!((seen.status, seen.body.len()), (status, 0));
         assert_eq!(seen.header("etag"), Some("\"1\""));
-        rig.node.behave(Behaviour::Echo);
+        rig.node.set_behaviour(Behaviour::Echo);
         client.send(PUT).await;
         assert_eq!(client.reply().await.body, b"x");
     }
 }
 
 #[tokio::test]
-async fn a_status_that_http_does_not_have_is_an_error() {
+async fn invalid_module_status_becomes_500() {
     let rig = Rig::new(HttpLimits::default()).await;
     for status in [0, 100, 199, 600, 65_535] {
-        rig.node.behave(reply(status, vec![], b"x"));
-        assert_eq!(rig.ask(PUT).await.status, 500, "{status}");
+        rig.node.set_behaviour(reply(status, vec![], b"x"));
+        assert_eq!(rig.send_request(PUT).await.status, 500, "{status}");
     }
 }
 
 /// One of each refusal, with its status, outcome and type. A new variant doesn't compile until it is added here.
-fn refusals() -> Vec<(Refusal, u16, &'static str, &'static str)> {
-    use Refusal::*;
-    let (waited_ms, why) = (5, || "because".to_owned());
+fn request_errors() -> Vec<(RequestError, u16, &'static str, &'static str)> {
+    use RequestError::*;
+    let (waited_ms, reason) = (5, || "because".to_owned());
     let all = [
         Overloaded { queued_bytes: 9, limit_bytes: 8 },
         NoLeader { waited_ms },
         NoModule,
-        Founding,
+        Bootstrapping,
         Starting,
         ShuttingDown,
         ModuleBusy,
         Lagging { waited_ms },
-        LocalFault(why()),
-        DiskFull(why()),
-        Quarantined(why()),
-        Held(why()),
+        LocalFault(reason()),
+        DiskFull(reason()),
+        Quarantined(reason()),
+        Held(reason()),
         Replaced,
         InDoubt,
         Outdated,
         Timeout { waited_ms },
     ];
-    let expected = |refusal: &Refusal| match refusal {
+    let expected = |error: &RequestError| match error {
         Overloaded { .. } => (503, "rejected", "overloaded"),
         NoLeader { .. } => (503, "rejected", "no-leader"),
         NoModule => (503, "rejected", "no-module"),
         ModuleBusy => (503, "rejected", "module-busy"),
         Outdated => (503, "rejected", "module-changed"),
-        Founding => (503, "rejected", "founding"),
+        Bootstrapping => (503, "rejected", "founding"),
         Starting => (503, "rejected", "starting"),
         ShuttingDown => (503, "rejected", "shutting-down"),
         Lagging { .. } => (503, "rejected", "lagging"),
@@ -117,27 +121,27 @@ fn refusals() -> Vec<(Refusal, u16, &'static str, &'static str)> {
         InDoubt => (504, "unknown", "in-doubt"),
         Timeout { .. } => (504, "unknown", "timeout"),
     };
-    let row = |refusal: Refusal| {
-        let (status, outcome, kind) = expected(&refusal);
-        (refusal, status, outcome, kind)
+    let row = |error: RequestError| {
+        let (status, outcome, kind) = expected(&error);
+        (error, status, outcome, kind)
     };
     all.map(row).into()
 }
 
 #[tokio::test]
-async fn every_refusal_has_its_status_and_says_the_outcome() {
+async fn every_request_error_has_status_and_outcome() {
     let rig = Rig::new(HttpLimits::default()).await;
     let mut client = rig.client().await;
-    for (refusal, status, outcome, kind) in refusals() {
-        rig.node.behave(Behaviour::Refuse(refusal.clone()));
+    for (error, status, outcome, kind) in request_errors() {
+        rig.node.set_behaviour(Behaviour::Reject(error.clone()));
         client.send(PUT).await;
         let seen = client.reply().await;
-        assert_eq!((seen.status, seen.outcome().as_str()), (status, outcome), "{refusal:?}");
-        assert_eq!(seen.header("retry-after"), (status == 503).then_some("1"), "{refusal:?}");
+        assert_eq!((seen.status, seen.outcome().as_str()), (status, outcome), "{error:?}");
+        assert_eq!(seen.header("retry-after"), (status == 503).then_some("1"), "{error:?}");
         let text = String::from_utf8(seen.body).unwrap();
-        assert!(text.contains(&format!("/_/problems/{kind}\"")) && text.contains(&refusal_text(&refusal)), "{text}");
+        assert!(text.contains(&format!("/_/problems/{kind}\"")) && text.contains(&error_text(&error)), "{text}");
         let code = [(503, 14), (504, 4), (500, 13)].into_iter().find(|(of, _)| *of == status).unwrap().1;
-        let for_gateways = format!(r#""code":{code},"message":"{}""#, refusal_text(&refusal));
+        let for_gateways = format!(r#""code":{code},"message":"{}""#, error_text(&error));
         assert!(text.contains(&for_gateways), "{text}");
         client.send(GET).await;
         let seen = client.reply().await;
@@ -149,8 +153,8 @@ async fn every_refusal_has_its_status_and_says_the_outcome() {
     }
 }
 
-fn refusal_text(refusal: &Refusal) -> String {
-    serde_json::to_string(&refusal.to_string()).unwrap().trim_matches('"').to_owned()
+fn error_text(error: &RequestError) -> String {
+    serde_json::to_string(&error.to_string()).unwrap().trim_matches('"').to_owned()
 }
 
 /// One of each failure, with its status and kind.
@@ -200,11 +204,11 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
 }
 
 #[tokio::test]
-async fn every_failure_has_its_status_and_says_whether_anything_was_written() {
+async fn every_failure_has_status_and_outcome() {
     let rig = Rig::new(HttpLimits::default()).await;
     for (failure, status, kind) in failures() {
-        rig.node.behave(Behaviour::Fail(failure.clone()));
-        let seen = rig.ask(PUT).await;
+        rig.node.set_behaviour(Behaviour::Fail(failure.clone()));
+        let seen = rig.send_request(PUT).await;
         let outcome = if matches!(failure, Failure::ReplayBudget | Failure::KeyUnverifiable | Failure::SessionExpired) {
             "unknown"
         } else {
@@ -220,7 +224,7 @@ async fn every_failure_has_its_status_and_says_whether_anything_was_written() {
 }
 
 #[tokio::test]
-async fn a_replayed_reply_is_the_first_one_and_says_so() {
+async fn replayed_response_matches_original_and_is_marked() {
     let rig = Rig::new(HttpLimits::default()).await;
     // A module can't pretend it.
     let first = Reply {
@@ -230,14 +234,14 @@ async fn a_replayed_reply_is_the_first_one_and_says_so() {
         body: b"\0body".to_vec(),
     };
     let first = CommandReply::split(Replies { replies: vec![first] }.to_bytes().into()).unwrap().remove(0);
-    rig.node.behave(Behaviour::Replay(first));
-    let seen = rig.ask(PUT).await;
+    rig.node.set_behaviour(Behaviour::Replay(first));
+    let seen = rig.send_request(PUT).await;
     assert_eq!((seen.status, seen.body.as_slice()), (201, b"\0body".as_slice()));
     assert_eq!((seen.header("etag"), seen.header("content-type")), (Some("\"9\""), Some("application/x-own")));
     assert_eq!(seen.head.to_ascii_lowercase().matches("idempotent-replayed").count(), 1, "{}", seen.head);
     assert_eq!(seen.header("idempotent-replayed"), Some("true"));
-    rig.node.behave(Behaviour::Replay(CommandReply::Failed(Failure::OutOfFuel)));
-    let seen = rig.ask(PUT).await;
+    rig.node.set_behaviour(Behaviour::Replay(CommandReply::Failed(Failure::OutOfFuel)));
+    let seen = rig.send_request(PUT).await;
     assert_eq!((seen.status, seen.outcome().as_str()), (500, "rejected"));
     assert_eq!(seen.header("idempotent-replayed"), Some("true"));
 }
@@ -251,17 +255,17 @@ fn with_key(method: &str, keys: &[&str]) -> String {
 async fn the_idempotency_key_is_forwarded_unquoted_and_only_for_commands() {
     let rig = Rig::new(HttpLimits::default()).await;
     for given in ["\"a-b\"", "a-b"] {
-        assert_eq!(rig.ask(with_key("POST", &[given])).await.status, 200);
-        assert_eq!(rig.node.last_seen().0.headers, [header("idempotency-key", "a-b")], "{given}");
+        assert_eq!(rig.send_request(with_key("POST", &[given])).await.status, 200);
+        assert_eq!(rig.node.last_request().0.headers, [header("idempotency-key", "a-b")], "{given}");
     }
     for given in ["a-b", "not valid", ""] {
-        assert_eq!(rig.ask(with_key("GET", &[given])).await.status, 200);
-        assert_eq!(rig.node.last_seen().0.headers, [], "{given}");
+        assert_eq!(rig.send_request(with_key("GET", &[given])).await.status, 200);
+        assert_eq!(rig.node.last_request().0.headers, [], "{given}");
     }
     let before = rig.node.seen.lock().unwrap().len();
-    for refused in [vec!["a b"], vec![""], vec!["a", "a"], vec!["\"a"], vec!["\"a\"; x"]] {
-        let seen = rig.ask(with_key("POST", &refused)).await;
-        assert_eq!((seen.status, seen.outcome().as_str()), (400, "rejected"), "{refused:?}");
+    for rejected in [vec!["a b"], vec![""], vec!["a", "a"], vec!["\"a"], vec!["\"a\"; x"]] {
+        let seen = rig.send_request(with_key("POST", &rejected)).await;
+        assert_eq!((seen.status, seen.outcome().as_str()), (400, "rejected"), "{rejected:?}");
         assert!(String::from_utf8_lossy(&seen.body).contains("/_/problems/bad-idempotency-key"));
     }
     assert_eq!(rig.node.seen.lock().unwrap().len(), before, "what was refused didn't reach the node");

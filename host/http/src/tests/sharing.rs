@@ -47,11 +47,11 @@ impl Reader {
 
 async fn feed() -> (Rig, Arc<App>, watch::Sender<u64>, watch::Sender<()>) {
     let (rig, length) = (Rig::new(HttpLimits::default()).await, watch::Sender::new(0));
-    rig.node.behave(Behaviour::Feed(length.subscribe()));
-    let ending = watch::Sender::new(());
+    rig.node.set_behaviour(Behaviour::Feed(length.subscribe()));
+    let shutdown = watch::Sender::new(());
     let app =
-        App::new(rig.node.clone(), Arc::default(), HttpLimits::default(), rig.metrics.clone(), ending.subscribe());
-    (rig, Arc::new(app), length, ending)
+        App::new(rig.node.clone(), Arc::default(), HttpLimits::default(), rig.metrics.clone(), shutdown.subscribe());
+    (rig, Arc::new(app), length, shutdown)
 }
 
 /// Polls all readers for a simulated 100 ms.
@@ -65,7 +65,7 @@ async fn settle(readers: &mut [Reader]) {
 #[tokio::test(start_paused = true)]
 async fn readers_at_any_pace_get_every_item_once_and_in_order() {
     for seed in 0..100 {
-        let ((rig, app, length, _ending), mut rng) = (feed().await, fastrand::Rng::with_seed(seed));
+        let ((rig, app, length, _shutdown), mut rng) = (feed().await, fastrand::Rng::with_seed(seed));
         let mut readers = vec![Reader::start(&app, 0).await];
         for _ in 0..300 {
             // Readers with a higher number are slower.
@@ -95,7 +95,7 @@ async fn readers_at_any_pace_get_every_item_once_and_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_reader_keeps_only_its_own_event() {
-    let (_rig, app, length, _ending) = feed().await;
+    let (_rig, app, length, _shutdown) = feed().await;
     let mut stalled = [Reader::start(&app, 0).await];
     settle(&mut stalled).await;
     // Each of these starts to wait for the event that the stalled reader needs, or for a later one, and leaves.
@@ -114,7 +114,7 @@ async fn a_stalled_reader_keeps_only_its_own_event() {
 #[tokio::test]
 async fn an_update_is_not_older_than_the_response_before_it() {
     let rig = Rig::new(HttpLimits::default()).await;
-    rig.node.behave(reply(200, "first", &[]));
+    rig.node.set_behaviour(reply(200, "first", &[]));
     let (mut writer, mut other) = (open_at(&rig, "/a", "").await, open_at(&rig, "/a", "").await);
     for socket in [&mut writer, &mut other] {
         assert_eq!(next(socket).await, Message::text("first"));
@@ -122,13 +122,13 @@ async fn an_update_is_not_older_than_the_response_before_it() {
         socket.send(Message::text("hello")).await.unwrap();
         next(socket).await;
     }
-    rig.node.behave(Behaviour::Gate);
+    rig.node.set_behaviour(Behaviour::Gate);
     writer.send(Message::text("written")).await.unwrap();
-    rig.until_inside(1).await;
-    rig.node.behave(reply(200, "before the write", &[]));
+    rig.until_in_flight(1).await;
+    rig.node.set_behaviour(reply(200, "before the write", &[]));
     rig.node.changed.notify_one();
     assert_eq!(next(&mut other).await, Message::text("before the write"));
-    rig.node.behave(reply(200, "after the write", &[]));
+    rig.node.set_behaviour(reply(200, "after the write", &[]));
     rig.node.gate.add_permits(1);
     assert_eq!(next(&mut writer).await, Message::text("written"));
     assert_eq!(next(&mut writer).await, Message::text("after the write"));

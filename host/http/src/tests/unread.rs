@@ -43,10 +43,10 @@ fn waiting(rig: &Rig) -> usize {
 }
 
 #[tokio::test]
-async fn clients_that_open_no_window_hold_no_more_than_the_limit() {
+async fn stalled_http2_clients_stay_within_memory_limit() {
     let limit = 8 * MIB;
     let rig = Rig::new(HttpLimits { replies_bytes_max: limit, ..HttpLimits::default() }).await;
-    rig.node.behave(replies_of(MIB));
+    rig.node.set_behaviour(replies_of(MIB));
     let mut unread = Vec::new();
     for _ in 0..4 {
         let mut client = connect(&rig, 1).await;
@@ -56,7 +56,7 @@ async fn clients_that_open_no_window_hold_no_more_than_the_limit() {
         rig.until("room is made", |rig| waiting(rig) <= limit).await;
         // Whoever reads is served meanwhile, by both protocols.
         assert_eq!(read(get(&mut connect(&rig, 64 << 10).await).await).await.unwrap(), MIB);
-        assert_eq!(rig.ask(GET).await.body.len(), MIB);
+        assert_eq!(rig.send_request(GET).await.body.len(), MIB);
     }
     assert!(rig.metrics.replies_cut_off.get() >= 32, "{}", rig.metrics.replies_cut_off.get());
     drop(unread);
@@ -64,9 +64,9 @@ async fn clients_that_open_no_window_hold_no_more_than_the_limit() {
 }
 
 #[tokio::test]
-async fn an_http_1_client_is_cut_off_too() {
+async fn stalled_http1_client_is_disconnected() {
     let rig = Rig::new(HttpLimits { replies_bytes_max: LARGE + MIB, ..HttpLimits::default() }).await;
-    rig.node.behave(replies_of(LARGE));
+    rig.node.set_behaviour(replies_of(LARGE));
     let (mut first, mut second) = (rig.client().await, rig.client().await);
     first.send(GET).await;
     rig.until("one waits", |rig| waiting(rig) == LARGE).await;
@@ -77,9 +77,9 @@ async fn an_http_1_client_is_cut_off_too() {
 }
 
 #[tokio::test]
-async fn events_that_nobody_reads_are_counted_too() {
+async fn unread_events_count_against_memory_limit() {
     let rig = Rig::new(HttpLimits { replies_bytes_max: LARGE + MIB, ..HttpLimits::default() }).await;
-    rig.node.behave(replies_of(LARGE));
+    rig.node.set_behaviour(replies_of(LARGE));
     let (mut first, mut second) = (rig.client().await, rig.client().await);
     first.send("GET /a HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n").await;
     rig.until("one waits", |rig| waiting(rig) >= LARGE).await;
@@ -90,18 +90,18 @@ async fn events_that_nobody_reads_are_counted_too() {
 }
 
 #[tokio::test]
-async fn a_stream_that_nobody_reads_ends_alone() {
+async fn stalled_stream_is_reset_without_closing_connection() {
     let write_timeout = Duration::from_secs(2);
     let rig = Rig::new(HttpLimits { write_timeout, ..HttpLimits::default() }).await;
-    rig.node.behave(replies_of(MIB));
+    rig.node.set_behaviour(replies_of(MIB));
     // A window as large as the reply less one byte: the last of it waits, and so does its stream.
     for window in [1, 100_000, MIB as u32 - 1] {
         let mut client = connect(&rig, window).await;
         let unread = get(&mut client).await;
         rig.until("it is reset", |rig| waiting(rig) == 0).await;
-        rig.node.behave(Behaviour::Echo);
+        rig.node.set_behaviour(Behaviour::Echo);
         assert_eq!(read(get(&mut client).await).await.unwrap(), 0, "the connection goes on");
-        rig.node.behave(replies_of(MIB));
+        rig.node.set_behaviour(replies_of(MIB));
         // What is in the connection's buffer when the stream ends may still come.
         assert!(!read(unread).await.is_ok_and(|bytes| bytes < MIB), "{window}: a part is taken for the whole");
     }
@@ -117,16 +117,16 @@ async fn a_stream_that_nobody_reads_ends_alone() {
 }
 
 #[tokio::test]
-async fn a_feed_that_is_cut_off_gets_the_error_after_which_grpc_clients_resume() {
+async fn aborted_feed_is_reset_with_internal_error() {
     let rig = Rig::new(HttpLimits { replies_bytes_max: MIB + MIB / 2, ..HttpLimits::default() }).await;
     let mut client = connect(&rig, 64 << 10).await;
     let subscribe = hyper::Request::get("http://localhost/a").header("accept", "text/event-stream");
     let mut feed = client.send_request(subscribe.body(Empty::new()).unwrap()).await.unwrap();
     feed.body_mut().frame().await.unwrap().unwrap();
-    rig.node.behave(replies_of(MIB));
+    rig.node.set_behaviour(replies_of(MIB));
     rig.node.changed.notify_one();
     rig.until("the event waits", |rig| waiting(rig) >= MIB).await;
-    assert_eq!(rig.ask(GET).await.body.len(), MIB);
+    assert_eq!(rig.send_request(GET).await.body.len(), MIB);
     let error = format!("{:?}", read(feed).await.unwrap_err());
     assert!(error.contains("INTERNAL_ERROR"), "{error}");
 }

@@ -94,6 +94,6 @@ impl StoreBuilder<TypeConfig, SledLog, Machine, TempDir> for Builder {
 
 /// openraft's tests sleep for 8 s altogether; the paused clock passes over that.
 #[tokio::test(start_paused = true)]
-async fn openraft_accepts_it() {
+async fn passes_openraft_storage_suite() {
     Suite::test_all(Builder).await.unwrap();
 }

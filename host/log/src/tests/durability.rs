@@ -41,7 +41,7 @@ async fn entries_are_readable_at_once_and_acknowledged_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_callback_comes_first() {
+async fn callbacks_run_newest_first() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let log = open_with(dir.path(), gate.options()).unwrap();
@@ -53,13 +53,13 @@ async fn the_newest_callback_comes_first() {
     let mut tasks = Vec::new();
     for index in 1..20 {
         let (rx, order) = (queue(&log, vec![entry(1, index, 1)]).await, order.clone());
-        let waker = Noted { index, order };
+        let waker = OrderWaker { index, order };
         tasks.push((rx, waker));
     }
     let mut polled: Vec<_> = tasks
         .into_iter()
-        .map(|(rx, noted)| {
-            let waker = std::task::Waker::from(Arc::new(noted));
+        .map(|(rx, order_waker)| {
+            let waker = std::task::Waker::from(Arc::new(order_waker));
             let mut rx = Box::pin(rx);
             let pending = rx.as_mut().poll(&mut std::task::Context::from_waker(&waker)).is_pending();
             assert!(pending);
@@ -76,12 +76,12 @@ async fn the_newest_callback_comes_first() {
     }
 }
 
-struct Noted {
+struct OrderWaker {
     index: u64,
     order: Arc<Mutex<Vec<u64>>>,
 }
 
-impl std::task::Wake for Noted {
+impl std::task::Wake for OrderWaker {
     fn wake(self: Arc<Self>) {
         self.order.lock().unwrap().push(self.index);
     }
@@ -130,7 +130,7 @@ async fn later_operations_win() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_sync_is_fatal_and_never_tried_again() {
+async fn failed_sync_is_fatal_and_not_retried() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let mut log = open_with(dir.path(), gate.options()).unwrap();
@@ -157,7 +157,7 @@ async fn a_failed_sync_is_fatal_and_never_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_makes_append_wait_but_not_for_ever() {
+async fn full_queue_blocks_append_until_drained() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let log = open_with(dir.path(), LogOptions { queue_bytes_max: 64 << 10, ..gate.options() }).unwrap();
@@ -175,7 +175,7 @@ async fn a_full_queue_makes_append_wait_but_not_for_ever() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn committed_is_saved_without_a_sync_of_its_own_and_never_ahead_of_the_log() {
+async fn committed_is_saved_without_extra_sync_and_never_ahead_of_log() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let mut log = open_with(dir.path(), gate.options()).unwrap();
@@ -213,7 +213,7 @@ async fn committed_is_saved_without_a_sync_of_its_own_and_never_ahead_of_the_log
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_left_the_tail_is_read_from_sled_in_bounded_pieces() {
+async fn evicted_entries_are_read_from_sled_in_bounded_reads() {
     let dir = tempfile::tempdir().unwrap();
     let small = LogOptions { tail_bytes_max: 50_000, read_bytes_max: 20_000, ..options() };
     let mut log = open_with(dir.path(), small).unwrap();
@@ -270,7 +270,7 @@ async fn a_leaders_stream_ends_when_the_vote_changes() {
 }
 
 #[tokio::test]
-async fn a_hole_is_refused_before_anything_is_written() {
+async fn append_with_gap_is_rejected_before_writing() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     append(&log, entries(2, 0..3, 10)).await;

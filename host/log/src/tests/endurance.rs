@@ -88,7 +88,7 @@ async fn disk_use_stays_bounded_while_old_entries_are_purged() {
     let log = open_with(dir.path(), LogOptions::default()).unwrap();
     let metrics = log.metrics();
     let mut load = Load::new(log.clone(), payload_bytes);
-    let (mut peak, mut since_look, mut since_purge) = (0, 0, 0);
+    let (mut peak, mut since_measurement, mut since_purge) = (0, 0, 0);
     let (mut quiet, mut purging) = (Vec::new(), Vec::new());
     let started = Instant::now();
     while load.bytes < total {
@@ -96,14 +96,14 @@ async fn disk_use_stays_bounded_while_old_entries_are_purged() {
         let time = load.append().await;
         let busy = metrics.values_purged.load(Relaxed) != deleted;
         if busy { &mut purging } else { &mut quiet }.push(time);
-        since_look += load.bytes - before;
+        since_measurement += load.bytes - before;
         since_purge += load.bytes - before;
         if since_purge > live / 2 {
             since_purge = 0;
             load.purge(live / 2).await;
         }
-        if since_look > 4 << 20 {
-            since_look = 0;
+        if since_measurement > 4 << 20 {
+            since_measurement = 0;
             peak = peak.max(disk_bytes(dir.path()));
         }
     }

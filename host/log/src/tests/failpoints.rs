@@ -12,7 +12,7 @@ const SOURCES: [&str; 6] = [
 ];
 
 #[test]
-fn the_list_of_failpoints_is_that_of_the_sources() {
+fn documented_failpoints_match_sources() {
     let quoted = |text: &str| {
         text.split("failpoint!(\"").skip(1).map(|rest| rest.split('"').next().unwrap().to_owned()).collect::<Vec<_>>()
     };

@@ -19,7 +19,7 @@ use crate::view::Bounds;
 
 const IDENTITY: &str = "000102030405060708090a0b0c0d0e0f";
 const SEGMENT_BYTES: usize = 2 << 20;
-const PIECE_BYTES: usize = 80;
+const CHUNK_BYTES: usize = 80;
 
 fn commit_meta() -> CommitMeta {
     let bounds = Bounds { purged: Some(log_id(1, 3)), first: 4, last: Some(log_id(2, 700)) };
@@ -92,17 +92,17 @@ fn values() -> [String; 4] {
         records.map(|record| codec::decode(Bytes::copy_from_slice(&value[record])).unwrap()).collect()
     };
 
-    let write_pieces = |entry: &Entry| {
+    let write_chunks = |entry: &Entry| {
         let (head, payload) = codec::encode(entry);
-        let mut pieces = Vec::new();
-        record::cut(entry.log_id, &head, &payload, PIECE_BYTES, |_, value| pieces.extend_from_slice(&value));
-        pieces
+        let mut chunks = Vec::new();
+        record::split(entry.log_id, &head, &payload, CHUNK_BYTES, |_, value| chunks.extend_from_slice(&value));
+        chunks
     };
-    let read_pieces = |bytes: &[u8]| {
+    let read_chunks = |bytes: &[u8]| {
         let mut entry = Vec::new();
-        for (at, value) in (0..).zip(bytes.chunks(PIECE_BYTES)) {
-            let (pieces, term, data) = record::open_chunk(&keys::chunk(700, at), value, 700, at).unwrap();
-            assert_eq!((pieces, term), (2, 2));
+        for (at, value) in (0..).zip(bytes.chunks(CHUNK_BYTES)) {
+            let (chunks, term, data) = record::open_chunk(&keys::chunk(700, at), value, 700, at).unwrap();
+            assert_eq!((chunks, term), (2, 2));
             entry.extend_from_slice(data);
         }
         codec::decode(entry.into()).unwrap()
@@ -111,7 +111,7 @@ fn values() -> [String; 4] {
         format!("key: {}", keys::chunk(700, 1).escape_ascii()),
         case("stamp", &commit_meta(), write_commit_meta, read_commit_meta),
         case("group", &entries(2, 699..701, 5), write_group, read_group),
-        case("pieces", &entry(2, 700, 20), write_pieces, read_pieces),
+        case("pieces", &entry(2, 700, 20), write_chunks, read_chunks),
     ]
 }
 

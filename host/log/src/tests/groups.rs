@@ -8,7 +8,7 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 
 use super::support::{
-    Gate, append, entries, entry, open, open_with, options, queue, read, read_indices, settled, tamper,
+    Gate, append, entries, entry, open, open_with, options, queue, read, read_indices, tamper, wait_until_written,
 };
 use crate::record::{Damage, KIND_GROUP};
 use crate::{LogOptions, OpenError, SledLog, commit_meta, keys, lock};
@@ -29,9 +29,9 @@ async fn three_groups(dir: &Path) -> SledLog {
 }
 
 fn group_keys(log: &SledLog) -> Vec<u64> {
-    settled(log);
-    let turn = lock(&log.shared.disk);
-    let keys = turn.as_ref().unwrap().range(keys::range(0, None)).map(Result::unwrap);
+    wait_until_written(log);
+    let guard = lock(&log.shared.disk);
+    let keys = guard.as_ref().unwrap().range(keys::range(0, None)).map(Result::unwrap);
     keys.map(|(key, value)| {
         assert_eq!(value[1], KIND_GROUP);
         keys::parse_chunk(&key).unwrap().0
@@ -48,7 +48,7 @@ async fn until_groups_are(log: &SledLog, expected: &[u64]) {
 }
 
 /// What is there now, and after each of two reopenings, the second with every entry read from sled.
-async fn assert_holds(dir: &Path, log: SledLog, expected: &[Entry]) {
+async fn assert_contains(dir: &Path, log: SledLog, expected: &[Entry]) {
     assert_eq!(read(&log, 0..u64::MAX).await, expected);
     log.close().await.unwrap();
     let log = open_with(dir, LogOptions { tail_bytes_max: 0, ..wide() }).unwrap();
@@ -61,12 +61,12 @@ async fn assert_holds(dir: &Path, log: SledLog, expected: &[Entry]) {
     log.close().await.unwrap();
 }
 
-fn refusal(dir: &Path) -> OpenError {
+fn open_error(dir: &Path) -> OpenError {
     open_with(dir, options()).expect_err("the log must be refused")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ordinary_commits_are_one_value_and_take_no_batch() {
+async fn small_commits_are_one_value_without_sled_batch() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let mut log =
@@ -90,7 +90,7 @@ async fn ordinary_commits_are_one_value_and_take_no_batch() {
     assert_eq!(group_keys(&log), [0, 1]);
     let metrics = log.metrics();
     let counts = |log: &SledLog| {
-        settled(log);
+        wait_until_written(log);
         (metrics.single_writes.load(Relaxed), metrics.fsyncs.load(Relaxed))
     };
     assert_eq!(counts(&log), (3, 4), "the vote too");
@@ -107,7 +107,7 @@ async fn ordinary_commits_are_one_value_and_take_no_batch() {
 }
 
 #[tokio::test]
-async fn a_truncation_in_the_midst_of_a_group_leaves_nothing_after_it() {
+async fn truncation_inside_group_removes_later_entries() {
     for keep in 0..15u64 {
         let dir = tempfile::tempdir().unwrap();
         let mut log = three_groups(dir.path()).await;
@@ -116,19 +116,19 @@ async fn a_truncation_in_the_midst_of_a_group_leaves_nothing_after_it() {
         let mut firsts = vec![0, 5, 10];
         firsts.retain(|first| *first < keep);
         assert_eq!(group_keys(&log), firsts, "{keep}");
-        assert_holds(dir.path(), log, &expected).await;
+        assert_contains(dir.path(), log, &expected).await;
 
         let log = open_with(dir.path(), wide()).unwrap();
         append(&log, entries(2, keep..keep + 2, 10)).await;
         expected.extend(entries(2, keep..keep + 2, 10));
         firsts.push(keep);
         assert_eq!(group_keys(&log), firsts);
-        assert_holds(dir.path(), log, &expected).await;
+        assert_contains(dir.path(), log, &expected).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn truncations_and_purges_leave_nothing_of_a_cut_group() {
+async fn truncations_and_purges_remove_truncated_group() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let mut log = open_with(dir.path(), LogOptions { chunk_bytes: 1_500, ..gate.options() }).unwrap();
@@ -170,14 +170,14 @@ async fn truncations_and_purges_leave_nothing_of_a_cut_group() {
     }
     assert_eq!(gate.passed(), 6, "truncations are commits of their own");
     let expected = [entries(1, 8..9, 50), entries(3, 9..11, 10)].concat();
-    assert_holds(dir.path(), log.clone(), &expected).await;
+    assert_contains(dir.path(), log.clone(), &expected).await;
     log = open_with(dir.path(), wide()).unwrap();
     until_groups_are(&log, &[8, 9]).await;
     log.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_is_cut_and_purged_at_once_is_gone() {
+async fn group_truncated_and_purged_together_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let log = open_with(dir.path(), LogOptions { chunk_bytes: 1_500, ..gate.options() }).unwrap();
@@ -201,11 +201,11 @@ async fn a_group_that_is_cut_and_purged_at_once_is_gone() {
     assert_eq!(gate.passed(), 3);
     // Neither what was cut off nor what was purged; the writer deletes when it has nothing else to do.
     until_groups_are(&log, &[]).await;
-    assert_holds(dir.path(), log, &[]).await;
+    assert_contains(dir.path(), log, &[]).await;
 }
 
 #[tokio::test]
-async fn a_purge_in_the_midst_of_a_group_keeps_the_group_until_its_last_entry_goes() {
+async fn group_is_deleted_only_when_its_last_entry_is_purged() {
     for upto in 0..15 {
         let dir = tempfile::tempdir().unwrap();
         let mut log = three_groups(dir.path()).await;
@@ -214,7 +214,7 @@ async fn a_purge_in_the_midst_of_a_group_keeps_the_group_until_its_last_entry_go
         left.retain(|first| first + 4 > upto);
         until_groups_are(&log, &left).await;
         let mut expected = entries(1, upto + 1..15, 100);
-        assert_holds(dir.path(), log, &expected).await;
+        assert_contains(dir.path(), log, &expected).await;
 
         let mut log = open_with(dir.path(), wide()).unwrap();
         append(&log, entries(1, 15..17, 100)).await;
@@ -222,30 +222,30 @@ async fn a_purge_in_the_midst_of_a_group_keeps_the_group_until_its_last_entry_go
         assert_eq!(read(&log, 0..99).await, expected);
         log.purge(log_id(1, 15)).await.unwrap();
         until_groups_are(&log, &[15]).await;
-        assert_holds(dir.path(), log, &entries(1, 16..17, 100)).await;
+        assert_contains(dir.path(), log, &entries(1, 16..17, 100)).await;
     }
 }
 
 #[tokio::test]
-async fn a_group_that_was_purged_and_then_cut_is_whole_again() {
+async fn partly_purged_group_is_valid_after_truncation() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = three_groups(dir.path()).await;
     log.purge(log_id(1, 6)).await.unwrap();
     log.truncate_after(Some(log_id(1, 8))).await.unwrap();
     append(&log, entries(2, 9..11, 10)).await;
     let expected = [entries(1, 7..9, 100), entries(2, 9..11, 10)].concat();
-    assert_holds(dir.path(), log, &expected).await;
+    assert_contains(dir.path(), log, &expected).await;
     // Down to what is purged: nothing of the group can be read.
     let mut log = open_with(dir.path(), wide()).unwrap();
     log.truncate_after(Some(log_id(1, 6))).await.unwrap();
-    assert_holds(dir.path(), log, &[]).await;
+    assert_contains(dir.path(), log, &[]).await;
     let log = open_with(dir.path(), wide()).unwrap();
     append(&log, entries(3, 7..8, 10)).await;
-    assert_holds(dir.path(), log, &entries(3, 7..8, 10)).await;
+    assert_contains(dir.path(), log, &entries(3, 7..8, 10)).await;
 }
 
 #[tokio::test]
-async fn a_damaged_group_refuses_the_start_and_names_its_index() {
+async fn damaged_group_prevents_open_with_its_index() {
     for (first, at) in [(5, 3), (10, 1), (10, 4), (10, 8), (10, 96), (10, 150), (10, 500)] {
         let dir = tempfile::tempdir().unwrap();
         three_groups(dir.path()).await.close().await.unwrap();
@@ -254,21 +254,21 @@ async fn a_damaged_group_refuses_the_start_and_names_its_index() {
             value[at] ^= 1;
             db.insert(keys::chunk(first, 0), value).unwrap();
         });
-        let refused = refusal(dir.path());
-        let OpenError::Damaged { damage, .. } = refused else { panic!("{refused}") };
+        let error = open_error(dir.path());
+        let OpenError::Damaged { damage, .. } = error else { panic!("{error}") };
         assert_eq!(damage, Damage::Checksum { index: first, chunk: 0 }, "byte {at}");
     }
 }
 
 #[tokio::test]
-async fn a_missing_group_refuses_the_start_and_names_its_index() {
+async fn missing_group_prevents_open_with_its_index() {
     for (first, words) in [(0, "entry 0 is missing"), (5, "entry 5 is missing"), (10, "entries 10 to 14 are missing")] {
         let dir = tempfile::tempdir().unwrap();
         three_groups(dir.path()).await.close().await.unwrap();
         tamper(dir.path(), |db| drop(db.remove(keys::chunk(first, 0)).unwrap().unwrap()));
-        let refused = refusal(dir.path());
-        assert_eq!(matches!(refused, OpenError::RolledBack { .. }), first == 10);
-        assert!(refused.to_string().contains(words), "{refused}");
+        let error = open_error(dir.path());
+        assert_eq!(matches!(error, OpenError::RolledBack { .. }), first == 10);
+        assert!(error.to_string().contains(words), "{error}");
     }
     // Commit metadata that is newer than the group reveals the loss too, regardless of the watermark.
     let dir = tempfile::tempdir().unwrap();
@@ -276,12 +276,12 @@ async fn a_missing_group_refuses_the_start_and_names_its_index() {
     log.save_vote(&Vote::new(2, 1)).await.unwrap();
     log.close().await.unwrap();
     tamper(dir.path(), |db| drop(db.remove(keys::chunk(10, 0)).unwrap().unwrap()));
-    let refused = refusal(dir.path());
-    assert!(matches!(refused, OpenError::Damaged { damage: Damage::Missing(10), .. }), "{refused}");
+    let error = open_error(dir.path());
+    assert!(matches!(error, OpenError::Damaged { damage: Damage::Missing(10), .. }), "{error}");
 }
 
 #[tokio::test]
-async fn an_older_form_of_a_cut_group_refuses_the_start() {
+async fn stale_version_of_truncated_group_prevents_open() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = three_groups(dir.path()).await;
     log.truncate_after(Some(log_id(1, 11))).await.unwrap();
@@ -295,7 +295,7 @@ async fn an_older_form_of_a_cut_group_refuses_the_start() {
         assert!(commit_meta::newest(db).unwrap().sequence > 4);
         db.insert(keys::chunk(10, 0), value.unwrap()).unwrap();
     });
-    assert!(matches!(refusal(dir.path()), OpenError::Damaged { damage: Damage::Meta("last"), .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::Damaged { damage: Damage::Meta("last"), .. }));
 }
 
 #[tokio::test]

@@ -5,14 +5,14 @@ use std::path::Path;
 use openraft::storage::RaftLogStorage;
 
 use super::support::{append, entries, entry, open, open_with, options, tamper};
-use crate::{Found, OpenError, Place, Report, inspect, keys};
+use crate::{EntryLayout, LogItem, OpenError, Report, inspect, keys};
 use raftlet_entry::Vote;
 use raftlet_entry::codec::log_id;
 
-fn look(dir: &Path) -> (Report, Vec<u64>) {
+fn inspect_all(dir: &Path) -> (Report, Vec<u64>) {
     let mut indices = Vec::new();
     let report = inspect(dir, 0..u64::MAX, |found| {
-        if let Found::Entry { entry, .. } = found {
+        if let LogItem::Entry { entry, .. } = found {
             indices.push(entry.log_id.index);
         }
     });
@@ -29,40 +29,45 @@ async fn closed_log(dir: &Path) {
 }
 
 #[tokio::test]
-async fn a_whole_log_is_told_entry_by_entry() {
+async fn intact_log_is_reported_entry_by_entry() {
     let dir = tempfile::tempdir().unwrap();
     closed_log(dir.path()).await;
     let mut log = open(dir.path());
     log.save_vote(&Vote::new(3, 2)).await.unwrap();
     assert!(matches!(inspect(dir.path(), 0..9, |_| {}), Err(OpenError::Locked(_))), "it is in use");
     log.close().await.unwrap();
-    let mut places = Vec::new();
+    let mut layouts = Vec::new();
     let report = inspect(dir.path(), 8..12, |found| {
-        let Found::Entry { entry: found, bytes, place } = found else { panic!("{found:?}") };
+        let LogItem::Entry { entry: found, bytes, layout } = found else { panic!("{found:?}") };
         let index = found.log_id.index;
         assert_eq!(found, entry(1, index, if index < 10 { 3_000 } else { 50 }));
-        places.push((index, bytes, place));
+        layouts.push((index, bytes, layout));
     });
     let report = report.unwrap();
     let (large, small) = (88 + 3_000, 88 + 50);
-    let group = Place::Group(5);
-    let expected = [(8, large, Place::Chunks(4)), (9, large, Place::Chunks(4)), (10, small, group), (11, small, group)];
-    assert_eq!(places, expected);
+    let group = EntryLayout::Group(5);
+    let expected = [
+        (8, large, EntryLayout::Chunks(4)),
+        (9, large, EntryLayout::Chunks(4)),
+        (10, small, group),
+        (11, small, group),
+    ];
+    assert_eq!(layouts, expected);
     let bounds = report.bounds.unwrap();
     assert_eq!((bounds.first, bounds.last, bounds.vote), (0, Some(log_id(2, 17)), Some(Vote::new(3, 2))));
     assert_eq!((report.entries, report.groups, report.chunks, &report.damage[..]), (4, 1, 8, &[][..]));
-    let (report, indices) = look(dir.path());
+    let (report, indices) = inspect_all(dir.path());
     assert_eq!((report.damage, indices), (vec![], (0..18).collect()));
 }
 
 #[tokio::test]
-async fn damage_is_named_and_what_lies_behind_it_is_still_told() {
+async fn inspection_reports_damage_and_continues() {
     let damaged = |change: fn(&sled::Db)| async move {
         let dir = tempfile::tempdir().unwrap();
         closed_log(dir.path()).await;
         tamper(dir.path(), change);
         assert!(open_with(dir.path(), options()).is_err(), "a node refuses");
-        let (report, indices) = look(dir.path());
+        let (report, indices) = inspect_all(dir.path());
         (report.damage, indices)
     };
     let without = |gone: &[u64]| (0..18).filter(|index| !gone.contains(index)).collect::<Vec<u64>>();
@@ -102,7 +107,7 @@ async fn damage_is_named_and_what_lies_behind_it_is_still_told() {
 }
 
 #[tokio::test]
-async fn what_is_gone_or_left_over_is_counted() {
+async fn missing_log_and_missing_watermark_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(inspect(dir.path(), 0..9, |_| {}), Err(OpenError::Absent(_))));
     closed_log(dir.path()).await;

@@ -11,13 +11,13 @@ use openraft::storage::RaftLogStorage;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::support::{Gate, append, entries, entry, open, open_with, options, queue, read, read_indices};
-use crate::flusher::Moment;
+use crate::flusher::FlushEvent;
 use crate::{LogOptions, OpenError, inspect};
 use raftlet_entry::Vote;
 use raftlet_entry::codec::log_id;
 
 /// What the disk would have if the process died now.
-pub(super) fn killed(dir: &Path) -> tempfile::TempDir {
+pub(super) fn crash_copy(dir: &Path) -> tempfile::TempDir {
     let to = tempfile::tempdir().unwrap();
     copy(dir, to.path());
     to
@@ -37,7 +37,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_the_journal_has_is_there_after_a_kill() {
+async fn journal_only_commits_survive_kill() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     let (mut last, mut term) = (0, 1);
@@ -59,8 +59,8 @@ async fn what_only_the_journal_has_is_there_after_a_kill() {
         if round % 7 == 6 {
             let expected =
                 (log.get_log_state().await.unwrap(), log.read_vote().await.unwrap(), read(&log, 0..999).await);
-            let killed = killed(dir.path());
-            let mut again = open(killed.path());
+            let crash_copy = crash_copy(dir.path());
+            let mut again = open(crash_copy.path());
             let found =
                 (again.get_log_state().await.unwrap(), again.read_vote().await.unwrap(), read(&again, 0..999).await);
             assert_eq!(found.2, expected.2, "round {round}");
@@ -72,16 +72,16 @@ async fn what_only_the_journal_has_is_there_after_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_put_into_sled_as_often_as_it_takes() {
+async fn journal_is_replayed_after_repeated_kills() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     append(&log, entries(1, 0..5, 100)).await;
-    let mut newest = killed(dir.path());
+    let mut newest = crash_copy(dir.path());
     for index in 5..25 {
         // Each starts from what the one before had written when it was killed.
         let log = open(newest.path());
         append(&log, vec![entry(1, index, 100)]).await;
-        let next = killed(newest.path());
+        let next = crash_copy(newest.path());
         log.close().await.unwrap();
         newest = next;
     }
@@ -91,14 +91,14 @@ async fn it_is_put_into_sled_as_often_as_it_takes() {
 
 /// A journal half may be overwritten only once its commits are durable in sled, however long that takes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_half_is_written_anew_only_when_sled_has_what_is_in_it() {
+async fn half_is_overwritten_only_after_sled_sync() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Gate::default();
     let (observed, awaited) = (gate.clone(), Arc::new(AtomicBool::new(false)));
     let sees = awaited.clone();
-    let on_flush = move |moment| match moment {
-        Moment::Begins => observed.pass().unwrap(),
-        Moment::AwaitedFor => sees.store(true, Relaxed),
+    let on_flush = move |event| match event {
+        FlushEvent::Started => observed.pass().unwrap(),
+        FlushEvent::WriterBlocked => sees.store(true, Relaxed),
     };
     let log = open_with(dir.path(), LogOptions { on_flush: Some(Arc::new(on_flush)), ..options() }).unwrap();
     gate.hold();
@@ -120,8 +120,8 @@ async fn a_half_is_written_anew_only_when_sled_has_what_is_in_it() {
         }
         acknowledged += u64::from(waiting.is_none());
     }
-    let killed = killed(dir.path());
-    assert_eq!(read_indices(&open(killed.path())).await, (0..acknowledged).collect::<Vec<_>>());
+    let crash_copy = crash_copy(dir.path());
+    assert_eq!(read_indices(&open(crash_copy.path())).await, (0..acknowledged).collect::<Vec<_>>());
     assert!((30..40).contains(&acknowledged), "{acknowledged}");
     gate.release();
     waiting.expect("the writer waited").await.unwrap().unwrap();
@@ -143,30 +143,30 @@ async fn a_torn_record_never_comes_after_a_later_commit() {
     let header = crate::journal::torn_header(identity["identity"].as_str().unwrap().as_bytes(), 106, 4);
     bytes[1536..1536 + header.len()].copy_from_slice(&header);
     fs::write(&path, &bytes).unwrap();
-    let killed = killed(dir.path());
-    let again = open(killed.path());
+    let crash_copy = crash_copy(dir.path());
+    let again = open(crash_copy.path());
     append(&again, entries(1, 4..5, 100)).await;
-    let twice = self::killed(killed.path());
+    let twice = self::crash_copy(crash_copy.path());
     assert_eq!(read_indices(&open(twice.path())).await, [0, 1, 2, 3, 4]);
     again.close().await.unwrap();
     log.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_journal_without_the_newest_commits_refuses_the_start() {
+async fn journal_missing_newest_commits_prevents_open() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     for index in 0..5 {
         append(&log, vec![entry(1, index, 100)]).await;
     }
     let damaged = |change: &dyn Fn(&mut Vec<u8>)| {
-        let killed = killed(dir.path());
-        let path = killed.path().join("journal");
+        let crash_copy = crash_copy(dir.path());
+        let path = crash_copy.path().join("journal");
         let mut bytes = fs::read(&path).unwrap();
         change(&mut bytes);
         fs::write(&path, bytes).unwrap();
-        let error = open_with(killed.path(), options()).expect_err("it was acknowledged");
-        let report = inspect(killed.path(), 0..99, |_| {}).unwrap();
+        let error = open_with(crash_copy.path(), options()).expect_err("it was acknowledged");
+        let report = inspect(crash_copy.path(), 0..99, |_| {}).unwrap();
         assert!(!report.damage.is_empty(), "inspect names it too: {error}");
         error
     };

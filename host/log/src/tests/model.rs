@@ -131,7 +131,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_behaves_like_a_list(steps in prop::collection::vec(step(), 1..40), chunk_bytes in chunk_bytes()) {
+    fn random_operations_match_model(steps in prop::collection::vec(step(), 1..40), chunk_bytes in chunk_bytes()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(run(steps, chunk_bytes))?;
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 
-use super::journal::killed;
+use super::journal::crash_copy;
 use super::support::{Gate, append, entries, entry, open, open_with, options, queue, read, tamper};
 use crate::{LogOptions, SledLog, inspect, keys};
 use raftlet_entry::codec::log_id;
@@ -23,7 +23,7 @@ fn recorded(dir: &Path) -> Recorded {
     let copies = Arc::new(Mutex::new(Vec::new()));
     let (to, from) = (copies.clone(), dir.to_owned());
     let copy = move || {
-        to.lock().unwrap().push(killed(&from));
+        to.lock().unwrap().push(crash_copy(&from));
         Ok(())
     };
     let log = open_with(dir, LogOptions { before_sync: Some(Arc::new(copy)), ..options() }).unwrap();
@@ -60,7 +60,7 @@ async fn assert_prefixes(copies: &[tempfile::TempDir], expected: &[Entry], at_le
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_entry_counts_when_all_of_it_is_there() {
+async fn large_entry_is_recovered_only_if_complete() {
     let dir = tempfile::tempdir().unwrap();
     let Recorded { mut log, copies } = recorded(dir.path());
     let recorded = Recorded { log: log.clone(), copies };
@@ -81,7 +81,7 @@ async fn a_large_entry_counts_when_all_of_it_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_entries_of_one_append_are_there_up_to_some_part() {
+async fn crash_during_large_append_leaves_prefix() {
     let dir = tempfile::tempdir().unwrap();
     let recorded = recorded(dir.path());
     append(&recorded.log, entries(1, 0..2, 900)).await;
@@ -95,7 +95,7 @@ async fn many_entries_of_one_append_are_there_up_to_some_part() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_cut_off_never_comes_back() {
+async fn truncated_entries_never_reappear() {
     let dir = tempfile::tempdir().unwrap();
     let Recorded { mut log, copies } = recorded(dir.path());
     let recorded = Recorded { log: log.clone(), copies };

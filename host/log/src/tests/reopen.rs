@@ -8,7 +8,7 @@ use openraft::RaftLogReader;
 use openraft::storage::{LogState, RaftLogStorage};
 
 use super::support::{
-    append, assert_no_blobs, entries, entry, forget_journal, open, open_with, options, read, read_indices, tamper,
+    append, assert_no_blobs, clear_journal, entries, entry, open, open_with, options, read, read_indices, tamper,
 };
 use crate::record::Damage;
 use crate::{LogOptions, OpenError, SledLog, keys, lock};
@@ -19,12 +19,12 @@ async fn state(log: &SledLog) -> LogState<raftlet_entry::TypeConfig> {
     log.clone().get_log_state().await.unwrap()
 }
 
-fn refusal(dir: &Path) -> OpenError {
+fn open_error(dir: &Path) -> OpenError {
     open_with(dir, options()).expect_err("the log must be refused")
 }
 
 fn damage(dir: &Path) -> Damage {
-    match refusal(dir) {
+    match open_error(dir) {
         OpenError::Damaged { damage, .. } => damage,
         other => panic!("{other}"),
     }
@@ -38,7 +38,7 @@ async fn closed_log(dir: &Path) {
 }
 
 #[tokio::test]
-async fn everything_is_there_again() {
+async fn state_survives_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     let vote = Vote::new_committed(3, 2);
@@ -70,7 +70,7 @@ async fn everything_is_there_again() {
 }
 
 #[tokio::test]
-async fn large_entries_are_cut_and_never_become_blob_files() {
+async fn large_entries_are_chunked_and_never_become_blob_files() {
     let dir = tempfile::tempdir().unwrap();
     let wide = || open_with(dir.path(), LogOptions::default()).unwrap();
     let log = wide();
@@ -88,8 +88,8 @@ async fn large_entries_are_cut_and_never_become_blob_files() {
     log.clone().purge(log_id(1, 29)).await.unwrap();
     // The deletion goes on after the purge has returned.
     let purged_chunks = || {
-        let turn = lock(&log.shared.disk);
-        turn.as_ref().unwrap().range(keys::range(0, Some(30))).count()
+        let guard = lock(&log.shared.disk);
+        guard.as_ref().unwrap().range(keys::range(0, Some(30))).count()
     };
     while purged_chunks() > 0 {
         tokio::task::yield_now().await;
@@ -115,7 +115,7 @@ async fn a_shorter_record_at_the_same_index_leaves_no_chunks_of_the_longer_one()
 }
 
 #[tokio::test]
-async fn a_log_emptied_by_a_snapshot_goes_on_after_it() {
+async fn log_emptied_by_snapshot_continues_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     append(&log, entries(1, 0..5, 10)).await;
@@ -131,7 +131,7 @@ async fn a_log_emptied_by_a_snapshot_goes_on_after_it() {
 
 /// What an installed snapshot does to a log that is shorter than it, or has other entries.
 #[tokio::test]
-async fn a_purge_beyond_the_end_takes_whatever_was_there() {
+async fn purge_beyond_end_removes_all_entries() {
     // Of the entries that are there, the last may even be of a later term than the snapshot.
     for (term, truncated) in [(1, None), (1, Some(20)), (3, None), (3, Some(5))] {
         let dir = tempfile::tempdir().unwrap();
@@ -157,7 +157,7 @@ async fn a_purge_beyond_the_end_takes_whatever_was_there() {
 }
 
 #[tokio::test]
-async fn what_lies_beyond_the_last_entry_is_dropped() {
+async fn values_after_last_entry_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     closed_log(dir.path()).await;
     // What a longer log has there.
@@ -181,7 +181,7 @@ async fn what_lies_beyond_the_last_entry_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_missing_record_refuses_the_start_and_names_the_index() {
+async fn damaged_or_missing_record_prevents_open_with_its_index() {
     for (chunk, expected) in
         [(0, Damage::MissingChunk { index: 4, chunk: 0 }), (2, Damage::MissingChunk { index: 4, chunk: 2 })]
     {
@@ -189,7 +189,7 @@ async fn a_damaged_or_missing_record_refuses_the_start_and_names_the_index() {
         closed_log(dir.path()).await;
         tamper(dir.path(), |db| drop(db.remove(keys::chunk(4, chunk)).unwrap()));
         assert_eq!(damage(dir.path()), expected);
-        assert!(refusal(dir.path()).to_string().contains("entry 4"), "again, and in words");
+        assert!(open_error(dir.path()).to_string().contains("entry 4"), "again, and in words");
     }
     let dir = tempfile::tempdir().unwrap();
     closed_log(dir.path()).await;
@@ -211,7 +211,7 @@ async fn a_damaged_or_missing_record_refuses_the_start_and_names_the_index() {
 }
 
 #[tokio::test]
-async fn a_lost_tail_refuses_the_start() {
+async fn lost_tail_prevents_open() {
     let dir = tempfile::tempdir().unwrap();
     closed_log(dir.path()).await;
     tamper(dir.path(), |db| {
@@ -223,7 +223,7 @@ async fn a_lost_tail_refuses_the_start() {
 }
 
 #[tokio::test]
-async fn damaged_or_missing_commit_metadata_refuses_the_start() {
+async fn damaged_or_missing_commit_metadata_prevents_open() {
     for lose in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut log = open(dir.path());
@@ -243,7 +243,7 @@ async fn damaged_or_missing_commit_metadata_refuses_the_start() {
 }
 
 #[tokio::test]
-async fn a_log_without_its_data_refuses_the_start() {
+async fn missing_data_files_prevent_open() {
     let lose = |what: &'static str| async move {
         let dir = tempfile::tempdir().unwrap();
         closed_log(dir.path()).await;
@@ -256,7 +256,7 @@ async fn a_log_without_its_data_refuses_the_start() {
             "marker" => fs::remove_file(dir.path().join("log.json")).unwrap(),
             _ => unreachable!(),
         }
-        refusal(dir.path())
+        open_error(dir.path())
     };
     for what in ["db", "empty db", "sled", "watermark", "tree"] {
         assert!(matches!(lose(what).await, OpenError::DataMissing { .. }), "{what}");
@@ -265,7 +265,7 @@ async fn a_log_without_its_data_refuses_the_start() {
 }
 
 #[tokio::test]
-async fn an_older_state_refuses_the_start() {
+async fn rolled_back_state_prevents_open() {
     let dir = tempfile::tempdir().unwrap();
     let copy = tempfile::tempdir().unwrap();
     closed_log(dir.path()).await;
@@ -282,14 +282,14 @@ async fn an_older_state_refuses_the_start() {
     for file in files {
         fs::copy(copy.path().join(file), dir.path().join(file)).unwrap();
     }
-    forget_journal(dir.path());
-    let refused = refusal(dir.path());
-    assert!(matches!(refused, OpenError::RolledBack { .. }));
-    assert!(refused.to_string().contains("entry 10 is missing"), "{refused}");
+    clear_journal(dir.path());
+    let error = open_error(dir.path());
+    assert!(matches!(error, OpenError::RolledBack { .. }));
+    assert!(error.to_string().contains("entry 10 is missing"), "{error}");
 }
 
 #[tokio::test]
-async fn the_data_of_another_log_refuses_the_start() {
+async fn data_of_another_log_prevents_open() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     closed_log(a.path()).await;
     closed_log(b.path()).await;
@@ -299,14 +299,14 @@ async fn the_data_of_another_log_refuses_the_start() {
             fs::remove_file(file).unwrap();
         }
     }
-    assert!(matches!(refusal(b.path()), OpenError::OtherIdentity(_)));
+    assert!(matches!(open_error(b.path()), OpenError::OtherIdentity(_)));
 }
 
 #[tokio::test]
 async fn a_directory_can_be_opened_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
-    assert!(matches!(refusal(dir.path()), OpenError::Locked(_)));
+    assert!(matches!(open_error(dir.path()), OpenError::Locked(_)));
     log.close().await.unwrap();
     open(dir.path()).close().await.unwrap();
 }
@@ -316,14 +316,14 @@ async fn a_log_that_must_exist_is_not_created() {
     let dir = tempfile::tempdir().unwrap();
     let must_exist = LogOptions { create: false, ..options() };
     for path in [dir.path().join("none"), dir.path().to_owned()] {
-        let refused = open_with(&path, must_exist.clone()).err();
-        assert!(matches!(refused, Some(OpenError::Absent(_))));
+        let error = open_with(&path, must_exist.clone()).err();
+        assert!(matches!(error, Some(OpenError::Absent(_))));
         assert!(!path.join("sled").exists());
     }
 }
 
 #[tokio::test]
-async fn a_creation_that_was_cut_off_starts_again() {
+async fn interrupted_creation_restarts() {
     let dir = tempfile::tempdir().unwrap();
     closed_log(dir.path()).await;
     fs::rename(dir.path().join("log.json"), dir.path().join("log.json.creating")).unwrap();
@@ -335,7 +335,7 @@ async fn a_creation_that_was_cut_off_starts_again() {
 }
 
 #[test]
-fn sizes_that_could_make_blob_files_are_refused() {
+fn sizes_that_could_create_blob_files_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let sizes = |segment_bytes, chunk_bytes| {
         let options = LogOptions { segment_bytes, chunk_bytes, ..LogOptions::default() };
@@ -354,7 +354,7 @@ fn marker(dir: &Path) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn an_older_program_refuses_a_log_with_an_upgrade_in_it() {
+async fn older_binary_rejects_upgraded_log() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     append(&log, entries(1, 0..3, 10)).await;
@@ -374,6 +374,6 @@ async fn an_older_program_refuses_a_log_with_an_upgrade_in_it() {
     let mut newer = raised;
     newer["level"] = (LEVEL + 1).into();
     fs::write(dir.path().join("log.json"), newer.to_string()).unwrap();
-    let why = refusal(dir.path()).to_string();
-    assert!(why.contains("install a newer release"), "{why}");
+    let reason = open_error(dir.path()).to_string();
+    assert!(reason.contains("install a newer release"), "{reason}");
 }

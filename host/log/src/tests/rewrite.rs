@@ -27,7 +27,7 @@ fn file_bytes(dir: &Path) -> u64 {
     fs::metadata(dir.join("sled/db")).unwrap().len()
 }
 
-async fn assert_whole(dir: &Path) {
+async fn assert_intact(dir: &Path) {
     let mut log = open(dir);
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 2)));
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(3, 399)));
@@ -39,7 +39,7 @@ async fn assert_whole(dir: &Path) {
 }
 
 #[tokio::test]
-async fn a_start_frees_what_the_log_has_needed_once() {
+async fn open_compacts_oversized_file() {
     let dir = tempfile::tempdir().unwrap();
     grown(dir.path()).await;
     let before = file_bytes(dir.path());
@@ -49,7 +49,7 @@ async fn a_start_frees_what_the_log_has_needed_once() {
     let log = open_with(dir.path(), least(1 << 20)).unwrap();
     assert!(file_bytes(dir.path()) < before / 4, "{} of {before} bytes", file_bytes(dir.path()));
     log.close().await.unwrap();
-    assert_whole(dir.path()).await;
+    assert_intact(dir.path()).await;
     let log = open(dir.path());
     append(&log, entries(3, 400..500, 3_000)).await;
     log.close().await.unwrap();
@@ -59,12 +59,12 @@ async fn a_start_frees_what_the_log_has_needed_once() {
 }
 
 #[tokio::test]
-async fn a_stopped_log_is_compacted_when_somebody_asks() {
+async fn stopped_log_is_compacted_on_request() {
     let dir = tempfile::tempdir().unwrap();
     grown(dir.path()).await;
     let (before, after) = SledLog::compact(dir.path()).unwrap();
     assert!(after < before / 4 && after == file_bytes(dir.path()), "{before} {after}");
-    assert_whole(dir.path()).await;
+    assert_intact(dir.path()).await;
     let running = open(dir.path());
     assert!(SledLog::compact(dir.path()).unwrap_err().to_string().contains("in use by another process"));
     running.close().await.unwrap();
@@ -92,21 +92,21 @@ async fn a_log_never_grows_by_compacting() {
 }
 
 #[tokio::test]
-async fn wherever_it_is_cut_off_all_is_there() {
+async fn interrupted_compaction_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     grown(dir.path()).await;
     let [sled, new, old] = ["sled", "sled.new", "sled.old"].map(|name| dir.path().join(name));
     // The copy has begun.
     fs::create_dir(&new).unwrap();
     fs::write(new.join("db"), "half").unwrap();
-    assert_whole(dir.path()).await;
+    assert_intact(dir.path()).await;
     // The old data is aside, and the copy hasn't its name yet.
     fs::rename(&sled, &new).unwrap();
     fs::create_dir(&old).unwrap();
     fs::write(old.join("db"), "the old data").unwrap();
-    assert_whole(dir.path()).await;
+    assert_intact(dir.path()).await;
     // The old data is about to be deleted, or it was tried on a copy.
     fs::create_dir(&old).unwrap();
     fs::create_dir(dir.path().join("trial")).unwrap();
-    assert_whole(dir.path()).await;
+    assert_intact(dir.path()).await;
 }

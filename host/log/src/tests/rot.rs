@@ -85,46 +85,46 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_is_refused_by_name_or_does_no_harm() {
+async fn flipped_bit_is_reported_or_harmless() {
     let (seed, flips) = (number("RAFTLET_SEED", 1), number("RAFTLET_LOG_FLIPS", 150));
     println!("RAFTLET_SEED={seed} RAFTLET_LOG_FLIPS={flips}");
     let mut random = Random(seed);
     let temporary = tempfile::tempdir().unwrap();
-    let whole = temporary.path().join("whole");
-    make(&whole, &options()).await;
-    let all = files(&whole);
+    let original = temporary.path().join("whole");
+    make(&original, &options()).await;
+    let all = files(&original);
     for name in ["db", "conf", "snap.", "watermark", "log.json"] {
         let named = |file: &PathBuf| file.file_name().unwrap().to_string_lossy().starts_with(name);
         assert!(all.iter().any(named), "no {name} in {all:?}");
     }
-    let (mut refused, mut whole_ones) = (0, 0);
+    let (mut rejected, mut intact) = (0, 0);
     for flip in 0..flips {
         let dir = temporary.path().join(format!("flip-{flip}"));
-        copy(&whole, &dir);
+        copy(&original, &dir);
         // Most of it is in one file; the others have their turns.
         let file = if random.below(2) == 0 {
-            whole.join("sled/db")
+            original.join("sled/db")
         } else {
             all[random.below(all.len() as u64) as usize].clone()
         };
-        let file = dir.join(file.strip_prefix(&whole).unwrap());
+        let file = dir.join(file.strip_prefix(&original).unwrap());
         let mut bytes = fs::read(&file).unwrap();
         let (at, bit) = (random.below(bytes.len() as u64) as usize, random.below(8));
         bytes[at] ^= 1 << bit;
         fs::write(&file, bytes).unwrap();
         let what = format!("flip {flip}: bit {bit} of byte {at} in {}", file.display());
-        let looked = dir.clone();
+        let inspected = dir.clone();
         let opening = tokio::task::spawn_blocking(move || {
-            let report = inspect(&looked, 0..u64::MAX, |_| {});
-            (report, open_with(&looked, options()))
+            let report = inspect(&inspected, 0..u64::MAX, |_| {});
+            (report, open_with(&inspected, options()))
         });
         let opened = tokio::time::timeout(Duration::from_secs(60), opening).await;
         let (report, opened) =
             opened.unwrap_or_else(|_| panic!("{what}: hangs")).unwrap_or_else(|e| panic!("{what}: {e}"));
         match opened {
             Ok(log) => {
-                check(log).await.unwrap_or_else(|why| panic!("{what}: opened with {why}"));
-                whole_ones += 1;
+                check(log).await.unwrap_or_else(|reason| panic!("{what}: opened with {reason}"));
+                intact += 1;
             }
             Err(e) => {
                 let text = e.to_string();
@@ -132,11 +132,11 @@ async fn a_flipped_bit_is_refused_by_name_or_does_no_harm() {
                 assert!(named.iter().any(|name| text.contains(name)), "{what}: {text}");
                 let seen = report.map_or(true, |report| !report.damage.is_empty());
                 assert!(seen, "{what}: refused ({text}), but nothing was seen by an inspection");
-                refused += 1;
+                rejected += 1;
             }
         }
         fs::remove_dir_all(&dir).unwrap();
     }
-    println!("{refused} refused, {whole_ones} whole");
-    assert!(refused > 0 && whole_ones > 0);
+    println!("{rejected} refused, {intact} whole");
+    assert!(rejected > 0 && intact > 0);
 }

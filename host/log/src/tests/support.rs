@@ -62,20 +62,20 @@ pub(crate) fn assert_no_blobs(dir: &Path) {
 }
 
 /// Waits until sled has what was acknowledged.
-pub(crate) fn settled(log: &SledLog) {
+pub(crate) fn wait_until_written(log: &SledLog) {
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
-    let is_settled = || {
+    let is_written = || {
         let view = log.shared.view.lock().unwrap();
         view.written == view.op_number
     };
-    while !is_settled() {
+    while !is_written() {
         assert!(std::time::Instant::now() < deadline, "the writer has not come to an end");
         std::thread::yield_now();
     }
 }
 
 /// Empties the journal of a closed log, so that replaying it can't repair damage in sled.
-pub(crate) fn forget_journal(dir: &Path) {
+pub(crate) fn clear_journal(dir: &Path) {
     let path = dir.join("journal");
     let bytes = std::fs::metadata(&path).unwrap().len();
     std::fs::write(&path, vec![0; bytes as usize]).unwrap();
@@ -94,7 +94,7 @@ pub(crate) fn tamper(dir: &Path, change: impl FnOnce(&sled::Db)) {
     };
     change(&db);
     db.flush().unwrap();
-    forget_journal(dir);
+    clear_journal(dir);
 }
 
 /// Intercepts each fdatasync, and lets it pass, blocks it, or makes it fail.

@@ -36,7 +36,7 @@ impl Writer {
     /// Deletes some purged values. The deletion becomes durable with sled's next sync.
     fn purge_some(&mut self, values_max: usize) -> io::Result<()> {
         self.commits_since_purge = 0;
-        self.pending.count_again();
+        self.pending.reset_values_written();
         if !self.disk.backlog {
             return Ok(());
         }

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::commit_meta::{CommitMeta, Unreadable};
+use super::commit_meta::{CommitMeta, ReadError};
 use super::files::Watermark;
 use super::flusher::{self, Flusher};
 use super::journal::{Journal, Written};
 use super::metrics::Commit;
-use super::parts::{Parts, Sync, Unsynced};
+use super::parts::{Parts, SyncAction, Unsynced};
 use super::pending::{Counts, Pending, Write};
 use super::queue::{Ack, Op, Queued};
 use super::view::Bounds;
@@ -36,12 +36,12 @@ mod deletions;
 use deletions::COMMITS_PER_PURGE;
 
 /// An idle writer saves a new `committed` after this time.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The minimum interval between syncs of the watermark, which is a valid lower bound even if it is outdated.
-const WATERMARK_SYNC: Duration = Duration::from_secs(2);
+const WATERMARK_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The open files and the log's state on disk. `open.rs` creates this, and the writer keeps it up to date.
-pub(super) struct Start {
+pub(super) struct DiskState {
     pub db: sled::Db,
     pub db_file: File,
     /// A second handle for `db_file`. Two threads sync the file, and the kernel reports a write error once per handle.
@@ -64,7 +64,7 @@ pub(super) struct Start {
 pub(super) struct Writer {
     shared: Arc<Shared>,
     queue: Receiver<Queued>,
-    disk: Start,
+    disk: DiskState,
     flusher: Flusher,
     pending: Pending,
     /// The acknowledgements for the operations in the current commit, in order.
@@ -84,11 +84,11 @@ enum Wake {
     /// The writer is idle, and there is a new `committed` to save.
     Committed,
     /// All handles were dropped.
-    Gone,
+    Disconnected,
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, queue: Receiver<Queued>, disk: Start) -> io::Result<Self> {
+    pub(super) fn new(shared: Arc<Shared>, queue: Receiver<Queued>, disk: DiskState) -> io::Result<Self> {
         let chunk_bytes = lock(&shared.marker).chunk_bytes;
         let flusher = Flusher::start(disk.db.clone(), disk.flusher_file.try_clone()?, disk.sequence)?;
         #[cfg(test)]
@@ -112,8 +112,8 @@ impl Writer {
     /// The thread's main function.
     pub(super) fn run(mut self) {
         let result = catch_unwind(AssertUnwindSafe(|| self.work())).unwrap_or_else(|panic| {
-            let why = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-            Err(io::Error::other(format!("the writer panicked: {}", why.unwrap_or("no message"))))
+            let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+            Err(io::Error::other(format!("the writer panicked: {}", reason.unwrap_or("no message"))))
         });
         let closed = match result {
             Ok(closed) => closed,
@@ -131,7 +131,7 @@ impl Writer {
             (None, Err(_)) => Err(io::Error::other("sled could not be closed")),
             (None, Ok(())) => Ok(()),
         };
-        closed.answer(result);
+        closed.complete(result);
     }
 
     /// Processes operations until the log is closed, and returns the acknowledgement for the close.
@@ -142,7 +142,7 @@ impl Writer {
             match self.wait()? {
                 Wake::Op(first) => closed = self.drain(first, &mut ops),
                 Wake::Committed => {}
-                Wake::Gone => closed = Some(Ack::None),
+                Wake::Disconnected => closed = Some(Ack::None),
             }
             self.commit(ops)?;
             if let Some(closed) = closed {
@@ -160,14 +160,14 @@ impl Writer {
         loop {
             match self.queue.try_recv() {
                 Ok(first) => return Ok(Wake::Op(first)),
-                Err(TryRecvError::Disconnected) => return Ok(Wake::Gone),
+                Err(TryRecvError::Disconnected) => return Ok(Wake::Disconnected),
                 Err(TryRecvError::Empty) if self.disk.backlog => self.purge_when_idle()?,
                 Err(TryRecvError::Empty) => break,
             }
         }
-        match self.queue.recv_timeout(IDLE) {
+        match self.queue.recv_timeout(IDLE_TIMEOUT) {
             Ok(first) => return Ok(Wake::Op(first)),
-            Err(RecvTimeoutError::Disconnected) => return Ok(Wake::Gone),
+            Err(RecvTimeoutError::Disconnected) => return Ok(Wake::Disconnected),
             Err(RecvTimeoutError::Timeout) => {}
         }
         {
@@ -179,7 +179,7 @@ impl Writer {
         }
         let next = self.queue.recv();
         lock(&self.shared.view).writer_sleeps = false;
-        Ok(next.map_or(Wake::Gone, Wake::Op))
+        Ok(next.map_or(Wake::Disconnected, Wake::Op))
     }
 
     /// Takes queued operations up to `batch_bytes_max`. If one closes the log, returns its acknowledgement.
@@ -211,12 +211,12 @@ impl Writer {
         for op in ops {
             // A truncation is a separate write, so that deleted values and their replacements are never in the same
             // one.
-            let is_cut = matches!(op, Op::Truncate(_));
-            if is_cut {
+            let is_truncation = matches!(op, Op::Truncate(_));
+            if is_truncation {
                 self.write(started, None)?;
             }
             self.stage(op, &mut permits)?;
-            if is_cut {
+            if is_truncation {
                 self.write(started, None)?;
                 self.delete_beyond()?;
             }
@@ -230,7 +230,7 @@ impl Writer {
         self.acknowledge();
         #[cfg(test)]
         newest.into_iter().for_each(|newest| lock(&self.shared.view).written = newest);
-        if self.watermark_synced.elapsed() >= WATERMARK_SYNC {
+        if self.watermark_synced.elapsed() >= WATERMARK_SYNC_INTERVAL {
             self.disk.watermark.sync()?;
             self.watermark_synced = Instant::now();
         }
@@ -244,18 +244,18 @@ impl Writer {
         while !self.pending.is_empty() {
             let (write, (entries, bytes)) = self.take();
             let newest = newest.filter(|_| self.pending.is_empty());
-            if let Some(upto) = self.disk.journal.needs(&write) {
+            if let Some(upto) = self.disk.journal.required_sync(&write) {
                 self.flusher.wait(upto)?;
             }
             self.flusher.check()?;
             failpoint!("log.before-write", io);
             let encoded = Instant::now();
             let fsync_us = match self.disk.journal.write(self.disk.sequence, &write)? {
-                Written::Here { filled } => {
+                Written::Journaled { filled } => {
                     self.sync(true)?;
                     let fsync_us = encoded.elapsed().as_micros() as u64;
                     if let Some(upto) = filled {
-                        self.flusher.ask(upto);
+                        self.flusher.request(upto);
                     }
                     if newest.is_some() {
                         self.acknowledge();
@@ -264,7 +264,7 @@ impl Writer {
                     self.apply(write)?;
                     fsync_us
                 }
-                Written::Elsewhere => {
+                Written::TooLarge => {
                     self.apply(write)?;
                     self.sync(false)?;
                     // A large write, so delete purged values right after it.
@@ -288,7 +288,7 @@ impl Writer {
         }
         // A completion implies all earlier ones, so sending the newest first saves openraft a step for each.
         for ack in self.acks.drain(..).rev() {
-            ack.answer(Ok(()));
+            ack.complete(Ok(()));
         }
     }
 
@@ -319,7 +319,7 @@ impl Writer {
                 let next = self.disk.bounds.next();
                 if next < before.next() {
                     let _guard = lock(&self.shared.disk);
-                    self.pending.truncate(&self.disk.db, next).map_err(unreadable)?;
+                    self.pending.truncate(&self.disk.db, next).map_err(read_error)?;
                 }
             }
             Op::Purge(upto) => {
@@ -330,7 +330,7 @@ impl Writer {
                     self.disk.backlog = true;
                 }
             }
-            Op::Nudge | Op::Close => {}
+            Op::SaveCommitted | Op::Close => {}
         }
         Ok(())
     }
@@ -338,11 +338,11 @@ impl Writer {
     /// Takes the next part of the pending changes as one write, with a new sequence number and commit metadata.
     fn take(&mut self) -> (Write, Counts) {
         self.disk.sequence += 1;
-        let Start { sequence, bounds, committed, vote, .. } = self.disk;
+        let DiskState { sequence, bounds, committed, vote, .. } = self.disk;
         let commit_meta = CommitMeta { sequence, bounds, committed, vote };
         let (write, counts, last) = self.pending.take(&commit_meta, self.written, &self.parts);
         self.written = last;
-        if write.is_one() {
+        if write.is_single_insert() {
             self.shared.metrics.single_writes.fetch_add(1, Relaxed);
         }
         (write, counts)
@@ -351,10 +351,10 @@ impl Writer {
     /// Applies a write to sled in memory, after a sync if too much would be unsynced (`parts.rs`).
     fn apply(&mut self, write: Write) -> io::Result<()> {
         match self.unsynced.add(self.disk.sequence, &write, self.flusher.synced(), &self.parts) {
-            Sync::Nothing => {}
-            Sync::Soon(upto) => self.flusher.ask(upto),
-            Sync::First(upto) => {
-                self.flusher.ask(upto);
+            SyncAction::Skip => {}
+            SyncAction::Background(upto) => self.flusher.request(upto),
+            SyncAction::Blocking(upto) => {
+                self.flusher.request(upto);
                 self.flusher.wait(upto)?;
             }
         }
@@ -405,22 +405,22 @@ impl Writer {
         tracing::error!(error = %failure, "the log can't be written any more; the node must stop");
         lock(&self.shared.view).failure = Some(failure.clone());
         for ack in self.acks.drain(..) {
-            ack.answer(Err(failed_error(&failure)));
+            ack.complete(Err(failed_error(&failure)));
         }
         self.shared.failed.send_replace(Some(failure.clone()));
         while let Ok(queued) = self.queue.recv() {
             if let Op::Close = queued.op {
                 return queued.ack;
             }
-            queued.ack.answer(Err(failed_error(&failure)));
+            queued.ack.complete(Err(failed_error(&failure)));
         }
         Ack::None
     }
 }
 
-fn unreadable(error: Unreadable) -> io::Error {
+fn read_error(error: ReadError) -> io::Error {
     match error {
-        Unreadable::Damage(damage) => io::Error::new(io::ErrorKind::InvalidData, damage),
-        Unreadable::Sled(error) => sled_error(error),
+        ReadError::Damage(damage) => io::Error::new(io::ErrorKind::InvalidData, damage),
+        ReadError::Sled(error) => sled_error(error),
     }
 }

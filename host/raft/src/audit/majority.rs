@@ -4,31 +4,31 @@
 use std::collections::BTreeMap;
 
 use raftlet_entry::NodeId;
-use raftlet_state::Short;
+use raftlet_state::ShortDigest;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// A majority of the voters has the digest `right`.
-    Right { right: Short, wrong: Vec<NodeId> },
+    /// A majority of the voters has the digest `expected`.
+    Majority { expected: ShortDigest, minority: Vec<NodeId> },
     /// Voters disagree, and no digest has a majority. Maps each digest to the nodes that reported it.
-    Split(BTreeMap<Short, Vec<NodeId>>),
+    Split(BTreeMap<ShortDigest, Vec<NodeId>>),
     /// The voters that responded agree, but they are not a majority.
     Unknown,
 }
 
-/// `heard` has one element for each voter that knows its digest at the index. `voters` is the total number of voters.
-pub fn decide(heard: &[(NodeId, Short)], voters: usize) -> Decision {
-    let mut held: BTreeMap<Short, Vec<NodeId>> = BTreeMap::new();
-    for (node, digest) in heard {
-        held.entry(*digest).or_default().push(*node);
+/// `node_digests` has one element for each voter that knows its digest at the index. `voters` is the total number of voters.
+pub fn decide(node_digests: &[(NodeId, ShortDigest)], voters: usize) -> Decision {
+    let mut by_digest: BTreeMap<ShortDigest, Vec<NodeId>> = BTreeMap::new();
+    for (node, digest) in node_digests {
+        by_digest.entry(*digest).or_default().push(*node);
     }
-    let majority = held.iter().find(|(_, nodes)| 2 * nodes.len() > voters).map(|(digest, _)| *digest);
+    let majority = by_digest.iter().find(|(_, nodes)| 2 * nodes.len() > voters).map(|(digest, _)| *digest);
     match majority {
-        Some(right) => {
-            let wrong = held.into_iter().filter(|(digest, _)| *digest != right).flat_map(|(_, nodes)| nodes);
-            Decision::Right { right, wrong: wrong.collect() }
+        Some(expected) => {
+            let minority = by_digest.into_iter().filter(|(digest, _)| *digest != expected).flat_map(|(_, nodes)| nodes);
+            Decision::Majority { expected, minority: minority.collect() }
         }
-        None if held.len() > 1 => Decision::Split(held),
+        None if by_digest.len() > 1 => Decision::Split(by_digest),
         None => Decision::Unknown,
     }
 }
@@ -37,34 +37,34 @@ pub fn decide(heard: &[(NodeId, Short)], voters: usize) -> Decision {
 mod tests {
     use super::*;
 
-    const A: Short = [1; 16];
-    const B: Short = [2; 16];
-    const C: Short = [3; 16];
+    const A: ShortDigest = [1; 16];
+    const B: ShortDigest = [2; 16];
+    const C: ShortDigest = [3; 16];
 
-    fn right(right: Short, wrong: &[NodeId]) -> Decision {
-        Decision::Right { right, wrong: wrong.to_vec() }
+    fn expected(expected: ShortDigest, minority: &[NodeId]) -> Decision {
+        Decision::Majority { expected, minority: minority.to_vec() }
     }
 
-    fn is_split(heard: &[(NodeId, Short)], voters: usize) -> bool {
-        matches!(decide(heard, voters), Decision::Split(_))
-    }
-
-    #[test]
-    fn more_than_half_of_all_voters_are_right() {
-        assert_eq!(decide(&[(1, A), (2, A), (3, A)], 3), right(A, &[]));
-        assert_eq!(decide(&[(1, A), (2, B), (3, A)], 3), right(A, &[2]));
-        assert_eq!(decide(&[(1, A), (2, A)], 3), right(A, &[]));
-        assert_eq!(decide(&[(1, A), (2, A), (3, A), (4, B), (5, C)], 5), right(A, &[4, 5]));
-        assert_eq!(decide(&[(1, A), (2, A), (3, A), (4, B)], 5), right(A, &[4]));
-        assert_eq!(decide(&[(1, A)], 1), right(A, &[]));
+    fn is_split(node_digests: &[(NodeId, ShortDigest)], voters: usize) -> bool {
+        matches!(decide(node_digests, voters), Decision::Split(_))
     }
 
     #[test]
-    fn half_is_no_majority_and_neither_is_more_than_half_of_those_heard() {
+    fn majority_of_all_voters_decides_digest() {
+        assert_eq!(decide(&[(1, A), (2, A), (3, A)], 3), expected(A, &[]));
+        assert_eq!(decide(&[(1, A), (2, B), (3, A)], 3), expected(A, &[2]));
+        assert_eq!(decide(&[(1, A), (2, A)], 3), expected(A, &[]));
+        assert_eq!(decide(&[(1, A), (2, A), (3, A), (4, B), (5, C)], 5), expected(A, &[4, 5]));
+        assert_eq!(decide(&[(1, A), (2, A), (3, A), (4, B)], 5), expected(A, &[4]));
+        assert_eq!(decide(&[(1, A)], 1), expected(A, &[]));
+    }
+
+    #[test]
+    fn tie_or_majority_of_responders_only_is_split() {
         assert!(is_split(&[(1, A), (2, B)], 2));
         assert!(is_split(&[(1, A), (2, A), (3, B), (4, B)], 4));
         assert!(is_split(&[(1, A), (2, A), (3, B)], 4));
-        assert_eq!(decide(&[(1, A), (2, A), (3, A), (4, B)], 4), right(A, &[4]));
+        assert_eq!(decide(&[(1, A), (2, A), (3, A), (4, B)], 4), expected(A, &[4]));
         // One of three is down.
         assert!(is_split(&[(1, A), (2, B)], 3));
         assert!(is_split(&[(1, A), (2, A), (3, B)], 5));
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_that_agree_decide_nothing_and_accuse_nobody() {
+    fn agreeing_minority_is_undecided() {
         assert_eq!(decide(&[], 3), Decision::Unknown);
         assert_eq!(decide(&[(1, A)], 3), Decision::Unknown);
         assert_eq!(decide(&[(1, A)], 2), Decision::Unknown);

@@ -29,46 +29,46 @@ use crate::audit::progress::{AppliedByQuorum, QuorumProgress};
 use crate::audit::round::{Comparison, Report, Round};
 use crate::entries::clock::now_ms;
 use crate::leadership::Leadership;
-use crate::network::ask::Calls;
-use crate::network::message::{Call, PeerReply};
+use crate::network::ask::RpcClient;
+use crate::network::message::{Call, PeerResponse};
 use crate::{Leader, Proposals, Raft};
 use raftlet_config::ChecksConfig;
 use raftlet_entry::{Kind, NodeId};
 use raftlet_metrics::Metrics;
-use raftlet_state::health::{Doubt, Quarantine, What, Why, hex};
-use raftlet_state::{Gate, Short};
+use raftlet_state::health::{DigestKind, DigestMismatch, MismatchCause, Quarantine, hex};
+use raftlet_state::{Gate, ShortDigest};
 
 /// The audit interval while a node is in doubt. It is short because that node serves no requests meanwhile.
-const DOUBT_INTERVAL: Duration = Duration::from_millis(100);
+const MISMATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a lagging voter is polled before the round is decided without it.
-const LAGGARD_TRIES: usize = 5;
-const LAGGARD_PAUSE: Duration = Duration::from_millis(40);
+const LAGGING_VOTER_ATTEMPTS: usize = 5;
+const LAGGING_VOTER_DELAY: Duration = Duration::from_millis(40);
 /// A quarantined node stands for election after this long without a leader, which is enough for several elections.
-const LEADERLESS: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for proposing a checkpoint.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The digest that a majority of the voters has at an index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verdict {
-    pub what: What,
+pub struct MajorityDigest {
+    pub what: DigestKind,
     pub index: u64,
-    pub right: Short,
+    pub expected: ShortDigest,
 }
 
 /// Voters disagree at this index, and no digest has a majority.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NoMajority {
-    pub what: What,
+    pub what: DigestKind,
     pub index: u64,
     /// A human-readable list of the digests and their nodes.
     pub digests: String,
 }
 
 impl NoMajority {
-    fn new(what: What, index: u64, held: &BTreeMap<Short, Vec<NodeId>>) -> NoMajority {
+    fn new(what: DigestKind, index: u64, by_digest: &BTreeMap<ShortDigest, Vec<NodeId>>) -> NoMajority {
         let digests: Vec<String> =
-            held.iter().map(|(digest, nodes)| format!("{} on nodes {nodes:?}", hex(digest))).collect();
+            by_digest.iter().map(|(digest, nodes)| format!("{} on nodes {nodes:?}", hex(digest))).collect();
         NoMajority { what, index, digests: digests.join(", ") }
     }
 }
@@ -77,14 +77,14 @@ pub struct Audit {
     me: NodeId,
     dir: PathBuf,
     gate: Arc<Gate>,
-    calls: Calls,
+    rpc: RpcClient,
     raft: Raft,
     leader: watch::Receiver<Option<Leader>>,
-    nudged: Notify,
+    round_requested: Notify,
     leadership: Leadership,
     metrics: Arc<Metrics>,
     /// Whether this node's quarantine has been written to disk.
-    marked: Mutex<bool>,
+    quarantine_saved: Mutex<bool>,
     progress: Mutex<QuorumProgress>,
 }
 
@@ -92,11 +92,11 @@ pub struct Audit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     /// All members agree. No further round is needed until more entries are applied.
-    Settled,
+    Consistent,
     /// Some member didn't respond or is lagging.
-    Open,
+    Incomplete,
     /// Some member is in doubt and waits for a verdict.
-    Doubtful,
+    Mismatch,
 }
 
 impl Audit {
@@ -104,16 +104,16 @@ impl Audit {
         me: NodeId,
         dir: PathBuf,
         gate: Arc<Gate>,
-        calls: Calls,
+        rpc: RpcClient,
         leadership: Leadership,
         metrics: Arc<Metrics>,
     ) -> Audit {
         let (raft, leader) = (leadership.raft.clone(), leadership.leader.clone());
         let quarantined = gate.health().quarantine.is_some();
         raft.runtime_config().elect(!quarantined);
-        let nudged = Notify::new();
-        let (marked, progress) = (Mutex::new(quarantined), Mutex::default());
-        Audit { me, dir, gate, calls, raft, leader, nudged, leadership, metrics, marked, progress }
+        let round_requested = Notify::new();
+        let (quarantine_saved, progress) = (Mutex::new(quarantined), Mutex::default());
+        Audit { me, dir, gate, rpc, raft, leader, round_requested, leadership, metrics, quarantine_saved, progress }
     }
 
     /// Returns false if this node is in quarantine or in doubt, and so must not become the leader.
@@ -122,8 +122,8 @@ impl Audit {
     }
 
     /// Requests an immediate audit round.
-    pub fn nudge(&self) {
-        self.nudged.notify_one();
+    pub fn request_round(&self) {
+        self.round_requested.notify_one();
     }
 
     /// See [`QuorumProgress::applied`].
@@ -135,69 +135,69 @@ impl Audit {
         self.progress.lock().expect("no code panics under this lock")
     }
 
-    pub fn report(&self, at: &[u64]) -> Report {
-        if let Some(index) = at.iter().max() {
+    pub fn report(&self, indices: &[u64]) -> Report {
+        if let Some(index) = indices.iter().max() {
             self.progress().record(*index);
         }
         let health = self.gate.health();
         Report {
             applied: self.gate.applied(),
-            chain: at.iter().map(|index| self.gate.chain(*index)).collect(),
+            chain: indices.iter().map(|index| self.gate.chain(*index)).collect(),
             contents: self.gate.contents(),
             quarantined: health.quarantine.is_some(),
             held: health.poison.is_some(),
-            doubt: health.doubt.map(|d| (d.what, d.index)),
+            mismatch: health.mismatch.map(|d| (d.what, d.index)),
         }
     }
 
     /// Compares this node's digest with the verdict, and either resumes apply or enters quarantine.
-    pub async fn judge(&self, verdict: Verdict) {
-        let Verdict { what, index, right } = verdict;
-        let ours = match what {
-            What::Chain => self.gate.chain(index),
-            What::Content => self.gate.contents().iter().find(|(i, _)| *i == index).map(|(_, digest)| *digest),
+    pub async fn verify_digest(&self, majority: MajorityDigest) {
+        let MajorityDigest { what, index, expected } = majority;
+        let local_digest = match what {
+            DigestKind::Chain => self.gate.chain(index),
+            DigestKind::Content => self.gate.contents().iter().find(|(i, _)| *i == index).map(|(_, digest)| *digest),
         };
-        let Some(ours) = ours else { return };
-        if ours == right {
-            return self.gate.cleared(what, index);
+        let Some(local_digest) = local_digest else { return };
+        if local_digest == expected {
+            return self.gate.clear_mismatch(what, index);
         }
-        self.enter_quarantine(what, index, ours, right).await;
+        self.enter_quarantine(what, index, local_digest, expected).await;
     }
 
-    async fn enter_quarantine(&self, what: What, index: u64, ours: Short, right: Short) {
+    async fn enter_quarantine(&self, what: DigestKind, index: u64, ours: ShortDigest, expected: ShortDigest) {
         if self.gate.health().quarantine.is_none() {
-            if self.leads() {
-                self.gate.doubt(Doubt { what, index, why: Why::Outvoted });
+            if self.is_leader() {
+                self.gate.mismatch(DigestMismatch { what, index, reason: MismatchCause::Outvoted });
                 self.transfer_leadership().await;
             }
-            let (ours, theirs) = (hex(&ours), hex(&right));
+            let (ours, theirs) = (hex(&ours), hex(&expected));
             self.gate.quarantine(Quarantine { what, index, ours, theirs, time_ms: now_ms() });
             self.raft.runtime_config().elect(false);
         }
-        self.mark();
+        self.save_quarantine();
     }
 
     /// Suspends apply until some digest has a majority.
-    pub fn stop(&self, split: NoMajority) {
+    pub fn suspend_apply(&self, split: NoMajority) {
         let NoMajority { what, index, digests } = split;
-        self.gate.doubt(Doubt { what, index, why: Why::NoMajority { digests } });
+        self.gate.mismatch(DigestMismatch { what, index, reason: MismatchCause::NoMajority { digests } });
     }
 
     /// Writes the quarantine file if this node is in quarantine and hasn't written it yet.
-    fn mark(&self) {
+    fn save_quarantine(&self) {
         let Some(quarantine) = self.gate.health().quarantine else { return };
-        let mut marked = self.marked.lock().expect("no code panics under this lock");
-        if !*marked {
+        let mut quarantine_saved = self.quarantine_saved.lock().expect("no code panics under this lock");
+        if !*quarantine_saved {
             // This blocks the runtime briefly, which is acceptable for something so rare.
             match quarantine::write(&self.dir, &quarantine) {
-                Ok(()) => *marked = true,
+                Ok(()) => *quarantine_saved = true,
                 Err(e) => tracing::error!("can't write quarantine.json: {e}; retrying"),
             }
         }
     }
 
-    fn leads(&self) -> bool {
-        self.leader.borrow().is_some_and(|l| l.here)
+    fn is_leader(&self) -> bool {
+        self.leader.borrow().is_some_and(|l| l.local)
     }
 
     async fn transfer_leadership(&self) {
@@ -212,15 +212,15 @@ impl Audit {
         let mut last_round = Instant::now();
         let mut last_checkpoint = Instant::now();
         // The leader, applied index, task count and checkpoint of the last round in which all members agreed.
-        let mut settled = None;
-        let mut outcome = Outcome::Open;
-        let mut leaderless = Instant::now();
+        let mut last_consistent = None;
+        let mut outcome = Outcome::Incomplete;
+        let mut leaderless_since = Instant::now();
         loop {
-            let in_doubt = self.gate.health().doubt.is_some() || outcome == Outcome::Doubtful;
-            let pause = if in_doubt { config.audit_interval.min(DOUBT_INTERVAL) } else { config.audit_interval };
-            let nudged = tokio::select! {
+            let has_mismatch = self.gate.health().mismatch.is_some() || outcome == Outcome::Mismatch;
+            let pause = if has_mismatch { config.audit_interval.min(MISMATCH_INTERVAL) } else { config.audit_interval };
+            let round_requested = tokio::select! {
                 () = tokio::time::sleep_until(last_round + pause) => false,
-                () = self.nudged.notified() => true,
+                () = self.round_requested.notified() => true,
                 changed = health.changed() => match changed {
                     Ok(()) => true,
                     Err(_) => return,
@@ -230,31 +230,31 @@ impl Audit {
                     Err(_) => return,
                 },
             };
-            let now_leads = *leader.borrow_and_update();
-            self.gate.follow(now_leads.map(|l| l.term));
-            self.mark();
-            self.show();
-            if now_leads.is_some() {
-                leaderless = Instant::now();
+            let current_leader = *leader.borrow_and_update();
+            self.gate.follow(current_leader.map(|l| l.term));
+            self.save_quarantine();
+            self.update_metrics();
+            if current_leader.is_some() {
+                leaderless_since = Instant::now();
             }
-            self.stand(now_leads, leaderless);
-            match now_leads {
-                Some(Leader { here: true, .. }) => {
+            self.update_elections(current_leader, leaderless_since);
+            match current_leader {
+                Some(Leader { local: true, .. }) => {
                     let (tasks, checkpoint) = (self.gate.modules().recorded, self.gate.contents().last().copied());
-                    let question = (now_leads, self.gate.applied(), tasks, checkpoint);
-                    if nudged || settled != Some(question) {
+                    let round_key = (current_leader, self.gate.applied(), tasks, checkpoint);
+                    if round_requested || last_consistent != Some(round_key) {
                         outcome = self.round().await;
-                        settled = (outcome == Outcome::Settled).then_some(question);
+                        last_consistent = (outcome == Outcome::Consistent).then_some(round_key);
                     }
                     self.checkpoint(&proposals, &config, &mut last_checkpoint).await;
                 }
                 Some(Leader { node, .. }) => {
-                    (outcome, settled) = (Outcome::Open, None);
-                    if self.gate.health().doubt.is_some() {
-                        let _ = self.calls.call(node, Call::RequestAudit).await;
+                    (outcome, last_consistent) = (Outcome::Incomplete, None);
+                    if self.gate.health().mismatch.is_some() {
+                        let _ = self.rpc.call(node, Call::RequestAudit).await;
                     }
                 }
-                None => (outcome, settled) = (Outcome::Open, None),
+                None => (outcome, last_consistent) = (Outcome::Incomplete, None),
             }
             last_round = Instant::now();
         }
@@ -263,110 +263,116 @@ impl Audit {
     /// Enables or disables elections on a quarantined node. It stands for election only if nobody else is elected: its
     /// log is intact, and may be the only one with all committed entries. It transfers leadership as soon as another
     /// voter has them.
-    fn stand(&self, leads: Option<Leader>, leaderless: Instant) {
+    fn update_elections(&self, leader: Option<Leader>, leaderless_since: Instant) {
         if self.gate.health().quarantine.is_some() {
-            let is_alone = leads.is_none() && leaderless.elapsed() > LEADERLESS;
-            let is_leading = leads.is_some_and(|l| l.here);
-            self.raft.runtime_config().elect(is_alone || is_leading);
+            let is_leaderless = leader.is_none() && leaderless_since.elapsed() > LEADERLESS_TIMEOUT;
+            let is_leading = leader.is_some_and(|l| l.local);
+            self.raft.runtime_config().elect(is_leaderless || is_leading);
         }
     }
 
-    fn show(&self) {
+    fn update_metrics(&self) {
         let health = self.gate.health();
         self.metrics.quarantined.set(u64::from(health.quarantine.is_some()));
-        self.metrics.held.set(u64::from(health.doubt.is_some() || health.poison.is_some()));
+        self.metrics.held.set(u64::from(health.mismatch.is_some() || health.poison.is_some()));
     }
 
     /// Collects all members' reports, and waits briefly for lagging voters that could break a tie.
-    async fn gather(&self) -> (Round, Vec<u64>) {
-        let first = self.ask(&[], None).await;
+    async fn collect_reports(&self) -> (Round, Vec<u64>) {
+        let first = self.request_reports(&[], None).await;
         let (indices, reached) = (first.indices(), first.reports.into_keys().collect());
-        for _ in 1..LAGGARD_TRIES {
-            let round = self.ask(&indices, Some(&reached)).await;
-            if !round.is_worth_a_wait(&indices) {
+        for _ in 1..LAGGING_VOTER_ATTEMPTS {
+            let round = self.request_reports(&indices, Some(&reached)).await;
+            if !round.should_wait_for_lagging_voter(&indices) {
                 return (round, indices);
             }
-            tokio::time::sleep(LAGGARD_PAUSE).await;
+            tokio::time::sleep(LAGGING_VOTER_DELAY).await;
         }
-        (self.ask(&indices, Some(&reached)).await, indices)
+        (self.request_reports(&indices, Some(&reached)).await, indices)
     }
 
     /// Compares all members and sends them the verdicts.
     async fn round(&self) -> Outcome {
-        let (round, indices) = self.gather().await;
+        let (round, indices) = self.collect_reports().await;
         self.metrics.audits.inc();
-        *self.leadership.unfit() = round.unfit();
-        let mut is_settled = round.is_complete();
-        let mut is_doubtful = round.reports.values().any(|r| r.doubt.is_some());
-        for Comparison { what, index, heard } in round.compared(&indices) {
-            let of_voters: Vec<_> = heard.iter().filter(|(id, _)| round.voters.contains(id)).copied().collect();
+        *self.leadership.ineligible() = round.ineligible();
+        let mut is_consistent = round.is_complete();
+        let mut has_mismatch = round.reports.values().any(|r| r.mismatch.is_some());
+        for Comparison { what, index, node_digests } in round.comparisons(&indices) {
+            let of_voters: Vec<_> = node_digests.iter().filter(|(id, _)| round.voters.contains(id)).copied().collect();
             match decide(&of_voters, round.voters.len()) {
-                Decision::Right { right, .. } => {
+                Decision::Majority { expected, .. } => {
                     self.metrics.audited_index.set(index);
-                    is_settled &= heard.iter().all(|(_, digest)| *digest == right);
-                    self.tell(&round, Verdict { what, index, right }, &heard).await;
+                    is_consistent &= node_digests.iter().all(|(_, digest)| *digest == expected);
+                    self.send_majority_digest(&round, MajorityDigest { what, index, expected }, &node_digests).await;
                 }
-                Decision::Split(held) => {
-                    is_doubtful = true;
-                    self.stop_all(&heard, NoMajority::new(what, index, &held)).await;
+                Decision::Split(by_digest) => {
+                    has_mismatch = true;
+                    self.suspend_all(&node_digests, NoMajority::new(what, index, &by_digest)).await;
                 }
-                Decision::Unknown => is_settled = false,
+                Decision::Unknown => is_consistent = false,
             }
         }
-        if self.leads() && !self.gate.is_open() && round.reports.len() > 1 {
+        if self.is_leader() && !self.gate.is_open() && round.reports.len() > 1 {
             // This leader doesn't apply entries, so prefer one that does.
-            is_settled = false;
-            if round.sound_voters().any(|id| id != self.me) && self.gate.health().doubt.is_none() {
+            is_consistent = false;
+            if round.healthy_voters().any(|id| id != self.me) && self.gate.health().mismatch.is_none() {
                 self.transfer_leadership().await;
             }
         }
-        let outcome = match (is_doubtful, is_settled) {
-            (true, _) => Outcome::Doubtful,
-            (false, true) => Outcome::Settled,
-            (false, false) => Outcome::Open,
+        let outcome = match (has_mismatch, is_consistent) {
+            (true, _) => Outcome::Mismatch,
+            (false, true) => Outcome::Consistent,
+            (false, false) => Outcome::Incomplete,
         };
         outcome.max(self.compare_modules(&round).await)
     }
 
     /// Sends the verdict to the nodes that have diverged or are in doubt. This node comes last, because it may have to
     /// give up leadership.
-    async fn tell(&self, round: &Round, verdict: Verdict, heard: &[(NodeId, Short)]) {
-        let concerned = heard.iter().filter(|(id, digest)| {
-            *digest != verdict.right || round.reports.get(id).is_some_and(|r| r.doubt.is_some())
+    async fn send_majority_digest(
+        &self,
+        round: &Round,
+        majority: MajorityDigest,
+        node_digests: &[(NodeId, ShortDigest)],
+    ) {
+        let recipients = node_digests.iter().filter(|(id, digest)| {
+            *digest != majority.expected || round.reports.get(id).is_some_and(|r| r.mismatch.is_some())
         });
-        let concerned: BTreeSet<NodeId> = concerned.map(|(id, _)| *id).collect();
-        raftlet_disk::failpoint!("audit.before-verdict", if !concerned.is_empty());
-        if concerned.is_empty() {
+        let recipients: BTreeSet<NodeId> = recipients.map(|(id, _)| *id).collect();
+        raftlet_disk::failpoint!("audit.before-verdict", if !recipients.is_empty());
+        if recipients.is_empty() {
             return;
         }
-        let peers: Vec<NodeId> = concerned.iter().copied().filter(|id| *id != self.me).collect();
-        let told = join_all(peers.iter().map(|id| self.calls.call(*id, Call::Verdict(verdict)))).await;
-        let told: BTreeSet<NodeId> = peers.into_iter().zip(told).filter_map(|(id, r)| r.ok().map(|_| id)).collect();
+        let peers: Vec<NodeId> = recipients.iter().copied().filter(|id| *id != self.me).collect();
+        let notified = join_all(peers.iter().map(|id| self.rpc.call(*id, Call::MajorityDigest(majority)))).await;
+        let notified: BTreeSet<NodeId> =
+            peers.into_iter().zip(notified).filter_map(|(id, r)| r.ok().map(|_| id)).collect();
         {
-            let mut unfit = self.leadership.unfit();
-            for (id, digest) in heard {
-                if *digest != verdict.right {
-                    unfit.insert(*id);
-                } else if told.contains(id) && round.reports.get(id).is_some_and(|r| !r.held) {
+            let mut ineligible = self.leadership.ineligible();
+            for (id, digest) in node_digests {
+                if *digest != majority.expected {
+                    ineligible.insert(*id);
+                } else if notified.contains(id) && round.reports.get(id).is_some_and(|r| !r.held) {
                     // The verdict has cleared this node's doubt.
-                    unfit.remove(id);
+                    ineligible.remove(id);
                 }
             }
         }
-        if concerned.contains(&self.me) {
-            self.judge(verdict).await;
+        if recipients.contains(&self.me) {
+            self.verify_digest(majority).await;
         }
     }
 
-    async fn stop_all(&self, heard: &[(NodeId, Short)], split: NoMajority) {
-        let peers = heard.iter().filter(|(id, _)| *id != self.me);
-        join_all(peers.map(|(id, _)| self.calls.call(*id, Call::Stop(split.clone())))).await;
-        self.stop(split);
+    async fn suspend_all(&self, node_digests: &[(NodeId, ShortDigest)], split: NoMajority) {
+        let peers = node_digests.iter().filter(|(id, _)| *id != self.me);
+        join_all(peers.map(|(id, _)| self.rpc.call(*id, Call::SuspendApply(split.clone())))).await;
+        self.suspend_apply(split);
     }
 
     /// Requests the members' reports for the indices `at`. If `reached` is given, skips the other members, which have
     /// just failed to respond.
-    async fn ask(&self, at: &[u64], reached: Option<&BTreeSet<NodeId>>) -> Round {
+    async fn request_reports(&self, indices: &[u64], reached: Option<&BTreeSet<NodeId>>) -> Round {
         use openraft::async_runtime::watch::WatchReceiver;
         let (voters, members): (BTreeSet<NodeId>, Vec<NodeId>) = {
             let metrics = self.raft.server_metrics();
@@ -374,17 +380,17 @@ impl Audit {
             let membership = m.membership_config.membership();
             (membership.voter_ids().collect(), membership.nodes().map(|(id, _)| *id).collect())
         };
-        let ask = async |id: NodeId| {
+        let request_reports = async |id: NodeId| {
             if id == self.me {
-                return Some((id, self.report(at)));
+                return Some((id, self.report(indices)));
             }
-            match self.calls.call(id, Call::Audit { at: at.to_vec() }).await {
-                Ok(PeerReply::Report(report)) => Some((id, report)),
+            match self.rpc.call(id, Call::Audit { indices: indices.to_vec() }).await {
+                Ok(PeerResponse::Report(report)) => Some((id, report)),
                 _ => None,
             }
         };
-        let asked = members.iter().filter(|id| reached.is_none_or(|reached| reached.contains(id)));
-        let reports = join_all(asked.map(|id| ask(*id))).await.into_iter().flatten().collect();
+        let targets = members.iter().filter(|id| reached.is_none_or(|reached| reached.contains(id)));
+        let reports = join_all(targets.map(|id| request_reports(*id))).await.into_iter().flatten().collect();
         Round { voters, reports, members: members.len() }
     }
 

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use raftlet_entry::NodeId;
-use raftlet_state::health::What;
-use raftlet_state::{Short, TaskId};
+use raftlet_state::health::DigestKind;
+use raftlet_state::{ShortDigest, TaskId};
 use serde::{Deserialize, Serialize};
 
 use super::majority::{Decision, decide};
 use super::round::Round;
 use super::{Audit, NoMajority, Outcome};
-use crate::network::message::{Call, PeerReply};
+use crate::network::message::{Call, PeerResponse};
 
 /// A node's response to [`Call::AuditModules`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct ModuleReport {
     /// Each module's last task, if the cluster's chain doesn't include it yet.
     pub newest: Vec<TaskId>,
     /// The module's digest after each requested task, in request order.
-    pub digests: Vec<Option<Short>>,
+    pub digests: Vec<Option<ShortDigest>>,
 }
 
 impl Audit {
@@ -37,10 +37,10 @@ impl Audit {
     }
 
     /// Enters quarantine if this node's digest after the task isn't the majority's.
-    pub async fn judge_module(&self, task: TaskId, right: Short) {
-        let ours = self.gate.modules().get(task);
-        if let Some(ours) = ours.filter(|ours| *ours != right) {
-            self.enter_quarantine(What::Chain, task.index, ours, right).await;
+    pub async fn verify_module_digest(&self, task: TaskId, expected: ShortDigest) {
+        let local_digest = self.gate.modules().get(task);
+        if let Some(local_digest) = local_digest.filter(|local_digest| *local_digest != expected) {
+            self.enter_quarantine(DigestKind::Chain, task.index, local_digest, expected).await;
         }
     }
 
@@ -48,66 +48,68 @@ impl Audit {
     pub(super) async fn compare_modules(&self, round: &Round) -> Outcome {
         // Nodes of earlier releases don't know the call. They are gone once a module has a digest.
         if self.gate.modules().recorded == 0 {
-            return Outcome::Settled;
+            return Outcome::Consistent;
         }
-        let first = self.ask_modules(round, &[], &[]).await;
+        let first = self.request_module_reports(round, &[], &[]).await;
         let tasks: BTreeSet<TaskId> = first.values().flat_map(|report| &report.newest).copied().collect();
         let tasks = Vec::from_iter(tasks);
         if tasks.is_empty() {
-            return Outcome::Settled;
+            return Outcome::Consistent;
         }
-        let reports = self.ask_modules(round, &tasks, &finished_by_quorum(&first, &round.voters)).await;
-        let sound_voters: BTreeSet<NodeId> = round.sound_voters().collect();
-        let can_break_tie = |id: &NodeId, heard: &[(NodeId, Short)]| {
-            sound_voters.contains(id) && heard.iter().all(|(other, _)| other != id)
+        let reports = self.request_module_reports(round, &tasks, &finished_by_quorum(&first, &round.voters)).await;
+        let healthy_voters: BTreeSet<NodeId> = round.healthy_voters().collect();
+        let can_break_tie = |id: &NodeId, node_digests: &[(NodeId, ShortDigest)]| {
+            healthy_voters.contains(id) && node_digests.iter().all(|(other, _)| other != id)
         };
-        let (mut verdicts, mut split) = (BTreeMap::new(), None);
+        let (mut diverged, mut split) = (BTreeMap::new(), None);
         for (at, task) in tasks.into_iter().enumerate() {
             let digest = |(id, report): (&NodeId, &ModuleReport)| Some((*id, (*report.digests.get(at)?)?));
-            let heard: Vec<_> = reports.iter().filter_map(digest).collect();
-            let of_voters: Vec<_> = heard.iter().filter(|(id, _)| round.voters.contains(id)).copied().collect();
+            let node_digests: Vec<_> = reports.iter().filter_map(digest).collect();
+            let of_voters: Vec<_> = node_digests.iter().filter(|(id, _)| round.voters.contains(id)).copied().collect();
             match decide(&of_voters, round.voters.len()) {
-                Decision::Right { right, .. } => {
-                    verdicts.extend(heard.iter().filter(|(_, own)| *own != right).map(|(id, _)| (*id, (task, right))));
+                Decision::Majority { expected, .. } => {
+                    diverged.extend(
+                        node_digests.iter().filter(|(_, own)| *own != expected).map(|(id, _)| (*id, (task, expected))),
+                    );
                 }
                 // A voter that has responded can break the tie once it has finished the task.
-                Decision::Split(_) if reports.keys().any(|id| can_break_tie(id, &heard)) => {}
-                Decision::Split(held) => {
-                    split = split.or(Some((heard, NoMajority::new(What::Chain, task.index, &held))))
+                Decision::Split(_) if reports.keys().any(|id| can_break_tie(id, &node_digests)) => {}
+                Decision::Split(by_digest) => {
+                    split = split.or(Some((node_digests, NoMajority::new(DigestKind::Chain, task.index, &by_digest))))
                 }
                 Decision::Unknown => {}
             }
         }
-        self.leadership.unfit().extend(verdicts.keys());
+        self.leadership.ineligible().extend(diverged.keys());
         // This node comes last, because it may have to give up leadership.
-        let own = verdicts.remove(&self.me);
-        let tell = |(id, (task, right))| self.calls.call(id, Call::ModuleVerdict { task, right });
-        join_all(verdicts.into_iter().map(tell)).await;
-        if let Some((task, right)) = own {
-            self.judge_module(task, right).await;
+        let own = diverged.remove(&self.me);
+        let notify = |(id, (task, expected))| self.rpc.call(id, Call::ModuleMajorityDigest { task, expected });
+        join_all(diverged.into_iter().map(notify)).await;
+        if let Some((task, expected)) = own {
+            self.verify_module_digest(task, expected).await;
         }
-        let Some((heard, split)) = split else { return Outcome::Open };
+        let Some((node_digests, split)) = split else { return Outcome::Incomplete };
         // The cluster's chain differs at that index too, so its comparison resolves the doubt.
-        self.stop_all(&heard, split).await;
-        Outcome::Doubtful
+        self.suspend_all(&node_digests, split).await;
+        Outcome::Mismatch
     }
 
-    async fn ask_modules(
+    async fn request_module_reports(
         &self,
         round: &Round,
         tasks: &[TaskId],
         finished: &[TaskId],
     ) -> BTreeMap<NodeId, ModuleReport> {
-        let ask = async |id: NodeId| {
+        let request_report = async |id: NodeId| {
             if id == self.me {
                 return Some((id, self.report_modules(tasks, finished)?));
             }
-            match self.calls.call(id, Call::AuditModules { tasks: tasks.to_vec(), finished: finished.to_vec() }).await {
-                Ok(PeerReply::ModuleReport(report)) => Some((id, report?)),
+            match self.rpc.call(id, Call::AuditModules { tasks: tasks.to_vec(), finished: finished.to_vec() }).await {
+                Ok(PeerResponse::ModuleReport(report)) => Some((id, report?)),
                 _ => None,
             }
         };
-        join_all(round.reports.keys().map(|id| ask(*id))).await.into_iter().flatten().collect()
+        join_all(round.reports.keys().map(|id| request_report(*id))).await.into_iter().flatten().collect()
     }
 }
 

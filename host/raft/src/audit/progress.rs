@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_index_counts_from_when_it_was_first_reported() {
+    async fn index_age_counts_from_first_report() {
         let (mut progress, ago) = (Timeline::default(), Duration::from_secs(2));
         let mut applied = Vec::new();
         for index in [10, 20, 20, 5, 30, 30, 30] {

@@ -31,14 +31,15 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use raftlet_state::health::What;
+    use raftlet_state::health::DigestKind;
 
     #[test]
-    fn the_marker_survives_and_a_damaged_one_is_refused() {
+    fn marker_round_trips_and_damaged_marker_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
         let text = |c: char| c.to_string().repeat(32);
-        let quarantine = Quarantine { what: What::Chain, index: 7, ours: text('a'), theirs: text('b'), time_ms: 1 };
+        let quarantine =
+            Quarantine { what: DigestKind::Chain, index: 7, ours: text('a'), theirs: text('b'), time_ms: 1 };
         write(dir.path(), &quarantine).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(quarantine));
         fs::write(dir.path().join(FILE), "{").unwrap();

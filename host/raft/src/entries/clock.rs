@@ -20,20 +20,20 @@ pub(crate) const NO_TIMESTAMP: u64 = 0;
 pub struct Clocks {
     /// Each peer's Unix time in milliseconds, and the monotonic time of the report. An offset from this node's wall
     /// clock wouldn't do: if that clock were stepped, all offsets would be wrong until the next reports.
-    heard: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+    record: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 
 impl Clocks {
     /// Records a peer's clock. Network delay makes it appear slightly behind.
-    pub fn heard(&self, peer: NodeId, time_ms: u64) {
-        self.heard.lock().expect("no code panics under this lock").insert(peer, (time_ms, Instant::now()));
+    pub fn record(&self, peer: NodeId, time_ms: u64) {
+        self.record.lock().expect("no code panics under this lock").insert(peer, (time_ms, Instant::now()));
     }
 
     /// The timestamp for a new entry, in milliseconds since the Unix epoch. `voters` includes this node.
     pub fn timestamp_ms(&self, voters: usize) -> u64 {
-        let heard = self.heard.lock().expect("no code panics under this lock");
+        let record = self.record.lock().expect("no code panics under this lock");
         let now = |(time_ms, at): &(u64, Instant)| time_ms.saturating_add(at.elapsed().as_millis() as u64);
-        timestamp(now_ms(), heard.values().map(now).collect(), voters)
+        timestamp(now_ms(), record.values().map(now).collect(), voters)
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
 
     #[test]
-    fn a_clock_that_runs_ahead_is_held_to_a_second_beyond_the_median() {
+    fn fast_clock_is_capped_at_median_plus_one_second() {
         assert_eq!(timestamp(NOON, vec![], 1), NOON);
         assert_eq!(timestamp(NOON, vec![NOON - 20, NOON + 30], 3), NOON);
         // Both peers are an hour behind: it is this node that is ahead.
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_has_heard_no_majority_moves_the_clock_nowhere() {
+    fn clock_does_not_advance_without_majority_of_clocks() {
         assert_eq!(timestamp(NOON, vec![], 3), NO_TIMESTAMP);
         assert_eq!(timestamp(NOON, vec![NOON], 5), NO_TIMESTAMP);
         assert_eq!(timestamp(NOON, vec![NOON, NOON], 5), NOON);
@@ -84,12 +84,12 @@ mod tests {
     }
 
     #[test]
-    fn a_step_of_the_own_clock_is_noticed_before_anybody_is_heard_again() {
+    fn local_clock_jump_is_detected_before_next_peer_report() {
         // As if the step came right after these were heard.
         let before = now_ms() - HOUR;
         let clocks = Clocks::default();
-        clocks.heard(2, before);
-        clocks.heard(3, before);
+        clocks.record(2, before);
+        clocks.record(3, before);
         std::thread::sleep(std::time::Duration::from_millis(5));
         let timestamp = clocks.timestamp_ms(3);
         assert!(timestamp >= before + AHEAD_MS_MAX + 5, "the peers' clocks go on");

@@ -19,23 +19,23 @@ const SHORTAGE_GAP: Duration = Duration::from_secs(5);
 pub struct Disks {
     pub space: Space,
     low: Mutex<BTreeSet<NodeId>>,
-    refused: Mutex<Option<Refusals>>,
+    rejections: Mutex<Option<Rejections>>,
 }
 
 /// The first and the latest time in the current shortage that the leader rejected a batch.
 #[derive(Clone, Copy)]
-struct Refusals {
+struct Rejections {
     first: Instant,
     last: Instant,
 }
 
-impl Refusals {
-    fn and(before: Option<Refusals>, now: Instant) -> Refusals {
+impl Rejections {
+    fn updated(before: Option<Rejections>, now: Instant) -> Rejections {
         let first = before.filter(|r| now.saturating_duration_since(r.last) < SHORTAGE_GAP).map_or(now, |r| r.first);
-        Refusals { first, last: now }
+        Rejections { first, last: now }
     }
 
-    fn lasting(&self, now: Instant) -> bool {
+    fn is_persistent(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last) < REJECTION_VALID_FOR
             && self.last.saturating_duration_since(self.first) >= TRANSFER_GRACE
     }
@@ -43,11 +43,11 @@ impl Refusals {
 
 impl Disks {
     pub fn new(space: Space) -> Self {
-        Disks { space, low: Mutex::default(), refused: Mutex::default() }
+        Disks { space, low: Mutex::default(), rejections: Mutex::default() }
     }
 
     /// Records whether a peer is low on disk space.
-    pub fn heard(&self, peer: NodeId, low: bool) {
+    pub fn record(&self, peer: NodeId, low: bool) {
         let mut peers = self.low.lock().expect("no code panics under this lock");
         if low {
             peers.insert(peer);
@@ -57,14 +57,14 @@ impl Disks {
     }
 
     /// Whether a peer has enough disk space. True if it has never reported.
-    pub fn has_room(&self, peer: NodeId) -> bool {
+    pub fn has_space(&self, peer: NodeId) -> bool {
         !self.low.lock().expect("no code panics under this lock").contains(&peer)
     }
 
     /// Returns why the leader must not log batches: its own disk is low, or the voters with space are not a quorum.
     pub fn shortage(&self, voters: impl FnOnce() -> Vec<NodeId>) -> Option<String> {
-        if let Some(why) = self.space.state().shortage {
-            return Some(why.to_string());
+        if let Some(reason) = self.space.state().shortage {
+            return Some(reason.to_string());
         }
         let low = self.low.lock().expect("no code panics under this lock");
         if low.is_empty() {
@@ -77,15 +77,15 @@ impl Disks {
     }
 
     /// Records that the leader rejected one of this node's batches because of low disk space.
-    pub fn leader_refused(&self) {
-        let mut refused = self.refused.lock().expect("no code panics under this lock");
-        *refused = Some(Refusals::and(*refused, Instant::now()));
+    pub fn record_leader_rejection(&self) {
+        let mut rejections = self.rejections.lock().expect("no code panics under this lock");
+        *rejections = Some(Rejections::updated(*rejections, Instant::now()));
     }
 
     /// Whether the leader keeps rejecting batches because of low disk space, without transferring leadership.
     pub fn leader_is_low(&self) -> bool {
-        let refused = self.refused.lock().expect("no code panics under this lock");
-        refused.is_some_and(|refused| refused.lasting(Instant::now()))
+        let rejections = self.rejections.lock().expect("no code panics under this lock");
+        rejections.is_some_and(|rejections| rejections.is_persistent(Instant::now()))
     }
 }
 
@@ -95,20 +95,20 @@ mod tests {
     use raftlet_config::DiskConfig;
 
     #[test]
-    fn only_a_leader_that_goes_on_refusing_is_taken_to_have_no_room() {
+    fn only_persistent_rejections_mark_leader_as_low_on_space() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let first = Refusals::and(None, at(0));
-        assert!(!first.lasting(at(0)));
-        let later = Refusals::and(Some(first), at(2_000));
-        assert!(later.lasting(at(2_999)) && !later.lasting(at(3_000)));
-        let probe = Refusals::and(Some(later), at(6_999));
-        assert!(probe.lasting(at(6_999)), "still the same shortage");
-        assert!(!Refusals::and(Some(probe), at(12_000)).lasting(at(12_000)), "another one");
+        let first = Rejections::updated(None, at(0));
+        assert!(!first.is_persistent(at(0)));
+        let later = Rejections::updated(Some(first), at(2_000));
+        assert!(later.is_persistent(at(2_999)) && !later.is_persistent(at(3_000)));
+        let probe = Rejections::updated(Some(later), at(6_999));
+        assert!(probe.is_persistent(at(6_999)), "still the same shortage");
+        assert!(!Rejections::updated(Some(probe), at(12_000)).is_persistent(at(12_000)), "another one");
     }
 
     #[tokio::test]
-    async fn a_majority_without_room_is_a_shortage() {
+    async fn majority_low_on_space_is_shortage() {
         let dir = tempfile::tempdir().unwrap();
         let space = |free_min_bytes| {
             Space::start(dir.path(), DiskConfig { free_min_bytes, quota_bytes: 0 }, Default::default()).unwrap()
@@ -116,11 +116,11 @@ mod tests {
         let disks = Disks::new(space(0));
         let shortage = || disks.shortage(|| vec![1, 2, 3]);
         assert_eq!(shortage(), None);
-        disks.heard(2, true);
-        assert!(shortage().is_none() && !disks.has_room(2) && disks.has_room(3));
-        disks.heard(3, true);
+        disks.record(2, true);
+        assert!(shortage().is_none() && !disks.has_space(2) && disks.has_space(3));
+        disks.record(3, true);
         assert!(shortage().unwrap().contains("nodes [2, 3] are low on disk space"));
-        disks.heard(2, false);
+        disks.record(2, false);
         assert_eq!(shortage(), None);
         let full = Disks::new(space(u64::MAX));
         assert!(full.shortage(Vec::new).unwrap().contains("--disk-free-min"));

@@ -23,27 +23,27 @@ pub struct Pending(Arc<AtomicU64>);
 
 impl Fence {
     /// Must be called before each proposal. In a new term, and after a restart, any entry up to `last_index` may be a change.
-    pub fn enter(&mut self, term: u64, last_index: impl FnOnce() -> u64) {
+    pub fn enter_term(&mut self, term: u64, last_index: impl FnOnce() -> u64) {
         if term > self.term {
             *self = Fence { term, changes: vec![(ROOT.into(), Arc::new(last_index().into()))] };
         }
     }
 
     /// Whether a change after `basis` affects the proposal. The proposer has checked the changes up to that index.
-    pub fn refuses(&self, Proposal { header, bytes }: &Proposal, basis: u64) -> bool {
+    pub fn rejects(&self, Proposal { header, bytes }: &Proposal, basis: u64) -> bool {
         let later = self.changes.iter().filter(|(_, index)| index.load(Relaxed) > basis);
         is_affected(&later.map(|(path, _)| &**path).collect::<Vec<_>>(), header.kind, bytes)
     }
 
     /// Records a proposal that is about to be logged. Returns `None` if it is not a change.
-    pub fn note(&mut self, Proposal { header, bytes }: &Proposal) -> Option<Pending> {
+    pub fn record(&mut self, Proposal { header, bytes }: &Proposal) -> Option<Pending> {
         let path = changed_path(header.kind, bytes)?;
         // Of the settled changes at a path, only the last one matters.
-        let settled = |(other, index): &(String, Arc<AtomicU64>)| {
+        let committed_index = |(other, index): &(String, Arc<AtomicU64>)| {
             Some(index.load(Relaxed)).filter(|index| *other == path && *index != PENDING)
         };
-        let last = self.changes.iter().filter_map(settled).max().unwrap_or(0);
-        self.changes.retain(|change| settled(change).is_none_or(|index| index >= last.max(1)));
+        let last = self.changes.iter().filter_map(committed_index).max().unwrap_or(0);
+        self.changes.retain(|change| committed_index(change).is_none_or(|index| index >= last.max(1)));
         let index = Arc::new(AtomicU64::new(PENDING));
         self.changes.push((path, index.clone()));
         Some(Pending(index))
@@ -52,7 +52,7 @@ impl Fence {
 
 impl Pending {
     /// `index` is where the change was committed, or `None` if it was rejected or the term has ended.
-    pub fn settle(self, index: Option<u64>) {
+    pub fn resolve(self, index: Option<u64>) {
         self.0.store(index.unwrap_or(0), Relaxed);
     }
 }
@@ -71,7 +71,7 @@ mod tests {
 
     /// The model is the log itself: a write is refused exactly if a change above its path is pending, or is logged after its basis.
     #[test]
-    fn a_write_is_refused_exactly_if_its_module_has_changed_since() {
+    fn write_is_rejected_iff_module_changed_after_basis() {
         const PATHS: [&str; 4] = ["/", "/a", "/a/b", "/c"];
         for seed in 0..200 {
             let mut random = fastrand::Rng::with_seed(seed);
@@ -85,15 +85,15 @@ mod tests {
                         term += 1;
                         pending.clear();
                         logged.push(("/", last));
-                        fence.enter(term, || last);
+                        fence.enter_term(term, || last);
                     }
-                    1..5 => pending.push((path, fence.note(&proposal(Kind::RemoveModule, path.into())).unwrap())),
+                    1..5 => pending.push((path, fence.record(&proposal(Kind::RemoveModule, path.into())).unwrap())),
                     5..12 if !pending.is_empty() => {
                         let ((path, change), index) = (pending.remove(0), (random.u8(..4) > 0).then_some(last));
                         logged.extend(index.map(|index| (path, index)));
-                        change.settle(index);
+                        change.resolve(index);
                     }
-                    _ => fence.enter(random.u64(..=term), || unreachable!()),
+                    _ => fence.enter_term(random.u64(..=term), || unreachable!()),
                 }
                 let (target, basis) = (format!("{}/x", path.trim_end_matches('/')), last - random.u64(..last.min(15)));
                 let is_above = |changed: &str| target.starts_with(&format!("{}/", changed.trim_end_matches('/')));
@@ -102,8 +102,8 @@ mod tests {
                 let (query, headers, body) = Default::default();
                 let commands = vec![Request { method: Method::Put, path: target.clone(), query, headers, body }];
                 let batch = proposal(Kind::Batch, Batch { commands }.to_bytes());
-                assert_eq!(fence.refuses(&batch, basis), expected, "seed {seed}: {target} at {basis}");
-                assert!(fence.note(&batch).is_none() && fence.changes.len() < 40, "seed {seed}");
+                assert_eq!(fence.rejects(&batch, basis), expected, "seed {seed}: {target} at {basis}");
+                assert!(fence.record(&batch).is_none() && fence.changes.len() < 40, "seed {seed}");
             }
         }
     }

@@ -28,14 +28,14 @@ use raftlet_metrics::PeerMetrics;
 /// Capacity of the send queue. When it is full, batches wait in the batcher.
 const WAITING_MAX: usize = 256;
 /// Delay between attempts to connect to the leader.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Interval between pings. Forwarded batches get no response, so traffic doesn't prove that the connection is alive.
-const PING: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection is closed after this long without a message from the leader, because a lost link sends no reset.
-const SILENCE: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to try to reopen a broken connection. After that there is a new leader, or the clients have timed out.
-const RECONNECT_WITHIN: Duration = Duration::from_secs(10);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Rounds = Arc<StdMutex<HashMap<u64, oneshot::Sender<Option<u64>>>>>;
 
@@ -53,7 +53,7 @@ pub struct Forwarder {
     connection: Mutex<Option<Connection>>,
     round: AtomicU64,
     unconfirmed: Unconfirmed,
-    broke: Arc<Notify>,
+    disconnected: Arc<Notify>,
 }
 
 struct Connection {
@@ -77,7 +77,7 @@ impl Drop for Queue {
         self.waiting.close();
         while let Ok(message) = self.waiting.try_recv() {
             if let Message::Forward(forward) = message {
-                self.in_flight.refused(forward.id.sequence, forward.term);
+                self.in_flight.rejected(forward.id.sequence, forward.term);
             }
         }
         // Fail the pending read-index requests immediately.
@@ -121,23 +121,23 @@ impl Unconfirmed {
 
 impl Forwarder {
     pub fn new(peers: Arc<Peers>, in_flight: Arc<InFlightProposals>, disks: Arc<Disks>) -> Self {
-        let (connection, round, unconfirmed, broke) = Default::default();
-        Forwarder { peers, in_flight, disks, connection, round, unconfirmed, broke }
+        let (connection, round, unconfirmed, disconnected) = Default::default();
+        Forwarder { peers, in_flight, disks, connection, round, unconfirmed, disconnected }
     }
 
     /// Reopens a connection that broke while batches were in flight. Otherwise their fate would stay unknown until the
     /// next batch is sent. Runs forever.
     pub async fn reconnect(&self, mut leader: watch::Receiver<Option<Leader>>) {
         loop {
-            self.broke.notified().await;
-            let until = Instant::now() + RECONNECT_WITHIN;
+            self.disconnected.notified().await;
+            let until = Instant::now() + RECONNECT_TIMEOUT;
             while Instant::now() < until {
                 let now = *leader.borrow_and_update();
-                let Some(to) = now.filter(|to| !to.here && !self.unconfirmed.of(to.term).is_empty()) else { break };
+                let Some(to) = now.filter(|to| !to.local && !self.unconfirmed.of(to.term).is_empty()) else { break };
                 if self.connect(to).await.is_ok() {
                     break;
                 }
-                let _ = timeout(RETRY, leader.changed()).await;
+                let _ = timeout(RETRY_DELAY, leader.changed()).await;
             }
         }
     }
@@ -152,7 +152,7 @@ impl Forwarder {
                 return true;
             }
             // The leader is unreachable, or the connection broke before the message was queued.
-            if timeout(RETRY, watch.changed()).await.is_ok() {
+            if timeout(RETRY_DELAY, watch.changed()).await.is_ok() {
                 return false;
             }
         }
@@ -168,12 +168,12 @@ impl Forwarder {
     ) -> Option<u64> {
         let (out, rounds) = self.connect(to).await.ok()?;
         let round = self.round.fetch_add(1, Relaxed);
-        let (answered, answer) = oneshot::channel();
-        rounds.lock().expect("no code panics under this lock").insert(round, answered);
-        let _listed = Round(&rounds, round);
+        let (responder, response) = oneshot::channel();
+        rounds.lock().expect("no code panics under this lock").insert(round, responder);
+        let _registration = Round(&rounds, round);
         out.send(Message::ReadIndex { round, term }).await.ok()?;
         tokio::select! {
-            index = answer => index.ok().flatten(),
+            index = response => index.ok().flatten(),
             _ = watch.changed() => None,
             () = out.closed() => None,
         }
@@ -213,10 +213,10 @@ impl Forwarder {
             disks: self.disks.clone(),
             unconfirmed: self.unconfirmed.clone(),
         };
-        let (run, broke) = (run(reader, writer, queue, rounds.clone(), context), self.broke.clone());
+        let (run, disconnected) = (run(reader, writer, queue, rounds.clone(), context), self.disconnected.clone());
         tasks.spawn(async move {
             run.await;
-            broke.notify_one();
+            disconnected.notify_one();
         });
         let (node, term) = (to.node, to.term);
         *connection = Some(Connection { to: node, term, out: out.clone(), rounds: rounds.clone(), tasks });
@@ -250,7 +250,7 @@ async fn write_all(mut writer: FrameWriter, mut queue: Queue, context: &Connecti
     let mut pinged = Instant::now();
     loop {
         let mut out = Outgoing::default();
-        match tokio::time::timeout_at(pinged + PING, queue.waiting.recv_many(&mut ready, WAITING_MAX)).await {
+        match tokio::time::timeout_at(pinged + PING_INTERVAL, queue.waiting.recv_many(&mut ready, WAITING_MAX)).await {
             Ok(0) => return Ok(()),
             Ok(_) => {
                 for message in ready.drain(..) {
@@ -262,7 +262,7 @@ async fn write_all(mut writer: FrameWriter, mut queue: Queue, context: &Connecti
             }
             Err(_) => {}
         }
-        if pinged.elapsed() >= PING {
+        if pinged.elapsed() >= PING_INTERVAL {
             pinged = Instant::now();
             *context.pinged.lock().expect("no code panics under this lock") = pinged;
             Message::Ping.push_to(&mut out);
@@ -273,20 +273,20 @@ async fn write_all(mut writer: FrameWriter, mut queue: Queue, context: &Connecti
 
 async fn read_all(mut reader: FrameReader, rounds: &Rounds, context: &ConnectionContext) -> io::Result<()> {
     loop {
-        let frame = timeout(SILENCE, reader.next()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        let frame = timeout(READ_TIMEOUT, reader.next()).await.map_err(|_| io::ErrorKind::TimedOut)??;
         match Message::read(frame)? {
             Message::Pong => {
                 let pinged = *context.pinged.lock().expect("no code panics under this lock");
-                context.metrics.answered(context.leader, pinged.elapsed());
+                context.metrics.round_trip(context.leader, pinged.elapsed());
             }
             Message::Nack { sequence, term, full } => {
                 if full {
-                    context.disks.leader_refused();
+                    context.disks.record_leader_rejection();
                 }
                 context.unconfirmed.remove((term, sequence));
-                context.in_flight.refused(sequence, term);
+                context.in_flight.rejected(sequence, term);
             }
-            Message::ReadFrom { round, index } => {
+            Message::ReadIndexResponse { round, index } => {
                 let waiter = rounds.lock().expect("no code panics under this lock").remove(&round);
                 if let Some(waiter) = waiter {
                     let _ = waiter.send(index);
@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejected_batches_count_towards_the_limit_as_they_do_at_an_old_leader() {
+    fn rejected_batches_count_towards_limit_like_on_old_leaders() {
         let unconfirmed = Unconfirmed::default();
         unconfirmed.add((5, 7, 0));
         for attempt in 1..=SENT_MAX {

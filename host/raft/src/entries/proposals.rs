@@ -49,7 +49,7 @@ struct Inner {
     leader: watch::Receiver<Option<Leader>>,
     in_flight: Arc<InFlightProposals>,
     /// How many sequence numbers [`Proposals::new_id`] has reserved.
-    numbered: AtomicU64,
+    reserved_sequences: AtomicU64,
     forwarder: Forwarder,
     received: Received,
     clocks: Arc<Clocks>,
@@ -60,11 +60,11 @@ struct Inner {
 }
 
 /// Each [`Proposals::new_id`] reserves this many sequence numbers, enough for all chunks of a module.
-const NUMBERS: u64 = 1 << 16;
+const SEQUENCES_PER_ID: u64 = 1 << 16;
 /// How far the replicated clock that queries see may lag.
-const CLOCK_BEHIND_MS_MAX: u64 = 1_000;
+const CLOCK_LAG_MS_MAX: u64 = 1_000;
 /// Timeout for the tick before a read. Without a quorum it would never commit, and the read fails anyway.
-const TICK_WITHIN: Duration = Duration::from_secs(1);
+const TICK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Raft has stopped, so this node can't propose anything any more.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,7 @@ impl Proposals {
                 raft,
                 leader,
                 in_flight,
-                numbered: AtomicU64::new(0),
+                reserved_sequences: AtomicU64::new(0),
                 forwarder,
                 received: Received::default(),
                 clocks,
@@ -105,7 +105,8 @@ impl Proposals {
 
     /// Returns an id for an entry that is not a client batch. Related entries use the following sequence numbers.
     pub fn new_id(&self) -> BatchId {
-        let sequence = BatchId::OTHERS + self.inner.numbered.fetch_add(NUMBERS, Relaxed);
+        let sequence =
+            BatchId::FIRST_NON_BATCH_SEQUENCE + self.inner.reserved_sequences.fetch_add(SEQUENCES_PER_ID, Relaxed);
         BatchId { node: *self.inner.raft.node_id(), boot: random(), sequence }
     }
 
@@ -157,15 +158,15 @@ impl Proposals {
                 return Err(Stopped);
             }
             match leader {
-                Some(Leader { here: true, term, .. }) if kind == Kind::Batch && self.shortage().is_some() => {
+                Some(Leader { local: true, term, .. }) if kind == Kind::Batch && self.shortage().is_some() => {
                     let proposed = begin(term);
-                    self.inner.disks.leader_refused();
-                    self.inner.in_flight.refused(id.sequence, term);
+                    self.inner.disks.record_leader_rejection();
+                    self.inner.in_flight.rejected(id.sequence, term);
                     return Ok(proposed);
                 }
-                Some(Leader { here: true, term, .. }) => {
+                Some(Leader { local: true, term, .. }) => {
                     let (proposed, in_flight) = (begin(term), self.inner.in_flight.clone());
-                    self.log(id, kind, bytes, term, basis, move || in_flight.refused(id.sequence, term)).await?;
+                    self.log(id, kind, bytes, term, basis, move || in_flight.rejected(id.sequence, term)).await?;
                     return Ok(proposed);
                 }
                 Some(leader) => {
@@ -196,19 +197,23 @@ impl Proposals {
         self.inner.disks.shortage(|| self.voters())
     }
 
-    /// Like [`Proposals::no_room`], unless the shortage may end with the next snapshot. With a disk quota, that can be true
+    /// Like [`Proposals::disk_full_reason`], unless the shortage may end with the next snapshot. With a disk quota, that can be true
     /// of any other node, because peers don't say why they are low on space.
-    pub fn lasting_shortage(&self) -> Option<String> {
+    pub fn persistent_shortage(&self) -> Option<String> {
         let space = &self.inner.disks.space;
-        if space.has_quota() { space.state().lasting().map(|why| why.to_string()) } else { self.no_room() }
+        if space.has_quota() {
+            space.state().persistent_shortage().map(|reason| reason.to_string())
+        } else {
+            self.disk_full_reason()
+        }
     }
 
     /// Returns a reason if no write can be logged now because of low disk space, on this node or at the leader.
-    pub fn no_room(&self) -> Option<String> {
-        let leads = self.inner.leader.borrow().is_some_and(|leader| leader.here);
-        let here = self.inner.disks.space.state().shortage.map(|why| why.to_string());
-        let here = if leads { self.shortage() } else { here };
-        here.or_else(|| {
+    pub fn disk_full_reason(&self) -> Option<String> {
+        let is_leader = self.inner.leader.borrow().is_some_and(|leader| leader.local);
+        let local = self.inner.disks.space.state().shortage.map(|reason| reason.to_string());
+        let local = if is_leader { self.shortage() } else { local };
+        local.or_else(|| {
             self.inner.disks.leader_is_low().then(|| "the leader rejects writes because of low disk space".into())
         })
     }
@@ -222,9 +227,9 @@ impl Proposals {
     pub(crate) fn missing(&self, (connection, from): (u64, NodeId), sent: Vec<Sent>) -> Vec<Sent> {
         // Only for the current term: this node may have restarted since an earlier one, and the sender resolves those
         // batches by the term rule.
-        let leads = self.inner.leader.borrow().filter(|leader| leader.here).map(|leader| leader.term);
+        let leader_term = self.inner.leader.borrow().filter(|leader| leader.local).map(|leader| leader.term);
         let mut missing = self.inner.received.missing(from, connection, sent);
-        missing.retain(|(term, ..)| Some(*term) == leads);
+        missing.retain(|(term, ..)| Some(*term) == leader_term);
         missing
     }
 
@@ -255,7 +260,7 @@ impl Proposals {
             tracing::error!(node = id.node, "rejected a forwarded batch: it is not a valid archive");
             return nack();
         }
-        if !self.inner.received.take(connection, term, id) {
+        if !self.inner.received.accept(connection, term, id) {
             return;
         }
         // The batch is recorded as received, so it must be logged even if the connection's task is aborted.
@@ -269,7 +274,7 @@ impl Proposals {
         let _ = tokio::spawn(log.instrument(id.span())).await;
     }
 
-    /// Adds the entry header and queues the proposal for openraft. Calls `on_refusal` if it was certainly not logged in
+    /// Adds the entry header and queues the proposal for openraft. Calls `on_rejection` if it was certainly not logged in
     /// `term`. Success isn't reported: the proposer sees it when the entry is applied.
     async fn log(
         &self,
@@ -278,11 +283,11 @@ impl Proposals {
         bytes: Bytes,
         term: u64,
         basis: Option<u64>,
-        on_refusal: impl FnOnce() + Send + 'static,
+        on_rejection: impl FnOnce() + Send + 'static,
     ) -> Result<(), Stopped> {
         let StateSummary { index, digest, .. } = (self.inner.state_summary)();
         let header = EntryHeader { kind, id, time_ms: self.time_ms(), digest_index: index, digest };
-        self.inner.rounds.propose(Proposal { header, bytes }, term, basis, on_refusal).await
+        self.inner.rounds.propose(Proposal { header, bytes }, term, basis, on_rejection).await
     }
 
     /// The timestamp that a new entry would get, in milliseconds since the Unix epoch.
@@ -298,7 +303,7 @@ impl Proposals {
         let mut watch = self.inner.leader.clone();
         let leader = *watch.borrow_and_update();
         match leader {
-            Some(Leader { here: true, .. }) => self.confirmed_index(None).await,
+            Some(Leader { local: true, .. }) => self.confirmed_index(None).await,
             Some(leader) => {
                 let term = read_index::followed_term(&self.inner.raft, leader.node).await;
                 self.inner.forwarder.read_index(leader, term, &mut watch).await
@@ -311,9 +316,9 @@ impl Proposals {
     pub(crate) async fn confirmed_index(&self, follower: Option<Follower>) -> Option<u64> {
         if self.clock_is_behind() {
             // Concurrent reads wait for the same tick.
-            let _turn = self.inner.tick_lock.lock().await;
+            let _guard = self.inner.tick_lock.lock().await;
             if self.clock_is_behind() {
-                drop(timeout(TICK_WITHIN, self.tick()).await);
+                drop(timeout(TICK_TIMEOUT, self.tick()).await);
             }
         }
         read_index::confirm(&self.inner.raft, follower).await
@@ -323,7 +328,7 @@ impl Proposals {
 impl Proposals {
     /// Whether queries would see an outdated time because nothing was logged recently.
     fn clock_is_behind(&self) -> bool {
-        (self.inner.state_summary)().time_ms.is_some_and(|now| now + CLOCK_BEHIND_MS_MAX < self.time_ms())
+        (self.inner.state_summary)().time_ms.is_some_and(|now| now + CLOCK_LAG_MS_MAX < self.time_ms())
     }
 
     /// Logs a tick to advance the replicated clock, and waits until openraft reports it as applied.

@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use raftlet_entry::BatchId;
-use raftlet_program::Refusal;
-use raftlet_state::Deployed;
+use raftlet_program::RequestError;
+use raftlet_state::ChangeResult;
 use tokio::sync::oneshot;
 
 /// How a proposal has ended. A client batch that is applied has no resolution: its responses go to the batcher.
@@ -28,17 +28,17 @@ pub enum Resolution {
     /// It will never be applied, so it may be proposed again.
     Lost,
     /// It may have been applied, for this reason, so it must not be proposed again.
-    Unknown(Refusal),
+    Unknown(RequestError),
     /// It is an operator's change, and was applied with this result.
-    Changed(Arc<Deployed>),
+    Changed(Arc<ChangeResult>),
 }
 
 /// This node's proposals whose outcome is still awaited.
 #[derive(Default)]
-pub struct InFlightProposals(Mutex<Open>);
+pub struct InFlightProposals(Mutex<State>);
 
 #[derive(Default)]
-struct Open {
+struct State {
     /// The term of the newest entry that this node has routed.
     applied_term: u64,
     /// By sequence number: the proposal's id, the term that it is for, and where its resolution goes.
@@ -56,17 +56,17 @@ impl InFlightProposals {
     /// Registers a proposal. Must be called before the proposal is sent, or a rejection could be missed.
     pub fn begin(self: &Arc<Self>, id: BatchId, term: u64) -> Proposed {
         let (resolve, resolution) = oneshot::channel();
-        let mut open = self.lock();
-        if term < open.applied_term {
+        let mut state = self.lock();
+        if term < state.applied_term {
             let _ = resolve.send(Resolution::Lost);
         } else {
-            open.proposals.insert(id.sequence, (id, term, resolve));
+            state.proposals.insert(id.sequence, (id, term, resolve));
         }
         Proposed { in_flight: self.clone(), sequence: id.sequence, resolution }
     }
 
     /// Reports that the leader of `term` rejected the proposal without logging it.
-    pub fn refused(&self, sequence: u64, term: u64) {
+    pub fn rejected(&self, sequence: u64, term: u64) {
         self.resolve(&Resolution::Lost, |id, of| (id.sequence, of) == (sequence, term));
     }
 
@@ -78,19 +78,19 @@ impl InFlightProposals {
     }
 
     /// Reports the result of an operator's change, which may be another node's.
-    pub fn changed(&self, result: Deployed) {
+    pub fn changed(&self, result: ChangeResult) {
         let applied = result.id;
         self.resolve(&Resolution::Changed(Arc::new(result)), |id, _| id == applied);
     }
 
     /// Reports that an entry was applied, but its result must not be sent because the state may have diverged.
     pub fn withheld(&self, applied: BatchId) {
-        self.resolve(&Resolution::Unknown(Refusal::InDoubt), |id, _| id == applied);
+        self.resolve(&Resolution::Unknown(RequestError::InDoubt), |id, _| id == applied);
     }
 
     /// Reports that a snapshot replaces the state. This must precede the report of any later term.
     pub fn replaced(&self) {
-        self.resolve(&Resolution::Unknown(Refusal::Replaced), |_, _| true);
+        self.resolve(&Resolution::Unknown(RequestError::Replaced), |_, _| true);
     }
 
     fn resolve(&self, resolution: &Resolution, is_affected: impl Fn(BatchId, u64) -> bool) {
@@ -99,7 +99,7 @@ impl InFlightProposals {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Open> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("no code panics under this lock")
     }
 }
@@ -115,10 +115,10 @@ impl Future for Proposed {
 impl Drop for Proposed {
     fn drop(&mut self) {
         self.resolution.close();
-        let mut open = self.in_flight.lock();
+        let mut state = self.in_flight.lock();
         // A retry may already be registered under the same sequence number.
-        if open.proposals.get(&self.sequence).is_some_and(|(.., resolve)| resolve.is_closed()) {
-            open.proposals.remove(&self.sequence);
+        if state.proposals.get(&self.sequence).is_some_and(|(.., resolve)| resolve.is_closed()) {
+            state.proposals.remove(&self.sequence);
         }
     }
 }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_committed_proposal_that_waits_for_its_module_is_not_lost() {
+    fn committed_proposal_waiting_for_module_is_not_lost() {
         let in_flight = Arc::new(InFlightProposals::default());
         let [mut committed, mut other] = [0, 1].map(|sequence| in_flight.begin(id(sequence), 2));
         in_flight.term_began(3, &[id(0), BatchId { boot: 6, ..id(1) }, BatchId { node: 2, ..id(1) }]);
@@ -146,23 +146,23 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_counts_for_the_term_that_it_is_about() {
+    fn rejection_applies_only_to_its_term() {
         let in_flight = Arc::new(InFlightProposals::default());
         let [mut first, mut other] = [0, 1].map(|sequence| in_flight.begin(id(sequence), 2));
-        in_flight.refused(0, 1);
+        in_flight.rejected(0, 1);
         assert!(!is_lost(&mut first), "the leader of term 2 may have logged it");
-        in_flight.refused(0, 2);
+        in_flight.rejected(0, 2);
         assert!(is_lost(&mut first) && !is_lost(&mut other));
         // A retry with the same leader.
         let mut again = in_flight.begin(id(0), 2);
         drop(first);
         assert!(!is_lost(&mut again));
-        in_flight.refused(0, 2);
+        in_flight.rejected(0, 2);
         assert!(is_lost(&mut again));
     }
 
     #[test]
-    fn what_isnt_applied_before_a_later_term_begins_never_will_be() {
+    fn unapplied_proposal_is_lost_when_later_term_begins() {
         let in_flight = Arc::new(InFlightProposals::default());
         let mut proposed = in_flight.begin(id(0), 2);
         in_flight.term_began(2, &[]);
@@ -173,21 +173,21 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_that_may_have_been_applied_is_never_lost() {
+    fn possibly_applied_proposal_is_never_lost() {
         type Event<'a> = &'a dyn Fn(&InFlightProposals);
-        let change = BatchId { boot: 9, ..id(BatchId::OTHERS) };
+        let change = BatchId { boot: 9, ..id(BatchId::FIRST_NON_BATCH_SEQUENCE) };
         for own in [id(0), change] {
-            let result = Deployed { id: own, index: 5, result: Err("rejected".into()) };
+            let result = ChangeResult { id: own, index: 5, result: Err("rejected".into()) };
             let cases: [(Event<'_>, _); 3] = [
-                (&|all| all.replaced(), Resolution::Unknown(Refusal::Replaced)),
-                (&|all| all.withheld(own), Resolution::Unknown(Refusal::InDoubt)),
+                (&|all| all.replaced(), Resolution::Unknown(RequestError::Replaced)),
+                (&|all| all.withheld(own), Resolution::Unknown(RequestError::InDoubt)),
                 (&|all| all.changed(result.clone()), Resolution::Changed(result.clone().into())),
             ];
             for (event, expected) in cases {
                 let in_flight = Arc::new(InFlightProposals::default());
                 let proposed = in_flight.begin(own, 2);
                 // Other nodes use the same sequence numbers.
-                in_flight.changed(Deployed { id: BatchId { node: 2, ..own }, ..result.clone() });
+                in_flight.changed(ChangeResult { id: BatchId { node: 2, ..own }, ..result.clone() });
                 in_flight.withheld(BatchId { node: 2, ..own });
                 event(&in_flight);
                 in_flight.term_began(3, &[]);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_waits_for_is_forgotten() {
+    fn dropped_proposal_is_unregistered() {
         let in_flight = Arc::new(InFlightProposals::default());
         drop(in_flight.begin(id(0), 1));
         assert!(in_flight.lock().proposals.is_empty());

@@ -30,7 +30,8 @@ pub(crate) async fn followed_term(raft: &Raft, leader: NodeId) -> Option<u64> {
 pub(crate) async fn confirm(raft: &Raft, follower: Option<Follower>) -> Option<u64> {
     let me = *raft.node_id();
     if let Some(follower) = follower
-        && let Some(index) = raft.with_raft_state(move |state| Leading::of(state).confirm(me, follower)).await.ok()?
+        && let Some(index) =
+            raft.with_raft_state(move |state| LeaderState::of(state).confirm(me, follower)).await.ok()?
     {
         return Some(index);
     }
@@ -39,7 +40,7 @@ pub(crate) async fn confirm(raft: &Raft, follower: Option<Follower>) -> Option<u
 }
 
 /// What the decision needs of the leader's state.
-struct Leading<'a> {
+struct LeaderState<'a> {
     vote: Vote,
     /// The term and the index of the last committed entry.
     committed: Option<(u64, u64)>,
@@ -47,10 +48,10 @@ struct Leading<'a> {
     voters: &'a [BTreeSet<NodeId>],
 }
 
-impl<'a> Leading<'a> {
+impl<'a> LeaderState<'a> {
     fn of(state: &'a RaftState<TypeConfig>) -> Self {
         let committed = state.cluster_committed().max(state.local_committed());
-        Leading {
+        LeaderState {
             vote: *state.vote_ref(),
             committed: committed.map(|log_id| (log_id.leader_id.term, log_id.index)),
             voters: state.membership_state.effective().membership().get_joint_config(),
@@ -75,7 +76,7 @@ mod tests {
     /// Node 1 is asked by node 2, which follows it in term 5.
     fn confirm(vote: Vote, committed_term: u64, voters: &[&[NodeId]]) -> Option<u64> {
         let voters: Vec<BTreeSet<NodeId>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-        Leading { vote, committed: Some((committed_term, 9)), voters: &voters }
+        LeaderState { vote, committed: Some((committed_term, 9)), voters: &voters }
             .confirm(1, Follower { node: 2, term: 5 })
     }
 

@@ -24,14 +24,14 @@ struct Inbox {
     /// Batches from connections with a lower number are dropped, because the follower may have retried them.
     connection: u64,
     /// The latest [`SENT_MAX`] batches in order of arrival.
-    taken: VecDeque<Sent>,
-    /// The highest term and sequence number that was evicted from `taken`, in each [`series`].
+    accepted: VecDeque<Sent>,
+    /// The highest term and sequence number that was evicted from `accepted`, in each [`series`].
     evicted: HashMap<Option<u64>, (u64, u64)>,
 }
 
 /// Client batches are numbered per boot of their node. Other entries each have a boot id of their own, so they form one series.
 fn series((_, boot, sequence): Sent) -> Option<u64> {
-    (sequence < BatchId::OTHERS).then_some(boot)
+    (sequence < BatchId::FIRST_NON_BATCH_SEQUENCE).then_some(boot)
 }
 
 impl Inbox {
@@ -42,19 +42,19 @@ impl Inbox {
 
 impl Received {
     /// Records a batch, and returns whether it may be logged. Later connections have higher numbers.
-    pub fn take(&self, connection: u64, term: u64, id: BatchId) -> bool {
+    pub fn accept(&self, connection: u64, term: u64, id: BatchId) -> bool {
         let mut inboxes = self.lock();
         let inbox = inboxes.entry(id.node).or_default();
         if connection < inbox.connection {
             return false;
         }
-        if inbox.taken.len() == SENT_MAX
-            && let Some(oldest @ (term, _, sequence)) = inbox.taken.pop_front()
+        if inbox.accepted.len() == SENT_MAX
+            && let Some(oldest @ (term, _, sequence)) = inbox.accepted.pop_front()
         {
             let highest = inbox.evicted.entry(series(oldest)).or_default();
             *highest = (term, sequence).max(*highest);
         }
-        inbox.taken.push_back((term, id.boot, id.sequence));
+        inbox.accepted.push_back((term, id.boot, id.sequence));
         true
     }
 
@@ -62,9 +62,9 @@ impl Received {
     /// connection, the batch is reported as missing.
     pub fn rejected(&self, term: u64, id: BatchId) {
         let mut inboxes = self.lock();
-        let Some(Inbox { taken, .. }) = inboxes.get_mut(&id.node) else { return };
-        if let Some(position) = taken.iter().rposition(|sent| *sent == (term, id.boot, id.sequence)) {
-            taken.remove(position);
+        let Some(Inbox { accepted, .. }) = inboxes.get_mut(&id.node) else { return };
+        if let Some(position) = accepted.iter().rposition(|sent| *sent == (term, id.boot, id.sequence)) {
+            accepted.remove(position);
         }
     }
 
@@ -77,8 +77,8 @@ impl Received {
             return Vec::new();
         }
         inbox.connection = connection;
-        let taken: HashSet<&Sent> = inbox.taken.iter().collect();
-        sent.into_iter().filter(|sent| !taken.contains(sent) && !inbox.may_be_evicted(*sent)).collect()
+        let accepted: HashSet<&Sent> = inbox.accepted.iter().collect();
+        sent.into_iter().filter(|sent| !accepted.contains(sent) && !inbox.may_be_evicted(*sent)).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Inbox>> {
@@ -95,25 +95,25 @@ mod tests {
     }
 
     #[test]
-    fn what_was_on_a_broken_connection_is_taken_once() {
+    fn batch_from_broken_connection_is_accepted_once() {
         let received = Received::default();
-        assert!(received.take(1, 5, id(2, 0)));
-        assert!(received.take(3, 5, id(3, 1)));
+        assert!(received.accept(1, 5, id(2, 0)));
+        assert!(received.accept(3, 5, id(3, 1)));
         assert_eq!(received.missing(2, 4, vec![(5, 7, 0), (5, 7, 1), (6, 7, 0)]), [(5, 7, 1), (6, 7, 0)]);
-        assert!(!received.take(1, 5, id(2, 1)), "it has been sent again by now");
-        assert!(received.take(4, 5, id(2, 1)));
+        assert!(!received.accept(1, 5, id(2, 1)), "it has been sent again by now");
+        assert!(received.accept(4, 5, id(2, 1)));
         assert_eq!(received.missing(2, 5, vec![(5, 7, 1)]), []);
         // A delayed request from an older connection.
         assert_eq!(received.missing(2, 4, vec![(5, 7, 2)]), []);
-        assert!(received.take(3, 5, id(3, 2)), "another node's connections are its own");
+        assert!(received.accept(3, 5, id(3, 2)), "another node's connections are its own");
     }
 
     #[test]
     fn rejected_batches_are_missing_and_evict_nothing() {
         let (received, id) = (Received::default(), |sequence| BatchId { node: 2, boot: 7, sequence });
-        assert!(received.take(1, 5, id(1)));
+        assert!(received.accept(1, 5, id(1)));
         for _ in 0..2 * SENT_MAX {
-            assert!(received.take(1, 5, id(2)));
+            assert!(received.accept(1, 5, id(2)));
             received.rejected(5, id(2));
         }
         assert_eq!(received.missing(2, 2, vec![(5, 7, 0), (5, 7, 1), (5, 7, 2)]), [(5, 7, 0), (5, 7, 2)]);
@@ -135,13 +135,13 @@ mod tests {
                         (boot, next) = (boot + 1, 0);
                         continue;
                     }
-                    2..50 => (term, random.u64(..), BatchId::OTHERS + next),
+                    2..50 => (term, random.u64(..), BatchId::FIRST_NON_BATCH_SEQUENCE + next),
                     // Batches needn't arrive in the order of their numbers.
                     50..700 if !all.is_empty() => all[random.usize(all.len().saturating_sub(50)..all.len())],
                     _ => (term, boot, next),
                 };
                 next += 1;
-                assert!(received.take(1, sent.0, BatchId { node: 2, boot: sent.1, sequence: sent.2 }));
+                assert!(received.accept(1, sent.0, BatchId { node: 2, boot: sent.1, sequence: sent.2 }));
                 all.push(sent);
             }
             let lost = (term, boot, next);

@@ -19,9 +19,9 @@ use raftlet_entry::{NodeId, Proposal, TypeConfig};
 
 /// The next round waits at most this long for the previous one to commit, so that a distant peer, a slow disk or a
 /// large batch doesn't delay others.
-const COMMIT_WITHIN: Duration = Duration::from_millis(2);
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(2);
 /// How long a round waits for the nodes that took part in the last two rounds.
-const GATHER_WITHIN: Duration = Duration::from_millis(1);
+const GATHER_TIMEOUT: Duration = Duration::from_millis(1);
 const WAITING_MAX: usize = 1024;
 
 /// A proposal for one term, and the callback to run if it is certainly not logged in that term.
@@ -29,7 +29,7 @@ struct QueuedProposal {
     proposal: Proposal,
     term: u64,
     basis: Option<u64>,
-    on_refusal: Box<dyn FnOnce() + Send>,
+    on_rejection: Box<dyn FnOnce() + Send>,
 }
 
 /// The queue of proposals for the next round.
@@ -43,16 +43,16 @@ impl Rounds {
         Rounds(sender)
     }
 
-    /// Queues a proposal. `on_refusal` is called if it was certainly not logged in `term`. For `basis`, see
-    /// [`Fence::refuses`].
+    /// Queues a proposal. `on_rejection` is called if it was certainly not logged in `term`. For `basis`, see
+    /// [`Fence::rejects`].
     pub async fn propose(
         &self,
         proposal: Proposal,
         term: u64,
         basis: Option<u64>,
-        on_refusal: impl FnOnce() + Send + 'static,
+        on_rejection: impl FnOnce() + Send + 'static,
     ) -> Result<(), Stopped> {
-        let queued = QueuedProposal { proposal, term, basis, on_refusal: Box::new(on_refusal) };
+        let queued = QueuedProposal { proposal, term, basis, on_rejection: Box::new(on_rejection) };
         self.0.send(queued).await.map_err(|_| Stopped)?;
         tracing::debug!(term, "proposed");
         Ok(())
@@ -63,8 +63,8 @@ async fn run(raft: Raft, mut waiting: mpsc::Receiver<QueuedProposal>) {
     let mut last = [Vec::new(), Vec::new()];
     let (mut round, mut fence) = (Vec::new(), Fence::default());
     while waiting.recv_many(&mut round, WAITING_MAX).await > 0 {
-        let until = Instant::now() + GATHER_WITHIN;
-        while is_awaited(&last, &nodes(&round)) {
+        let until = Instant::now() + GATHER_TIMEOUT;
+        while should_wait(&last, &nodes(&round)) {
             match timeout_at(until, waiting.recv_many(&mut round, WAITING_MAX)).await {
                 Ok(1..) => {}
                 _ => break,
@@ -72,7 +72,7 @@ async fn run(raft: Raft, mut waiting: mpsc::Receiver<QueuedProposal>) {
         }
         last = [nodes(&round), std::mem::take(&mut last[0])];
         match propose(&raft, &mut round, &mut fence).await {
-            Ok(committed) => drop(timeout(COMMIT_WITHIN, committed).await),
+            Ok(committed) => drop(timeout(COMMIT_TIMEOUT, committed).await),
             Err(Stopped) => return,
         }
     }
@@ -83,8 +83,8 @@ fn nodes(round: &[QueuedProposal]) -> Vec<NodeId> {
 }
 
 /// Whether a node that took part in the last two rounds is missing from this one.
-fn is_awaited(last: &[Vec<NodeId>; 2], here: &[NodeId]) -> bool {
-    last.iter().flatten().any(|node| !here.contains(node))
+fn should_wait(last: &[Vec<NodeId>; 2], present: &[NodeId]) -> bool {
+    last.iter().flatten().any(|node| !present.contains(node))
 }
 
 /// Passes a round to openraft, which merges consecutive writes. The returned receiver resolves when all proposals are
@@ -95,33 +95,33 @@ async fn propose(
     fence: &mut Fence,
 ) -> Result<oneshot::Receiver<()>, Stopped> {
     let mut commits = Vec::with_capacity(round.len());
-    let mut ends = Vec::with_capacity(round.len());
-    for QueuedProposal { proposal, term, basis, on_refusal } in round.drain(..) {
-        fence.enter(term, || raft.data_metrics().borrow_watched().last_log.map_or(0, |last| last.index));
-        if basis.is_some_and(|basis| fence.refuses(&proposal, basis)) {
-            on_refusal();
+    let mut completions = Vec::with_capacity(round.len());
+    for QueuedProposal { proposal, term, basis, on_rejection } in round.drain(..) {
+        fence.enter_term(term, || raft.data_metrics().borrow_watched().last_log.map_or(0, |last| last.index));
+        if basis.is_some_and(|basis| fence.rejects(&proposal, basis)) {
+            on_rejection();
             continue;
         }
-        let change = fence.note(&proposal);
+        let change = fence.record(&proposal);
         let (responder, committed, completed) = ProgressResponder::new();
         let write = raft.write(proposal).with_leader(log_id(term, 0).leader_id).responder(responder);
         write.await.map_err(|_| Stopped)?;
         commits.push((committed, change));
-        ends.push((completed, on_refusal));
+        completions.push((completed, on_rejection));
     }
-    let (over, committed) = oneshot::channel();
+    let (all_committed, committed) = oneshot::channel();
     tokio::spawn(async move {
         for (committed, change) in commits {
             // The receiver fails if openraft rejected the write.
             let index = committed.await.ok().map(|log_id| log_id.index);
             if let Some(change) = change {
-                change.settle(index);
+                change.resolve(index);
             }
         }
-        let _ = over.send(());
-        for (completed, on_refusal) in ends {
+        let _ = all_committed.send(());
+        for (completed, on_rejection) in completions {
             if completed.await.is_ok_and(|result| was_never_logged(&result)) {
-                on_refusal();
+                on_rejection();
             }
         }
     });
@@ -136,12 +136,12 @@ pub fn was_never_logged(result: &ClientWriteResult<TypeConfig>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::is_awaited;
+    use super::should_wait;
 
     #[test]
-    fn a_round_waits_for_those_who_took_part_lately() {
+    fn round_waits_for_recently_active_nodes() {
         let last = [vec![1, 2], vec![1, 3]];
-        assert!(is_awaited(&last, &[1, 2]) && is_awaited(&last, &[3]));
-        assert!(!is_awaited(&last, &[3, 2, 1]) && !is_awaited(&[vec![], vec![]], &[1]));
+        assert!(should_wait(&last, &[1, 2]) && should_wait(&last, &[3]));
+        assert!(!should_wait(&last, &[3, 2, 1]) && !should_wait(&[vec![], vec![]], &[1]));
     }
 }

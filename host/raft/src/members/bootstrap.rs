@@ -25,20 +25,20 @@ use tokio::time::timeout;
 use raftlet_disk::{create_durably, remove_durably, write_durably};
 
 use crate::network::Peers;
-use crate::network::ask::ask;
-use crate::network::message::{Call, PeerReply};
+use crate::network::ask::send_request;
+use crate::network::message::{Call, PeerResponse};
 use crate::{Leader, MemberChange, Members, Proposals, Raft, secret, seed};
 use raftlet_entry::{Kind, Member, NodeId, Upgrade};
 use raftlet_state::CHUNK_BYTES;
 
 const FILE: &str = "bootstrap.wasm";
 /// Delay between attempts.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// If another node has become the leader, the bootstrap node waits this long before it asks for leadership back.
-const LEADERLESS: Duration = Duration::from_secs(3);
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for a connection from an existing cluster that expects a member at this address.
-const SOUGHT_WITHIN: Duration = Duration::from_secs(3);
+const EXISTING_CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Encode = Box<dyn Fn(&[u8]) -> Bytes + Send + Sync>;
 
@@ -110,7 +110,7 @@ impl Bootstrap {
         }
     }
 
-    pub(crate) fn holds_writes(&self) -> bool {
+    pub(crate) fn blocks_writes(&self) -> bool {
         self.module.is_some()
     }
 
@@ -138,11 +138,12 @@ impl Bootstrap {
         // time to connect, so that it doesn't start a second one.
         let address = peers.addresses.get(&peers.identity().node);
         if !address.is_some_and(|address| is_local(address)) && !matches!(raft.is_initialized().await, Ok(true)) {
-            let _ = timeout(SOUGHT_WITHIN, peers.sought.subscribe().wait_for(Option::is_some)).await;
+            let _ =
+                timeout(EXISTING_CLUSTER_TIMEOUT, peers.expected_member.subscribe().wait_for(Option::is_some)).await;
         }
-        let mut told = String::new();
+        let mut last_logged = String::new();
         loop {
-            if self.holds_writes() && leader.borrow().is_some_and(|leader| !leader.here) {
+            if self.blocks_writes() && leader.borrow().is_some_and(|leader| !leader.local) {
                 self.move_to_background(&bootstrapping);
             }
             match self.step(&raft, &peers, &proposals, &members, &mut leader).await {
@@ -150,21 +151,21 @@ impl Bootstrap {
                 Ok(false) => {}
                 Err(e) => {
                     // Log each reason once, because the attempts can continue for days.
-                    let mut why = format!("{e:#}");
+                    let mut reason = format!("{e:#}");
                     let me = peers.identity();
                     let others = peers.addresses.keys().filter(|id| **id != me.node);
                     if others.clone().any(|id| peers.cluster_of(*id).is_some_and(|other| Some(other) != me.cluster)) {
-                        why += "; only one node bootstraps a cluster: start the others with empty data directories and \
+                        reason += "; only one node bootstraps a cluster: start the others with empty data directories and \
                              without --bootstrap";
                     }
-                    peers.waits.send_replace(why.clone());
-                    if why != told {
-                        tracing::info!("the cluster isn't complete yet: {why}");
-                        told = why;
+                    peers.join_status.send_replace(reason.clone());
+                    if reason != last_logged {
+                        tracing::info!("the cluster isn't complete yet: {reason}");
+                        last_logged = reason;
                     }
                 }
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         if let Err(e) = Self::remove_plan(&self.dir) {
             tracing::warn!("can't remove {FILE}: {e}; the next start will check the bootstrap again");
@@ -185,7 +186,7 @@ impl Bootstrap {
         let me = peers.identity();
         let address = |id: NodeId| peers.addresses.get(&id).cloned().context("a node has no address in --peers");
         if !raft.is_initialized().await? {
-            if let Some((node, cluster)) = *peers.sought.borrow() {
+            if let Some((node, cluster)) = *peers.expected_member.borrow() {
                 anyhow::bail!(
                     "the existing cluster {cluster:016x} expects its node {node} at this address. If that node's \
                      data directory was lost, run `raftlet node replace {node}` on another member, then run the \
@@ -209,10 +210,12 @@ impl Bootstrap {
             }
             return Ok(true);
         }
-        let leads = leader.borrow().is_some_and(|leader| leader.here);
+        let is_leader = leader.borrow().is_some_and(|leader| leader.local);
         if !(self.active)() {
             // After a restart, the log may already contain the module.
-            if let Some(module) = self.module.as_ref().filter(|_| leads && has_applied_log(raft) && !(self.active)()) {
+            if let Some(module) =
+                self.module.as_ref().filter(|_| is_leader && has_applied_log(raft) && !(self.active)())
+            {
                 self.log_module(module, proposals).await?;
             }
             return Ok(false);
@@ -226,13 +229,13 @@ impl Bootstrap {
             let invitation = members.invite(seed::JOIN_TIMEOUT, false, None).map_err(anyhow::Error::msg)?;
             return seed::send(seed, &invitation).await.map(|()| false);
         }
-        if !leads {
+        if !is_leader {
             // Only this node can add the others, and it must be the leader to do so.
             let other = *leader.borrow();
-            if let Some(Leader { node, .. }) = other.filter(|_| !self.holds_writes()) {
+            if let Some(Leader { node, .. }) = other.filter(|_| !self.blocks_writes()) {
                 let address = peers.address_of(node, None).unwrap_or_default();
-                if timeout(LEADERLESS, leader.wait_for(|l| l.is_some_and(|l| l.here))).await.is_err() {
-                    call(peers, node, &address, Call::Lead { node: me.node }).await?;
+                if timeout(LEADERLESS_TIMEOUT, leader.wait_for(|l| l.is_some_and(|l| l.local))).await.is_err() {
+                    call(peers, node, &address, Call::TransferLeadershipTo { node: me.node }).await?;
                 }
             }
             return Ok(false);
@@ -269,7 +272,7 @@ impl Bootstrap {
             if (self.active)() {
                 break;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(())
     }
@@ -303,15 +306,17 @@ async fn call(peers: &Peers, id: NodeId, address: &str, call: Call) -> anyhow::R
     // A joining node has no certificate yet, unless it joined during an earlier attempt that was interrupted.
     let is_new = matches!(call, Call::Join { .. });
     let mut dialled =
-        if is_new { peers.dial_anybody(id, address).await } else { peers.dial_at(id, address, None).await };
-    if is_new && dialled.is_err() && peers.cluster_of(id).is_some_and(|theirs| Some(theirs) == peers.identity().cluster)
+        if is_new { peers.dial_unauthenticated(id, address).await } else { peers.dial_at(id, address, None).await };
+    if is_new
+        && dialled.is_err()
+        && peers.cluster_of(id).is_some_and(|peer_cluster| Some(peer_cluster) == peers.identity().cluster)
     {
         dialled = peers.dial_at(id, address, None).await;
     }
     let (reader, writer, caller) = dialled?;
-    match timeout(ANSWER_WITHIN, ask((reader, writer), call)).await.context("no response")??.0 {
-        PeerReply::Done => Ok(caller.identity),
-        PeerReply::Refused(why) => anyhow::bail!("node {id} rejected the request: {why}"),
+    match timeout(RESPONSE_TIMEOUT, send_request((reader, writer), call)).await.context("no response")??.0 {
+        PeerResponse::Done => Ok(caller.identity),
+        PeerResponse::Refused(reason) => anyhow::bail!("node {id} rejected the request: {reason}"),
         _ => anyhow::bail!("node {id} sent an unexpected response"),
     }
 }

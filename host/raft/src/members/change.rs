@@ -23,8 +23,8 @@ use crate::members::invitation::Invitation;
 use crate::members::rekey::Rekeying;
 use crate::members::replacement::MembershipView;
 use crate::network::Peers;
-use crate::network::ask::Calls;
-use crate::network::message::{Call, PeerReply};
+use crate::network::ask::RpcClient;
+use crate::network::message::{Call, PeerResponse};
 use crate::network::tls::authority_of;
 use crate::{Leader, Proposals, Raft, Resolution, joining, secret};
 use raftlet_entry::{Kind, Member, NodeId, Role};
@@ -32,12 +32,12 @@ use raftlet_program::ChangeError;
 use raftlet_state::{TokenChange, View};
 
 /// Timeout for finding a leader and committing a change.
-const CHANGED_WITHIN: Duration = Duration::from_secs(30);
-const RETRY: Duration = Duration::from_millis(200);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A member that hasn't responded for this long (ten default heartbeats) is considered down.
-const ALIVE_WITHIN: Duration = Duration::from_secs(2);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A learner can be promoted when it lags by fewer entries than this.
-pub(super) const BEHIND_MAX: u64 = 1000;
+pub(super) const LAG_MAX: u64 = 1000;
 /// Timeout for each request that is made to list the members.
 const LIST_TIMEOUT: Duration = Duration::from_millis(200);
 const REVOKED: &str = "this invitation has been revoked, or was used by a node that has been removed; create a new one with `raftlet node invite`";
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
     /// Adds a node whose invitation has been verified. `identity` is that of its data directory.
-    Enter {
+    Join {
         invitation: Invitation,
         address: String,
         identity: u64,
@@ -85,18 +85,18 @@ impl Listed {
 
 /// Why a membership change was not made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotChanged {
+pub enum MemberChangeError {
     /// The change is not possible, and retrying won't help. This attempt had no effect.
     #[error("{0}")]
-    Final(String),
+    Permanent(String),
     /// The change is still in progress or may succeed on a retry.
     #[error("{0}")]
-    NotNow(String),
+    Transient(String),
 }
 
 pub struct Members {
     pub(super) raft: Raft,
-    pub(super) calls: Calls,
+    pub(super) rpc: RpcClient,
     proposals: Proposals,
     rekeying: Rekeying,
     pub(super) leadership: Leadership,
@@ -115,20 +115,20 @@ impl Members {
         view: View,
         dir: PathBuf,
     ) -> Arc<Members> {
-        let calls = || Calls::new(peers.clone());
-        let (rekeying, calls) = (Rekeying { peers: peers.clone(), calls: calls(), one: Mutex::default() }, calls());
-        Arc::new(Members { raft, calls, proposals, rekeying, leadership, leader, view, dir })
+        let rpc = || RpcClient::new(peers.clone());
+        let (rekeying, rpc) = (Rekeying { peers: peers.clone(), rpc: rpc(), lock: Mutex::default() }, rpc());
+        Arc::new(Members { raft, rpc, proposals, rekeying, leadership, leader, view, dir })
     }
 
     /// All members, according to this node.
     pub fn list(&self) -> Vec<Listed> {
-        let now = self.now();
+        let current = self.current();
         let leader = *self.leader.borrow();
         let behind = self.behind();
         let listed = |(id, member): (&NodeId, &Member)| Listed {
             id: *id,
             address: member.address.clone(),
-            state: match (member.role, now.voters.contains(id)) {
+            state: match (member.role, current.voters.contains(id)) {
                 _ if leader.is_some_and(|leader| leader.node == *id) => "leader",
                 (Role::Gone, _) => "leaving",
                 (Role::Voter, true) => "voter",
@@ -137,22 +137,22 @@ impl Members {
                 (Role::Learner, false) => "learner",
             }
             .into(),
-            replaces: member.replaces.filter(|old| now.nodes.contains_key(old)),
+            replaces: member.replaces.filter(|old| current.nodes.contains_key(old)),
             behind: behind.get(id).copied(),
-            answers: leader.is_some_and(|leader| leader.here).then(|| now.alive.contains(id)),
+            answers: leader.is_some_and(|leader| leader.local).then(|| current.alive.contains(id)),
         };
-        now.nodes.iter().map(listed).collect()
+        current.nodes.iter().map(listed).collect()
     }
 
     /// All members, according to the leader. Falls back to the local view after a short timeout, so that a dead leader
     /// doesn't delay status requests.
-    pub async fn list_of_leader(&self) -> Vec<Listed> {
+    pub async fn list_from_leader(&self) -> Vec<Listed> {
         let leader = *self.leader.borrow();
         match leader {
-            Some(Leader { here: true, .. }) => return self.list(),
+            Some(Leader { local: true, .. }) => return self.list(),
             Some(Leader { node, .. }) => {
-                if let Ok(Ok(PeerReply::Members(members))) =
-                    timeout(LIST_TIMEOUT, self.calls.call(node, Call::ListMembers)).await
+                if let Ok(Ok(PeerResponse::Members(members))) =
+                    timeout(LIST_TIMEOUT, self.rpc.call(node, Call::ListMembers)).await
                 {
                     return members;
                 }
@@ -167,7 +167,7 @@ impl Members {
     }
 
     async fn answers(&self, id: NodeId) -> bool {
-        id == *self.raft.node_id() || self.calls.call(id, Call::Audit { at: Vec::new() }).await.is_ok()
+        id == *self.raft.node_id() || self.rpc.call(id, Call::Audit { indices: Vec::new() }).await.is_ok()
     }
 
     /// How many entries each member lags by. Empty unless this node is the leader.
@@ -179,14 +179,14 @@ impl Members {
         each.map(|(id, matching)| (*id, last.saturating_sub(matching.as_ref().map_or(0, |m| m.index)))).collect()
     }
 
-    /// Creates an invitation for one new node, valid for the duration `within`.
+    /// Creates an invitation for one new node, valid for the duration `ttl`.
     ///
     /// # Errors
     /// `replaces` is not a voter, or the cluster key can't be read.
-    pub fn invite(&self, within: Duration, is_learner: bool, replaces: Option<NodeId>) -> Result<String, String> {
-        let now = self.now();
+    pub fn invite(&self, ttl: Duration, is_learner: bool, replaces: Option<NodeId>) -> Result<String, String> {
+        let current = self.current();
         if let Some(id) = replaces
-            && !now.voters.contains(&id)
+            && !current.voters.contains(&id)
         {
             return Err(format!("node {id} is not a voter in this cluster"));
         }
@@ -195,8 +195,13 @@ impl Members {
             id: crate::members::identity::random(),
             cluster: self.view.borrow().cluster_id,
             authority: authority_of(&key)?,
-            members: now.nodes.into_iter().filter(|(id, _)| Some(*id) != replaces).map(|(_, m)| m.address).collect(),
-            expires_ms: now_ms() + within.as_millis() as u64,
+            members: current
+                .nodes
+                .into_iter()
+                .filter(|(id, _)| Some(*id) != replaces)
+                .map(|(_, m)| m.address)
+                .collect(),
+            expires_ms: now_ms() + ttl.as_millis() as u64,
             is_learner,
             replaces,
         };
@@ -207,15 +212,15 @@ impl Members {
     ///
     /// # Errors
     /// The invitation is invalid or has expired.
-    pub fn invited(&self, token: &str) -> Result<(u64, u64), String> {
+    pub fn verify_invitation(&self, token: &str) -> Result<(u64, u64), String> {
         let Invitation { id, expires_ms, .. } = Invitation::open(token, &self.key()?, now_ms())?;
         Ok((id, expires_ms))
     }
 
     /// All members, and whether each is reachable. Meaningful only on the leader.
-    fn answering(&self) -> BTreeMap<NodeId, bool> {
-        let now = self.now();
-        now.nodes.keys().map(|id| (*id, now.alive.contains(id))).collect()
+    fn reachability(&self) -> BTreeMap<NodeId, bool> {
+        let current = self.current();
+        current.nodes.keys().map(|id| (*id, current.alive.contains(id))).collect()
     }
 
     fn key(&self) -> Result<secret::Key, String> {
@@ -226,30 +231,30 @@ impl Members {
     ///
     /// # Errors
     /// The invitation is invalid, expired, revoked or used, or the change can't be committed.
-    pub async fn enter(
+    pub async fn admit(
         &self,
         token: &str,
         address: String,
         identity: u64,
-    ) -> Result<(NodeId, BTreeMap<NodeId, String>, secret::Keys), NotChanged> {
-        let key = self.key().map_err(NotChanged::NotNow)?;
-        let invitation = Invitation::open(token, &key, now_ms()).map_err(NotChanged::Final)?;
+    ) -> Result<(NodeId, BTreeMap<NodeId, String>, secret::Keys), MemberChangeError> {
+        let key = self.key().map_err(MemberChangeError::Transient)?;
+        let invitation = Invitation::open(token, &key, now_ms()).map_err(MemberChangeError::Permanent)?;
         if self.view.borrow().revoked.contains_key(&invitation.id) {
-            return Err(NotChanged::Final(REVOKED.into()));
+            return Err(MemberChangeError::Permanent(REVOKED.into()));
         }
-        let id = self.change(MemberChange::Enter { invitation, address: address.clone(), identity }).await?;
+        let id = self.change(MemberChange::Join { invitation, address: address.clone(), identity }).await?;
         let mut addresses: BTreeMap<NodeId, String> =
-            self.now().nodes.into_iter().map(|(id, member)| (id, member.address)).collect();
+            self.current().nodes.into_iter().map(|(id, member)| (id, member.address)).collect();
         addresses.insert(id, address);
         // Read the keys again: a key rotation may have run meanwhile without including the new member.
-        Ok((id, addresses, secret::of_member(&self.dir).map_err(not_now)?))
+        Ok((id, addresses, secret::of_member(&self.dir).map_err(transient)?))
     }
 
     /// Has the leader make a change, and retries until it is complete. Returns the id of the affected node.
     ///
     /// # Errors
     /// The change is not possible, or didn't complete in time.
-    pub async fn change(&self, change: MemberChange) -> Result<NodeId, NotChanged> {
+    pub async fn change(&self, change: MemberChange) -> Result<NodeId, MemberChangeError> {
         self.retry(&change, &mut false).await
     }
 
@@ -259,123 +264,124 @@ impl Members {
     /// The change was rejected, or its outcome is unknown.
     pub async fn change_for_operator(&self, change: MemberChange) -> Result<NodeId, ChangeError> {
         let mut may_have_begun = false;
-        self.retry(&change, &mut may_have_begun).await.map_err(|why| match may_have_begun {
-            true => ChangeError::Unknown(format!("{why}; the change may have begun, and may still take effect")),
-            false => ChangeError::Rejected(why.to_string()),
+        self.retry(&change, &mut may_have_begun).await.map_err(|reason| match may_have_begun {
+            true => ChangeError::Unknown(format!("{reason}; the change may have begun, and may still take effect")),
+            false => ChangeError::Rejected(reason.to_string()),
         })
     }
 
     /// Sets `may_have_begun` once a leader may have recorded the change. Any later leader would then complete it.
-    async fn retry(&self, change: &MemberChange, may_have_begun: &mut bool) -> Result<NodeId, NotChanged> {
-        let until = Instant::now() + CHANGED_WITHIN;
+    async fn retry(&self, change: &MemberChange, may_have_begun: &mut bool) -> Result<NodeId, MemberChangeError> {
+        let until = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let leader = *self.leader.borrow();
             let done = match leader {
-                Some(Leader { here: true, .. }) => timeout(CHANGED_WITHIN, self.decide(change))
+                Some(Leader { local: true, .. }) => timeout(CHANGE_TIMEOUT, self.apply_change(change))
                     .await
-                    .unwrap_or_else(|_| Err(NotChanged::NotNow("no quorum has confirmed the change".into()))),
-                Some(Leader { node, .. }) => match self.calls.call(node, Call::Members(change.clone())).await {
-                    Ok(PeerReply::Member(id)) => Ok(id),
-                    Ok(PeerReply::Refused(why)) => Err(NotChanged::Final(why)),
-                    Ok(_) => Err(NotChanged::NotNow("the leader has not completed the change yet".into())),
-                    Err(e) => Err(NotChanged::NotNow(format!("the leader is unreachable: {e}"))),
+                    .unwrap_or_else(|_| Err(MemberChangeError::Transient("no quorum has confirmed the change".into()))),
+                Some(Leader { node, .. }) => match self.rpc.call(node, Call::Members(change.clone())).await {
+                    Ok(PeerResponse::Member(id)) => Ok(id),
+                    Ok(PeerResponse::Refused(reason)) => Err(MemberChangeError::Permanent(reason)),
+                    Ok(_) => Err(MemberChangeError::Transient("the leader has not completed the change yet".into())),
+                    Err(e) => Err(MemberChangeError::Transient(format!("the leader is unreachable: {e}"))),
                 },
-                None => Err(NotChanged::NotNow("no leader is known".into())),
+                None => Err(MemberChangeError::Transient("no leader is known".into())),
             };
-            let Err(NotChanged::NotNow(_)) = done else { return done };
+            let Err(MemberChangeError::Transient(_)) = done else { return done };
             *may_have_begun |= leader.is_some();
             if Instant::now() >= until {
                 return done;
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Handles a change that another node has forwarded to this leader.
-    pub(crate) async fn answer(&self, change: MemberChange) -> PeerReply {
-        match self.decide(&change).await {
-            Ok(id) => PeerReply::Member(id),
-            Err(NotChanged::Final(why)) => PeerReply::Refused(why),
-            Err(NotChanged::NotNow(_)) => PeerReply::Done,
+    pub(crate) async fn reply(&self, change: MemberChange) -> PeerResponse {
+        match self.apply_change(&change).await {
+            Ok(id) => PeerResponse::Member(id),
+            Err(MemberChangeError::Permanent(reason)) => PeerResponse::Refused(reason),
+            Err(MemberChangeError::Transient(_)) => PeerResponse::Done,
         }
     }
 
     /// Records the desired change. Returns `Ok` only once it has taken full effect.
-    async fn decide(&self, change: &MemberChange) -> Result<NodeId, NotChanged> {
-        let now = self.now();
+    async fn apply_change(&self, change: &MemberChange) -> Result<NodeId, MemberChangeError> {
+        let current = self.current();
         let (id, role) = match change {
-            MemberChange::Enter { invitation, address, identity } => {
-                return self.add_member(&now, invitation, address, *identity).await;
+            MemberChange::Join { invitation, address, identity } => {
+                return self.add_member(&current, invitation, address, *identity).await;
             }
             MemberChange::Remove(id) => (*id, Role::Gone),
             MemberChange::Promote(id) => (*id, Role::Voter),
             MemberChange::Demote(id) => (*id, Role::Learner),
-            MemberChange::Move(id, address) => return self.move_to(&now, *id, address).await,
-            MemberChange::Rekey(key) => return self.rekeying.run(*key, || self.answering()).await,
+            MemberChange::Move(id, address) => return self.move_to(&current, *id, address).await,
+            MemberChange::Rekey(key) => return self.rekeying.run(*key, || self.reachability()).await,
         };
-        let votes = now.voters.contains(&id);
-        let Some(member) = now.nodes.get(&id) else {
-            let was_there = role == Role::Gone && id <= self.view.borrow().highest_node;
-            let none = || NotChanged::Final(format!("node {id} is not a member of this cluster"));
-            return if was_there { Ok(id) } else { Err(none()) };
+        let votes = current.voters.contains(&id);
+        let Some(member) = current.nodes.get(&id) else {
+            let was_member = role == Role::Gone && id <= self.view.borrow().highest_node;
+            let none = || MemberChangeError::Permanent(format!("node {id} is not a member of this cluster"));
+            return if was_member { Ok(id) } else { Err(none()) };
         };
         // Once the role is recorded, the change can't be rejected any more: `step` completes it when that is safe.
         if member.role != role {
             if votes && role != Role::Voter {
-                self.check(&without(&now.voters, id)).await?;
+                self.check_quorum(&without(&current.voters, id)).await?;
             }
             let member = Member { role, replaces: None, ..member.clone() };
             self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, member)]))).await?;
         }
         match role {
             Role::Voter if !votes => {
-                Err(NotChanged::NotNow("the node becomes a voter as soon as it has caught up".into()))
+                Err(MemberChangeError::Transient("the node becomes a voter as soon as it has caught up".into()))
             }
-            Role::Learner if votes => Err(NotChanged::NotNow("the node is still a voter".into())),
-            Role::Gone => Err(NotChanged::NotNow("the node is still being removed".into())),
+            Role::Learner if votes => Err(MemberChangeError::Transient("the node is still a voter".into())),
+            Role::Gone => Err(MemberChangeError::Transient("the node is still being removed".into())),
             _ => Ok(id),
         }
     }
 
     async fn add_member(
         &self,
-        now: &MembershipView,
+        current: &MembershipView,
         invitation: &Invitation,
         address: &str,
         identity: u64,
-    ) -> Result<NodeId, NotChanged> {
-        if let Some((id, _)) = now.nodes.iter().find(|(_, member)| member.identity == identity) {
+    ) -> Result<NodeId, MemberChangeError> {
+        if let Some((id, _)) = current.nodes.iter().find(|(_, member)| member.identity == identity) {
             return Ok(*id);
         }
-        if let Some((id, _)) = now.nodes.iter().find(|(_, member)| member.invitation == invitation.id) {
-            let why =
+        if let Some((id, _)) = current.nodes.iter().find(|(_, member)| member.invitation == invitation.id) {
+            let reason =
                 format!("node {id} has used this invitation already; create a new one with `raftlet node invite`");
-            return Err(NotChanged::Final(why));
+            return Err(MemberChangeError::Permanent(reason));
         }
         if self.view.borrow().revoked.contains_key(&invitation.id) {
-            return Err(NotChanged::Final(REVOKED.into()));
+            return Err(MemberChangeError::Permanent(REVOKED.into()));
         }
         if let Some(old) = invitation.replaces
-            && let Some(replacement) = now.replacement(old).filter(|replacement| now.voters.contains(replacement))
+            && let Some(replacement) =
+                current.replacement(old).filter(|replacement| current.voters.contains(replacement))
         {
-            return Err(NotChanged::Final(format!(
+            return Err(MemberChangeError::Permanent(format!(
                 "node {replacement} has already replaced node {old}, which this invitation was meant to replace"
             )));
         }
-        let newest = now.nodes.keys().copied().max().unwrap_or(0);
+        let newest = current.nodes.keys().copied().max().unwrap_or(0);
         let id = newest.max(self.view.borrow().highest_node) + 1;
         let role = if invitation.is_learner { Role::Learner } else { Role::Voter };
-        let (invited, replaces) = (invitation.id, invitation.replaces);
+        let (invitation_id, replaces) = (invitation.id, invitation.replaces);
         let member =
-            Member { address: address.into(), identity, invitation: invited, role, replaces, has_moved: false };
-        self.raft.add_learner(id, member, false).await.map_err(not_now)?;
+            Member { address: address.into(), identity, invitation: invitation_id, role, replaces, has_moved: false };
+        self.raft.add_learner(id, member, false).await.map_err(transient)?;
         tracing::info!("added node {id} at {address} as a learner; it is catching up");
         Ok(id)
     }
 
-    async fn move_to(&self, now: &MembershipView, id: NodeId, address: &str) -> Result<NodeId, NotChanged> {
-        let none = || NotChanged::Final(format!("node {id} is not a member of this cluster"));
-        let member = now.nodes.get(&id).ok_or_else(none)?;
+    async fn move_to(&self, current: &MembershipView, id: NodeId, address: &str) -> Result<NodeId, MemberChangeError> {
+        let none = || MemberChangeError::Permanent(format!("node {id} is not a member of this cluster"));
+        let member = current.nodes.get(&id).ok_or_else(none)?;
         if member.address != address {
             let moved = Member { address: address.into(), has_moved: true, ..member.clone() };
             self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, moved)]))).await?;
@@ -388,96 +394,101 @@ impl Members {
     pub(crate) async fn announce(self: Arc<Self>, address: String) {
         let me = *self.raft.node_id();
         loop {
-            let known = self.now().nodes.get(&me).map(|member| member.address.clone());
+            let known = self.current().nodes.get(&me).map(|member| member.address.clone());
             if known.as_ref() == Some(&address) {
                 return;
             }
             if known.is_some()
-                && let Err(why) = self.change(MemberChange::Move(me, address.clone())).await
+                && let Err(reason) = self.change(MemberChange::Move(me, address.clone())).await
             {
-                tracing::warn!("can't announce this node's new address {address} to the cluster yet: {why}");
+                tracing::warn!("can't announce this node's new address {address} to the cluster yet: {reason}");
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn commit(&self, change: ChangeMembers<NodeId, Member>) -> Result<(), NotChanged> {
-        self.raft.change_membership(change, true).await.map(drop).map_err(not_now)
+    async fn commit(&self, change: ChangeMembers<NodeId, Member>) -> Result<(), MemberChangeError> {
+        self.raft.change_membership(change, true).await.map(drop).map_err(transient)
     }
 
     /// Checks that a quorum of these voters is reachable. It contacts them, because a node that has just crashed still
     /// has a recent heartbeat.
-    async fn check(&self, voters: &BTreeSet<NodeId>) -> Result<(), NotChanged> {
+    async fn check_quorum(&self, voters: &BTreeSet<NodeId>) -> Result<(), MemberChangeError> {
         if voters.is_empty() {
-            return Err(NotChanged::Final("the cluster's last voter can't be removed or demoted".into()));
+            return Err(MemberChangeError::Permanent("the cluster's last voter can't be removed or demoted".into()));
         }
-        let ask = |id: NodeId| async move { (!self.answers(id).await).then_some(id) };
-        let silent: BTreeSet<NodeId> = join_all(voters.iter().copied().map(ask)).await.into_iter().flatten().collect();
-        if (voters.len() - silent.len()) * 2 > voters.len() {
+        let probe = |id: NodeId| async move { (!self.answers(id).await).then_some(id) };
+        let unreachable: BTreeSet<NodeId> =
+            join_all(voters.iter().copied().map(probe)).await.into_iter().flatten().collect();
+        if (voters.len() - unreachable.len()) * 2 > voters.len() {
             return Ok(());
         }
-        Err(NotChanged::Final(format!(
+        Err(MemberChangeError::Permanent(format!(
             "this change would lose the quorum: the voters would be nodes {}, of which {} can't be reached. Start \
              the nodes that are down first, or replace them with `raftlet node replace ID`",
             list(voters),
-            list(&silent)
+            list(&unreachable)
         )))
     }
 
-    fn now(&self) -> MembershipView {
+    fn current(&self) -> MembershipView {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
         let membership = m.membership_config.membership();
-        let heard = |id: &NodeId| {
-            let last = m.heartbeat.as_ref().and_then(|heard| heard.get(id)).and_then(Option::as_ref);
-            *id == m.id || last.is_some_and(|at| at.elapsed() < ALIVE_WITHIN)
+        let responded = |id: &NodeId| {
+            let last = m.heartbeat.as_ref().and_then(|responded| responded.get(id)).and_then(Option::as_ref);
+            *id == m.id || last.is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT)
         };
         let nodes: BTreeMap<NodeId, Member> = membership.nodes().map(|(id, member)| (*id, member.clone())).collect();
-        let alive = nodes.keys().copied().filter(|id| heard(id)).collect();
+        let alive = nodes.keys().copied().filter(|id| responded(id)).collect();
         let last = m.last_log_index.unwrap_or(0);
-        let has_nearly_all = |id: &NodeId| {
+        let is_caught_up = |id: &NodeId| {
             let matching = m.replication.as_ref().and_then(|all| all.get(id)).and_then(Option::as_ref);
-            *id == m.id || matching.is_some_and(|matching| matching.index + BEHIND_MAX > last)
+            *id == m.id || matching.is_some_and(|matching| matching.index + LAG_MAX > last)
         };
-        let near = nodes.keys().copied().filter(|id| has_nearly_all(id)).collect();
+        let caught_up = nodes.keys().copied().filter(|id| is_caught_up(id)).collect();
         let is_joint = membership.get_joint_config().len() > 1;
-        MembershipView { nodes, voters: membership.voter_ids().collect(), alive, near, is_joint }
+        MembershipView { nodes, voters: membership.voter_ids().collect(), alive, caught_up, is_joint }
     }
 
     /// While this node is the leader, moves the membership towards the members' desired roles. Runs forever.
     pub(crate) async fn converge(self: Arc<Self>) {
         loop {
-            let leads = self.leader.borrow().is_some_and(|leader| leader.here);
-            if leads && let Err(NotChanged::Final(why) | NotChanged::NotNow(why)) = self.step().await {
-                tracing::debug!("the membership change is postponed: {why}");
+            let is_leader = self.leader.borrow().is_some_and(|leader| leader.local);
+            if is_leader
+                && let Err(MemberChangeError::Permanent(reason) | MemberChangeError::Transient(reason)) =
+                    self.step().await
+            {
+                tracing::debug!("the membership change is postponed: {reason}");
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn step(&self) -> Result<(), NotChanged> {
-        let now = self.now();
-        if now.is_joint {
+    async fn step(&self) -> Result<(), MemberChangeError> {
+        let current = self.current();
+        if current.is_joint {
             // A previous leader failed during joint consensus. Complete its change.
             return self.commit(ChangeMembers::AddVoterIds(BTreeSet::new())).await;
         }
-        let votes = |id: &NodeId| now.voters.contains(id);
-        let late = now.too_late();
-        let may_vote = |id: &NodeId| votes(id) || now.near.contains(id) && !late.contains_key(id);
+        let votes = |id: &NodeId| current.voters.contains(id);
+        let superseded = current.superseded();
+        let may_vote = |id: &NodeId| votes(id) || current.caught_up.contains(id) && !superseded.contains_key(id);
         let wants = |(id, member): &(&NodeId, &Member)| member.role == Role::Voter && may_vote(id);
-        let mut voters: BTreeSet<NodeId> = now.nodes.iter().filter(wants).map(|(id, _)| *id).collect();
+        let mut voters: BTreeSet<NodeId> = current.nodes.iter().filter(wants).map(|(id, _)| *id).collect();
         // Add and remove in one change, so that the cluster never has one voter too many or too few.
-        let replaced: Vec<NodeId> = voters.difference(&now.voters).filter_map(|id| now.nodes[id].replaces).collect();
+        let replaced: Vec<NodeId> =
+            voters.difference(&current.voters).filter_map(|id| current.nodes[id].replaces).collect();
         let gone: BTreeMap<NodeId, Member> = replaced
             .into_iter()
-            .filter_map(|old| Some((old, Member { role: Role::Gone, ..now.nodes.get(&old)?.clone() })))
+            .filter_map(|old| Some((old, Member { role: Role::Gone, ..current.nodes.get(&old)?.clone() })))
             .collect();
         voters.retain(|id| !gone.contains_key(id));
-        if voters != now.voters {
-            self.check(&voters).await?;
+        if voters != current.voters {
+            self.check_quorum(&voters).await?;
             if !voters.contains(self.raft.node_id()) {
                 self.leadership.transfer_leadership().await;
-                return Err(NotChanged::NotNow(
+                return Err(MemberChangeError::Transient(
                     "this node is the leader, and leadership has not been transferred yet".into(),
                 ));
             }
@@ -486,18 +497,18 @@ impl Members {
             tracing::info!("the voters are now nodes {}", list(&voters));
             return Ok(());
         }
-        if !late.is_empty() {
+        if !superseded.is_empty() {
             tracing::info!(
                 "removing nodes {}: another node has already replaced the voter that they were invited to replace",
-                list(&late.keys().copied().collect())
+                list(&superseded.keys().copied().collect())
             );
-            return self.commit(ChangeMembers::SetNodes(late)).await;
+            return self.commit(ChangeMembers::SetNodes(superseded)).await;
         }
         let gone: BTreeSet<NodeId> =
-            now.nodes.iter().filter(|(_, member)| member.role == Role::Gone).map(|(id, _)| *id).collect();
+            current.nodes.iter().filter(|(_, member)| member.role == Role::Gone).map(|(id, _)| *id).collect();
         if !gone.is_empty() {
             for id in &gone {
-                self.revoke(now.nodes[id].invitation).await?;
+                self.revoke(current.nodes[id].invitation).await?;
             }
             self.commit(ChangeMembers::RemoveNodes(gone.clone())).await?;
             tracing::info!("removed nodes {} from the cluster", list(&gone));
@@ -506,15 +517,17 @@ impl Members {
     }
 
     /// Revokes the invitation of a node that is about to be removed, because only its membership records that it was used.
-    async fn revoke(&self, invitation: u64) -> Result<(), NotChanged> {
+    async fn revoke(&self, invitation: u64) -> Result<(), MemberChangeError> {
         if invitation == 0 || self.view.borrow().revoked.contains_key(&invitation) {
             return Ok(());
         }
         let revocation = TokenChange::RevokeInvitation(invitation, u64::MAX).to_bytes();
         let proposed = self.proposals.submit(self.proposals.new_id(), Kind::ChangeTokens, revocation, None).await;
         // If apply is suspended, it is enough that the entry precedes the removal in the log.
-        match timeout(ALIVE_WITHIN, proposed.map_err(not_now)?).await {
-            Ok(Resolution::Lost) => Err(NotChanged::NotNow("the node's invitation is not revoked yet".into())),
+        match timeout(LIVENESS_TIMEOUT, proposed.map_err(transient)?).await {
+            Ok(Resolution::Lost) => {
+                Err(MemberChangeError::Transient("the node's invitation is not revoked yet".into()))
+            }
             _ => Ok(()),
         }
     }
@@ -522,7 +535,7 @@ impl Members {
 
 /// Saves the members' addresses in the data directory whenever they change, so that the node can restart without
 /// `--peers`. Runs until Raft stops.
-pub(crate) async fn remember(raft: Raft, dir: PathBuf) {
+pub(crate) async fn save_members(raft: Raft, dir: PathBuf) {
     let mut metrics = raft.server_metrics();
     let mut known = BTreeMap::new();
     loop {
@@ -532,7 +545,7 @@ pub(crate) async fn remember(raft: Raft, dir: PathBuf) {
         };
         // While a new node catches up, it sees old memberships that don't include it.
         if members.contains_key(raft.node_id()) && members != known {
-            if let Err(e) = joining::remember(&dir, &members) {
+            if let Err(e) = joining::save_members(&dir, &members) {
                 tracing::warn!("can't save the members' addresses: {e}");
             }
             known = members;
@@ -551,6 +564,6 @@ fn without(voters: &BTreeSet<NodeId>, id: NodeId) -> BTreeSet<NodeId> {
     voters.iter().copied().filter(|voter| *voter != id).collect()
 }
 
-fn not_now(error: impl std::fmt::Display) -> NotChanged {
-    NotChanged::NotNow(error.to_string())
+fn transient(error: impl std::fmt::Display) -> MemberChangeError {
+    MemberChangeError::Transient(error.to_string())
 }

@@ -63,16 +63,16 @@ pub enum IdentityError {
          restore the file, or use an empty directory"
     )]
     NoIdentity { path: PathBuf },
-    #[error("{path} is not a valid node identity file: {why}")]
-    Damaged { path: PathBuf, why: String },
+    #[error("{path} is not a valid node identity file: {reason}")]
+    Damaged { path: PathBuf, reason: String },
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
 }
 
 impl Identity {
-    /// Reads the directory's identity, or creates one if the directory is empty or missing. `ours` lists files that may
+    /// Reads the directory's identity, or creates one if the directory is empty or missing. `allowed_files` lists files that may
     /// exist before the identity does, such as the launcher's log and pid files.
-    pub fn open(dir: &Path, node: NodeId, ours: &[&str]) -> Result<Identity, IdentityError> {
+    pub fn open(dir: &Path, node: NodeId, allowed_files: &[&str]) -> Result<Identity, IdentityError> {
         let io = |error| IdentityError::Io { path: dir.to_owned(), error };
         create_durably(dir).map_err(io)?;
         match Identity::read(dir) {
@@ -86,7 +86,7 @@ impl Identity {
                 for entry in fs::read_dir(dir).map_err(io)? {
                     let name = entry.map_err(io)?.file_name();
                     // A crash during `save` leaves a temporary file.
-                    if !ours.iter().any(|o| name == *o) && name != temporary(FILE).as_str() {
+                    if !allowed_files.iter().any(|o| name == *o) && name != temporary(FILE).as_str() {
                         return Err(IdentityError::NoIdentity { path: dir.into() });
                     }
                 }
@@ -101,7 +101,7 @@ impl Identity {
     /// Reads the identity of an existing data directory.
     pub fn read(dir: &Path) -> Result<Identity, IdentityError> {
         let path = dir.join(FILE);
-        let damaged = |why: String| IdentityError::Damaged { path: path.clone(), why };
+        let damaged = |reason: String| IdentityError::Damaged { path: path.clone(), reason };
         let bytes = fs::read(&path).map_err(|error| IdentityError::Io { path: path.clone(), error })?;
         let found: Identity = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
         match found.format {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_identity_is_refused() {
+    fn damaged_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         Identity::open(dir.path(), 1, &[]).unwrap();
         fs::write(dir.path().join(FILE), "{\"format\": 1").unwrap();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digit_that_became_another_is_noticed() {
+    fn corrupted_digit_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         Identity::open(dir.path(), 1, &[]).unwrap().join(dir.path(), 77).unwrap();
         let good = fs::read(dir.path().join(FILE)).unwrap();

@@ -14,7 +14,7 @@ use raftlet_entry::NodeId;
 /// Makes an invitation recognizable, and keeps it from starting with a dash like a flag.
 const PREFIX: &str = "raftlet-invite-";
 /// Length of the MAC at its end, a truncated keyed BLAKE3 hash.
-const PROOF_BYTES: usize = 16;
+const MAC_BYTES: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
@@ -36,8 +36,8 @@ pub struct Invitation {
 impl Invitation {
     pub fn seal(&self, key: &Key) -> String {
         let mut bytes = postcard::to_allocvec(self).expect("numbers and text can be encoded");
-        let proof = blake3::keyed_hash(key, &bytes);
-        bytes.extend(&proof.as_bytes()[..PROOF_BYTES]);
+        let mac = blake3::keyed_hash(key, &bytes);
+        bytes.extend(&mac.as_bytes()[..MAC_BYTES]);
         PREFIX.to_owned() + &URL_SAFE_NO_PAD.encode(bytes)
     }
 
@@ -54,12 +54,12 @@ impl Invitation {
     /// # Errors
     /// The invitation is malformed, was not created with this key, or has expired.
     pub fn open(text: &str, key: &Key, now_ms: u64) -> Result<Invitation, String> {
-        let (invitation, bytes, proof) = parts(text)?;
+        let (invitation, bytes, mac) = parts(text)?;
         // `blake3::Hash` compares in constant time. The MAC is truncated, so pad it with the expected second half.
-        let mut whole = *blake3::keyed_hash(key, &bytes).as_bytes();
-        let expected = blake3::Hash::from_bytes(whole);
-        whole[..PROOF_BYTES].copy_from_slice(&proof);
-        if blake3::Hash::from_bytes(whole) != expected {
+        let mut padded_mac = *blake3::keyed_hash(key, &bytes).as_bytes();
+        let expected = blake3::Hash::from_bytes(padded_mac);
+        padded_mac[..MAC_BYTES].copy_from_slice(&mac);
+        if blake3::Hash::from_bytes(padded_mac) != expected {
             return Err("this invitation was not issued by this cluster, or its key has been rotated since".into());
         }
         if invitation.expires_ms < now_ms {
@@ -73,9 +73,9 @@ fn parts(text: &str) -> Result<(Invitation, Vec<u8>, Vec<u8>), String> {
     let none = || "invalid invitation; create one with `raftlet node invite` on a member".to_string();
     let bytes = text.trim().strip_prefix(PREFIX).ok_or_else(none)?;
     let mut bytes = URL_SAFE_NO_PAD.decode(bytes).map_err(|_| none())?;
-    let proof = bytes.split_off(bytes.len().checked_sub(PROOF_BYTES).ok_or_else(none)?);
+    let mac = bytes.split_off(bytes.len().checked_sub(MAC_BYTES).ok_or_else(none)?);
     let invitation = postcard::from_bytes(&bytes).map_err(|_| none())?;
-    Ok((invitation, bytes, proof))
+    Ok((invitation, bytes, mac))
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_real_one_in_time_lets_in() {
+    fn only_authentic_unexpired_invitation_is_accepted() {
         let invitation = Invitation {
             id: 7,
             cluster: 9,

@@ -22,7 +22,7 @@ use crate::members::identity::{Identity, random};
 use crate::members::invitation::Invitation;
 use crate::members::secret;
 use crate::network::Build;
-use crate::network::tls::{Authority, server_name, to_host};
+use crate::network::tls::{Authority, pinned_client, server_name};
 use raftlet_entry::NodeId;
 
 /// The HTTP path on the peer port for join requests.
@@ -32,8 +32,8 @@ const PENDING_IDENTITY: &str = "joining.json";
 /// Holds the members' peer addresses, in every data directory.
 const MEMBERS: &str = "members.json";
 /// Timeout for a join request. Longer than the member's own timeout for a membership change.
-const ANSWER_WITHIN: Duration = Duration::from_secs(35);
-const RETRY: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The JSON body of a join request.
@@ -59,7 +59,7 @@ pub fn members(dir: &Path) -> io::Result<BTreeMap<NodeId, String>> {
     Ok(read_checked(dir, MEMBERS)?.unwrap_or_default())
 }
 
-pub(crate) fn remember(dir: &Path, members: &BTreeMap<NodeId, String>) -> io::Result<()> {
+pub(crate) fn save_members(dir: &Path, members: &BTreeMap<NodeId, String>) -> io::Result<()> {
     write_checked(dir, MEMBERS, members)
 }
 
@@ -89,52 +89,52 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
     members.retain(|member| seeds.is_empty() || seeds.contains(member));
     let identity = begin(dir)?;
     let join_request = JoinRequest { invitation: invitation.into(), address: address.into(), identity };
-    let mut said = String::new();
-    let welcome = loop {
-        let mut complaints = Vec::new();
-        let mut welcome = None;
+    let mut last_logged = String::new();
+    let response = loop {
+        let mut errors = Vec::new();
+        let mut response = None;
         for member in &members {
-            match timeout(ANSWER_WITHIN, ask(member, authority, &join_request)).await {
-                Ok(Ok(Ok(welcomed))) => {
-                    welcome = Some(welcomed);
+            match timeout(RESPONSE_TIMEOUT, send_join_request(member, authority, &join_request)).await {
+                Ok(Ok(Ok(accepted))) => {
+                    response = Some(accepted);
                     break;
                 }
-                Ok(Ok(Err(refusal))) => bail!("{member}: {refusal}"),
-                Ok(Err(e)) => complaints.push(format!("{member}: {e:#}")),
-                Err(_) => complaints.push(format!("{member}: no response")),
+                Ok(Ok(Err(rejection))) => bail!("{member}: {rejection}"),
+                Ok(Err(e)) => errors.push(format!("{member}: {e:#}")),
+                Err(_) => errors.push(format!("{member}: no response")),
             }
         }
-        if let Some(welcome) = welcome {
-            break welcome;
+        if let Some(response) = response {
+            break response;
         }
-        let text = complaints.join("; ");
-        if text != said {
+        let text = errors.join("; ");
+        if text != last_logged {
             tracing::warn!("no member has admitted this node yet: {text}");
-            said = text;
+            last_logged = text;
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     };
-    remember(dir, &welcome.members)?;
-    secret::keep(dir, &welcome.keys)?;
+    save_members(dir, &response.members)?;
+    secret::save(dir, &response.keys)?;
     // The identity is written last, because it marks the directory as a member's.
-    Identity::member(welcome.node, identity, cluster).save(dir)?;
+    Identity::member(response.node, identity, cluster).save(dir)?;
     std::fs::remove_file(dir.join(PENDING_IDENTITY)).context("can't remove joining.json from the data directory")?;
-    tracing::info!("joined as node {} of cluster {cluster:016x}", welcome.node);
+    tracing::info!("joined as node {} of cluster {cluster:016x}", response.node);
     Ok(())
 }
 
 /// Sends one join request. The inner error is a permanent rejection, and the outer one is worth a retry.
-async fn ask(
+async fn send_join_request(
     member: &str,
     authority: Authority,
     join_request: &JoinRequest,
 ) -> anyhow::Result<Result<JoinResponse, String>> {
     let stream = TcpStream::connect(member).await?;
-    let stream = TlsConnector::from(to_host(authority)).connect(server_name(None), stream).await?;
+    let stream = TlsConnector::from(pinned_client(authority)).connect(server_name(None), stream).await?;
     let (mut send, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let connection = tokio::spawn(connection);
     let mut request = Request::post(PATH).header(HOST, member).header(CONTENT_TYPE, "application/json");
-    for (name, value) in Build::ours().headers() {
+    for (name, value) in Build::local().headers() {
         request = request.header(name, value);
     }
     let response = send.send_request(request.body(Full::<Bytes>::from(serde_json::to_vec(join_request)?))?).await?;

@@ -16,10 +16,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the reason why this node hasn't joined a cluster up to date. Returns once it has joined.
 pub(crate) async fn report_why_not_joined(peers: Arc<Peers>) {
     while peers.identity().cluster.is_none() {
-        let why = why(&peers).await;
-        let changed = peers.waits.send_if_modified(|waits| std::mem::replace(waits, why.clone()) != why);
+        let reason = reason(&peers).await;
+        let changed =
+            peers.join_status.send_if_modified(|join_status| std::mem::replace(join_status, reason.clone()) != reason);
         if changed {
-            tracing::info!("this node has not joined a cluster yet: {why}");
+            tracing::info!("this node has not joined a cluster yet: {reason}");
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -31,7 +32,7 @@ pub(crate) async fn probe_members(peers: Arc<Peers>, contact: Arc<Contact>, raft
     let members = raft.server_metrics();
     loop {
         sleep(POLL_INTERVAL).await;
-        if contact.absence().is_none() {
+        if contact.outage().is_none() {
             continue;
         }
         let known: Vec<(NodeId, Member)> = {
@@ -52,16 +53,16 @@ pub(crate) async fn probe_members(peers: Arc<Peers>, contact: Arc<Contact>, raft
     }
 }
 
-async fn why(peers: &Peers) -> String {
+async fn reason(peers: &Peers) -> String {
     let me = peers.identity().node;
-    let (mut bootstrapped, mut others, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut bootstrapped, mut others, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
     for (&id, address) in peers.addresses.iter().filter(|(id, _)| **id != me) {
-        match peers.dial_anybody(id, address).await {
-            Err(DialError::Refused { why, .. }) if why.contains(crate::network::REPLACED) => {
-                return format!("its peers reject it: {why}");
+        match peers.dial_unauthenticated(id, address).await {
+            Err(DialError::Rejected { reason, .. }) if reason.contains(crate::network::REPLACED) => {
+                return format!("its peers reject it: {reason}");
             }
-            Err(DialError::Refused { .. }) if peers.cluster_of(id).is_some() => bootstrapped.push(id),
-            Err(DialError::Io { .. } | DialError::Timeout(_)) => silent.push(id),
+            Err(DialError::Rejected { .. }) if peers.cluster_of(id).is_some() => bootstrapped.push(id),
+            Err(DialError::Io { .. } | DialError::Timeout(_)) => unreachable.push(id),
             Ok(_) | Err(_) => others.push(id),
         }
     }
@@ -73,8 +74,8 @@ async fn why(peers: &Peers) -> String {
         );
     }
     let mut text = "no reachable node has bootstrapped a cluster; start one of --peers with --bootstrap".to_owned();
-    if !silent.is_empty() {
-        text += &format!(" (unreachable: {})", nodes(&silent));
+    if !unreachable.is_empty() {
+        text += &format!(" (unreachable: {})", nodes(&unreachable));
     }
     text
 }

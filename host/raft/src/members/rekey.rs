@@ -10,11 +10,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use crate::members::change::NotChanged;
+use crate::members::change::MemberChangeError;
 use crate::members::secret::{Key, Keys};
 use crate::network::Peers;
-use crate::network::ask::Calls;
-use crate::network::message::{Call, PeerReply};
+use crate::network::ask::RpcClient;
+use crate::network::message::{Call, PeerResponse};
 use raftlet_entry::NodeId;
 
 const ATTEMPTS: u32 = 3;
@@ -50,54 +50,60 @@ impl Rekey {
 /// The leader's side of a key rotation.
 pub(crate) struct Rekeying {
     pub peers: Arc<Peers>,
-    pub calls: Calls,
-    pub one: Mutex<()>,
+    pub rpc: RpcClient,
+    pub lock: Mutex<()>,
 }
 
 impl Rekeying {
     /// Rotates the cluster key to `new`. Idempotent. `members` returns the current members and whether each is
     /// reachable.
-    pub async fn run(&self, new: Key, members: impl Fn() -> BTreeMap<NodeId, bool>) -> Result<NodeId, NotChanged> {
-        let Ok(_one) = self.one.try_lock() else {
-            return Err(NotChanged::NotNow("another key rotation is in progress".into()));
+    pub async fn run(
+        &self,
+        new: Key,
+        members: impl Fn() -> BTreeMap<NodeId, bool>,
+    ) -> Result<NodeId, MemberChangeError> {
+        let Ok(_guard) = self.lock.try_lock() else {
+            return Err(MemberChangeError::Transient("another key rotation is in progress".into()));
         };
-        let told = members();
-        let refusal = |id: NodeId, why: &str| {
+        let targets = members();
+        let rejection = |id: NodeId, reason: &str| {
             format!(
-                "node {id} did not accept the new key: {why}. The old key is still valid. Start the node or remove it, then retry"
+                "node {id} did not accept the new key: {reason}. The old key is still valid. Start the node or remove it, then retry"
             )
         };
-        if let Some((id, _)) = told.iter().find(|(_, answers)| !**answers) {
-            return Err(NotChanged::Final(refusal(*id, "it can't be reached")));
+        if let Some((id, _)) = targets.iter().find(|(_, is_reachable)| !**is_reachable) {
+            return Err(MemberChangeError::Permanent(rejection(*id, "it can't be reached")));
         }
         for step in [Rekey::Accept(new), Rekey::Use(new), Rekey::Forget(new)] {
-            if !told.keys().eq(members().keys()) {
-                return Err(NotChanged::NotNow("the membership changed during the key rotation".into()));
+            if !targets.keys().eq(members().keys()) {
+                return Err(MemberChangeError::Transient("the membership changed during the key rotation".into()));
             }
-            for &id in told.keys() {
+            for &id in targets.keys() {
                 // Other nodes may use the new key already.
-                self.tell(id, &step).await.map_err(|why| NotChanged::NotNow(refusal(id, &why)))?;
+                self.send_step(id, &step)
+                    .await
+                    .map_err(|reason| MemberChangeError::Transient(rejection(id, &reason)))?;
             }
         }
         tracing::info!("rotated the cluster key");
         Ok(self.peers.identity().node)
     }
 
-    async fn tell(&self, id: NodeId, step: &Rekey) -> Result<(), String> {
+    async fn send_step(&self, id: NodeId, step: &Rekey) -> Result<(), String> {
         if id == self.peers.identity().node {
             return self.peers.rekey(step).map_err(|e| e.to_string());
         }
-        let mut why = String::new();
+        let mut reason = String::new();
         // A cached connection may be dead, and the `Forget` step closes the connection that carries it.
         for _ in 0..ATTEMPTS {
-            match self.calls.call(id, Call::Rekey(step.clone())).await {
-                Ok(PeerReply::Done) => return Ok(()),
-                Ok(PeerReply::Refused(refusal)) => return Err(refusal),
+            match self.rpc.call(id, Call::Rekey(step.clone())).await {
+                Ok(PeerResponse::Done) => return Ok(()),
+                Ok(PeerResponse::Refused(rejection)) => return Err(rejection),
                 Ok(_) => return Err("it sent an unexpected response".into()),
-                Err(e) => why = e.to_string(),
+                Err(e) => reason = e.to_string(),
             }
         }
-        Err(why)
+        Err(reason)
     }
 }
 
@@ -106,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_each_step_all_know_each_other() {
+    fn nodes_authenticate_each_other_after_each_step() {
         let (old, new) = ([1; 32], [2; 32]);
         let mut nodes = vec![Keys { valid: vec![old], old: Vec::new() }; 3];
         for step in [Rekey::Accept(new), Rekey::Use(new), Rekey::Forget(new)] {

@@ -11,7 +11,7 @@ pub struct MembershipView {
     /// The reachable members, including this node.
     pub alive: BTreeSet<NodeId>,
     /// The members that have nearly caught up, including this node.
-    pub near: BTreeSet<NodeId>,
+    pub caught_up: BTreeSet<NodeId>,
     /// Whether the membership is a joint configuration.
     pub is_joint: bool,
 }
@@ -23,20 +23,20 @@ impl MembershipView {
         let candidates = || self.nodes.iter().filter(|(_, member)| invited(member)).map(|(id, _)| id);
         candidates()
             .find(|id| self.voters.contains(id))
-            .or_else(|| candidates().find(|id| self.near.contains(id)))
+            .or_else(|| candidates().find(|id| self.caught_up.contains(id)))
             .copied()
     }
 
     /// The members that were invited to replace a voter but lost to another node, with their role set to `Gone`.
-    pub fn too_late(&self) -> BTreeMap<NodeId, Member> {
-        let is_late = |(id, member): &(&NodeId, &Member)| {
+    pub fn superseded(&self) -> BTreeMap<NodeId, Member> {
+        let is_superseded = |(id, member): &(&NodeId, &Member)| {
             let replacement = member.replaces.and_then(|old| self.replacement(old));
             member.role == Role::Voter
                 && !self.voters.contains(id)
                 && replacement.is_some_and(|replacement| replacement != **id)
         };
         let gone = |(id, member): (&NodeId, &Member)| (*id, Member { role: Role::Gone, ..member.clone() });
-        self.nodes.iter().filter(is_late).map(gone).collect()
+        self.nodes.iter().filter(is_superseded).map(gone).collect()
     }
 }
 
@@ -45,19 +45,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_goes_to_whoever_has_caught_up_first() {
+    fn first_node_to_catch_up_replaces_voter() {
         let invited = |replaces| Member { role: Role::Voter, replaces, ..Member::default() };
         let nodes = (1..=3).map(|id| (id, invited(None))).chain((4..=6).map(|id| (id, invited(Some(3)))));
         let (voters, alive) = ([1, 2, 3].into(), [1, 2].into());
-        let mut now = MembershipView { nodes: nodes.collect(), voters, alive, near: [1, 2].into(), is_joint: false };
-        assert_eq!((now.replacement(3), now.too_late().len()), (None, 0), "nobody has caught up");
-        now.near.insert(5);
-        assert_eq!(now.replacement(3), Some(5));
-        now.voters = [1, 2, 5].into();
-        now.near.insert(4);
-        assert_eq!(now.replacement(3), Some(5), "it has the place");
+        let mut view =
+            MembershipView { nodes: nodes.collect(), voters, alive, caught_up: [1, 2].into(), is_joint: false };
+        assert_eq!((view.replacement(3), view.superseded().len()), (None, 0), "nobody has caught up");
+        view.caught_up.insert(5);
+        assert_eq!(view.replacement(3), Some(5));
+        view.voters = [1, 2, 5].into();
+        view.caught_up.insert(4);
+        assert_eq!(view.replacement(3), Some(5), "it has the place");
         assert!(
-            now.too_late().into_iter().map(|(id, member)| (id, member.role)).eq([(4, Role::Gone), (6, Role::Gone)])
+            view.superseded().into_iter().map(|(id, member)| (id, member.role)).eq([(4, Role::Gone), (6, Role::Gone)])
         );
     }
 }

@@ -29,8 +29,8 @@ pub struct Keys {
 
 impl Keys {
     /// Generates the keys of a new cluster.
-    pub fn draw() -> Keys {
-        Keys { valid: vec![draw()], old: Vec::new() }
+    pub fn generate() -> Keys {
+        Keys { valid: vec![generate()], old: Vec::new() }
     }
 
     pub fn in_use(&self) -> &Key {
@@ -42,7 +42,7 @@ impl Keys {
     }
 }
 
-pub fn draw() -> Key {
+pub fn generate() -> Key {
     let mut key = Key::default();
     getrandom::fill(&mut key).expect("the kernel's random generator answers");
     key
@@ -77,6 +77,6 @@ pub fn age(dir: &Path) -> Option<Duration> {
 }
 
 /// Writes the keys durably.
-pub fn keep(dir: &Path, keys: &Keys) -> io::Result<()> {
+pub fn save(dir: &Path, keys: &Keys) -> io::Result<()> {
     write_checked(dir, FILE, keys)
 }

@@ -29,15 +29,15 @@ pub const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 const PATH: &str = "/seed";
 const EMPTY: &str = "empty";
 /// Timeout for a whole connection.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Whether the node at this peer address is empty and waits for an invitation.
 ///
 /// # Errors
 /// No node responds there.
 pub async fn is_empty(address: &str) -> anyhow::Result<bool> {
-    Ok(ask(address, Method::GET, "").await? == (StatusCode::OK, EMPTY.into()))
+    Ok(send_request(address, Method::GET, "").await? == (StatusCode::OK, EMPTY.into()))
 }
 
 /// Gives an invitation to the empty node at this peer address.
@@ -45,15 +45,17 @@ pub async fn is_empty(address: &str) -> anyhow::Result<bool> {
 /// # Errors
 /// It is unreachable, or rejects the invitation.
 pub async fn send(address: &str, invitation: &str) -> anyhow::Result<()> {
-    let (status, why) = ask(address, Method::POST, invitation).await?;
-    ensure!(status == StatusCode::ACCEPTED, "the node at {address} rejects the invitation: {why}");
+    let (status, reason) = send_request(address, Method::POST, invitation).await?;
+    ensure!(status == StatusCode::ACCEPTED, "the node at {address} rejects the invitation: {reason}");
     Ok(())
 }
 
-async fn ask(address: &str, method: Method, body: &str) -> anyhow::Result<(StatusCode, String)> {
+async fn send_request(address: &str, method: Method, body: &str) -> anyhow::Result<(StatusCode, String)> {
     let exchange = async {
         let stream = TcpStream::connect(address).await?;
-        let stream = TlsConnector::from(Tls::of_stranger().to_anybody()).connect(server_name(None), stream).await?;
+        let stream = TlsConnector::from(Tls::of_non_member().unauthenticated_client())
+            .connect(server_name(None), stream)
+            .await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
@@ -61,8 +63,10 @@ async fn ask(address: &str, method: Method, body: &str) -> anyhow::Result<(Statu
         let response = sender.send_request(request.body(Full::<Bytes>::from(body.to_owned()))?).await?;
         anyhow::Ok((response.status(), text(response.into_body()).await?))
     };
-    let Ok(answer) = timeout(ANSWER_WITHIN, exchange).await else { bail!("no response within {ANSWER_WITHIN:?}") };
-    answer
+    let Ok(response) = timeout(RESPONSE_TIMEOUT, exchange).await else {
+        bail!("no response within {RESPONSE_TIMEOUT:?}")
+    };
+    response
 }
 
 async fn text(body: Incoming) -> anyhow::Result<String> {
@@ -72,7 +76,7 @@ async fn text(body: Incoming) -> anyhow::Result<String> {
 
 /// Serves the peer port of an empty node, until it gets an invitation to a cluster that has one of the `seeds`.
 pub async fn wait_for_invitation(listener: TcpListener, seeds: &[String]) -> String {
-    let (acceptor, mut connections) = (TlsAcceptor::from(Tls::of_stranger().server), JoinSet::new());
+    let (acceptor, mut connections) = (TlsAcceptor::from(Tls::of_non_member().server), JoinSet::new());
     loop {
         tokio::select! {
             Some(ended) = connections.join_next() => {
@@ -81,8 +85,8 @@ pub async fn wait_for_invitation(listener: TcpListener, seeds: &[String]) -> Str
                 }
             }
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => _ = connections.spawn(timeout(ANSWER_WITHIN, serve(acceptor.clone(), stream, seeds.to_vec()))),
-                Err(_) => sleep(ACCEPT_PAUSE).await,
+                Ok((stream, _)) => _ = connections.spawn(timeout(RESPONSE_TIMEOUT, serve(acceptor.clone(), stream, seeds.to_vec()))),
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
         }
     }
@@ -103,7 +107,7 @@ async fn serve(acceptor: TlsAcceptor, stream: TcpStream, seeds: Vec<String>) -> 
                     match Invitation::read(&text).map(|read| read.members.iter().any(|member| seeds.contains(member))) {
                         Ok(true) if accepted.try_send(text).is_ok() => (StatusCode::ACCEPTED, String::new()),
                         Ok(_) => (StatusCode::FORBIDDEN, "no member of that cluster is in its --seeds".into()),
-                        Err(why) => (StatusCode::BAD_REQUEST, why),
+                        Err(reason) => (StatusCode::BAD_REQUEST, reason),
                     }
                 }
                 _ => (StatusCode::SERVICE_UNAVAILABLE, "its data directory is empty".into()),

@@ -6,12 +6,12 @@ use raftlet_entry::NodeId;
 use raftlet_program::ChangeError;
 use tokio::time::timeout;
 
-use super::change::{BEHIND_MAX, Listed, Members};
+use super::change::{LAG_MAX, Listed, Members};
 use crate::network::message::Call;
 
 const ATTEMPTS: u32 = 5;
 /// How long one attempt waits for the election of the successor.
-const ELECTED_WITHIN: Duration = Duration::from_secs(3);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Members {
     /// Makes the voter `to` the leader, or else the most up-to-date other one. Returns when this node knows the new leader.
@@ -22,8 +22,8 @@ impl Members {
         let mut error = ChangeError::Rejected("no leader responds; run `raftlet cluster status`".into());
         for _ in 0..ATTEMPTS {
             let mut changes = self.leader.clone();
-            drop(timeout(ELECTED_WITHIN, changes.wait_for(Option::is_some)).await);
-            let (members, leader) = (self.list_of_leader().await, *self.leader.borrow());
+            drop(timeout(ELECTION_TIMEOUT, changes.wait_for(Option::is_some)).await);
+            let (members, leader) = (self.list_from_leader().await, *self.leader.borrow());
             // Only the leader's list says how far the members are.
             let Some(leader) = leader.filter(|_| members.iter().any(|member| member.behind.is_some())) else {
                 continue;
@@ -39,13 +39,13 @@ impl Members {
             };
             to = Some(successor);
             tracing::info!("an operator transfers leadership from node {} to node {successor}", leader.node);
-            if leader.here {
+            if leader.local {
                 drop(self.raft.trigger().transfer_leader(successor).await);
             } else {
-                drop(self.calls.call(leader.node, Call::Lead { node: successor }).await);
+                drop(self.rpc.call(leader.node, Call::TransferLeadershipTo { node: successor }).await);
             }
             let elected = changes.wait_for(|leader| leader.is_some_and(|leader| leader.node == successor));
-            if timeout(ELECTED_WITHIN, elected).await.is_ok() {
+            if timeout(ELECTION_TIMEOUT, elected).await.is_ok() {
                 return Ok(());
             }
             error = ChangeError::Unknown(format!(
@@ -61,7 +61,7 @@ fn successor(members: &[Listed], leader: NodeId, wanted: Option<NodeId>) -> Resu
     let obstacle = |member: &Listed| match member {
         _ if !member.is_voter() => Some("is not a voter"),
         Listed { answers: Some(false), .. } => Some("is unreachable"),
-        Listed { behind: None | Some(BEHIND_MAX..), .. } => Some("is too far behind"),
+        Listed { behind: None | Some(LAG_MAX..), .. } => Some("is too far behind"),
         _ => None,
     };
     let Some(id) = wanted else {

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_is_found_however_little_this_node_knows() {
+    fn announced_address_overrides_missing_or_stale_address() {
         let mut moving = node(2, None, Some(("old:1", false)));
         moving.advertised = Some("new:1".into());
         let mut joining = node(2, Some("old:1"), None);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_overrides_the_address_with_which_a_node_joined() {
+    fn peers_flag_overrides_join_address() {
         for (given, expected) in [(Some("proxy:1"), "proxy:1"), (None, "own:1")] {
             let peers = node(1, given, None);
             call(&node(2, None, Some(("own:1", false))), &peers);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn two_addresses_that_may_be_outdated_are_tried_in_turn() {
+    fn stored_and_announced_addresses_alternate_on_failure() {
         let peers = node(1, None, Some(("stored:1", true)));
         call(&node(2, None, Some(("announced:1", true))), &peers);
         for expected in ["announced:1", "stored:1", "announced:1"] {

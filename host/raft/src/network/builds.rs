@@ -14,13 +14,13 @@ use crate::network::handshake::Peers;
 
 /// Handshake headers, sent by both sides. Release 0.1.0 sends none of them.
 const VERSION: &str = "raftlet-version";
-const HIGHEST: &str = "raftlet-level";
+const LEVEL_HEADER: &str = "raftlet-level";
 const FIRST_RELEASE: &str = "0.1.0";
 /// The CPU architecture. Releases before 0.3.0 don't send it, and were packaged only for x86_64.
 const PROCESSOR: &str = "raftlet-processor";
 const FIRST_PROCESSOR: &str = "x86_64";
 /// From this feature level, modules compute the same results on all architectures.
-const MIXED: u32 = Feature::CountedStack.level();
+const MIXED_ARCH_LEVEL: u32 = Feature::CountedStack.level();
 /// The URL at which clients reach the node.
 const CLIENT_URL: &str = "raftlet-client-url";
 
@@ -40,23 +40,23 @@ pub struct Builds {
     pub level: OnceLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     /// The URL at which clients reach this node. Set before Raft runs.
     pub client_url: OnceLock<String>,
-    heard: Mutex<BTreeMap<NodeId, (Build, Option<String>)>>,
+    reported: Mutex<BTreeMap<NodeId, (Build, Option<String>)>>,
 }
 
 impl Build {
-    pub fn ours() -> Build {
+    pub fn local() -> Build {
         Build { version: env!("CARGO_PKG_VERSION").into(), level: LEVEL, processor: std::env::consts::ARCH.into() }
     }
 
     pub(crate) fn read(headers: &HeaderMap) -> Build {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        let level = text(HIGHEST).and_then(|level| level.parse().ok()).unwrap_or(FIRST_LEVEL);
+        let level = text(LEVEL_HEADER).and_then(|level| level.parse().ok()).unwrap_or(FIRST_LEVEL);
         let processor = text(PROCESSOR).unwrap_or(FIRST_PROCESSOR).into();
         Build { version: text(VERSION).unwrap_or(FIRST_RELEASE).into(), level, processor }
     }
 
     pub fn headers(&self) -> [(&'static str, String); 3] {
-        [(VERSION, self.version.clone()), (HIGHEST, self.level.to_string()), (PROCESSOR, self.processor.clone())]
+        [(VERSION, self.version.clone()), (LEVEL_HEADER, self.level.to_string()), (PROCESSOR, self.processor.clone())]
     }
 
     /// Whether both are the same release, regardless of the architecture.
@@ -65,7 +65,7 @@ impl Build {
     }
 
     /// Returns why this build can't work with `other` in a cluster at the feature level `level`, if it can't.
-    pub(crate) fn refusal(&self, level: u32, other: &Build) -> Option<String> {
+    pub(crate) fn incompatibility(&self, level: u32, other: &Build) -> Option<String> {
         let (version, newer) = (&self.version, self.level.max(other.level));
         if self.level < level {
             let other = &other.version;
@@ -76,9 +76,11 @@ impl Build {
         }
         let older = self.level.min(other.level);
         // A node that doesn't know the cluster's level yet assumes the first one, and leaves this check to the others.
-        if self.processor != other.processor && (older < MIXED || level < MIXED && level > FIRST_LEVEL) {
+        if self.processor != other.processor
+            && (older < MIXED_ARCH_LEVEL || level < MIXED_ARCH_LEVEL && level > FIRST_LEVEL)
+        {
             return Some(format!(
-                "it runs on {}, but other nodes run on {}: mixing CPU architectures requires feature level {MIXED}; \
+                "it runs on {}, but other nodes run on {}: mixing CPU architectures requires feature level {MIXED_ARCH_LEVEL}; \
                  run `raftlet cluster upgrade` on the cluster first",
                 self.processor, other.processor
             ));
@@ -96,45 +98,45 @@ impl Build {
 impl Builds {
     /// The headers that describe this node in a handshake.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (&'static str, String)> {
-        Build::ours().headers().into_iter().chain(self.client_url.get().map(|url| (CLIENT_URL, url.clone())))
+        Build::local().headers().into_iter().chain(self.client_url.get().map(|url| (CLIENT_URL, url.clone())))
     }
 
     /// Records a peer's build from its handshake headers.
     ///
     /// # Errors
     /// The peer is incompatible.
-    pub(crate) fn meet(&self, node: NodeId, headers: &HeaderMap) -> Result<(), String> {
+    pub(crate) fn record(&self, node: NodeId, headers: &HeaderMap) -> Result<(), String> {
         let url = headers.get(CLIENT_URL).and_then(|url| url.to_str().ok()).map(str::to_owned);
-        self.heard.lock().expect("no code panics under this lock").insert(node, (Build::read(headers), url));
-        self.check(headers).map_err(|why| format!("node {node} is incompatible: {why}"))
+        self.reported.lock().expect("no code panics under this lock").insert(node, (Build::read(headers), url));
+        self.check(headers).map_err(|reason| format!("node {node} is incompatible: {reason}"))
     }
 
     /// # Errors
     /// The build that these headers describe is incompatible with this node or the cluster.
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), String> {
         let level = self.level.get().map_or(FIRST_LEVEL, |level| level());
-        Build::read(headers).refusal(level, &Build::ours()).map_or(Ok(()), Err)
+        Build::read(headers).incompatibility(level, &Build::local()).map_or(Ok(()), Err)
     }
 
     /// The build that a node reported in its last handshake.
     pub fn of(&self, node: NodeId) -> Option<Build> {
-        Some(self.heard.lock().expect("no code panics under this lock").get(&node)?.0.clone())
+        Some(self.reported.lock().expect("no code panics under this lock").get(&node)?.0.clone())
     }
 
     /// The client URL that a node reported in its last handshake, if any.
     pub fn client_url_of(&self, node: NodeId) -> Option<String> {
-        self.heard.lock().expect("no code panics under this lock").get(&node)?.1.clone()
+        self.reported.lock().expect("no code panics under this lock").get(&node)?.1.clone()
     }
 }
 
 impl Peers {
     /// Connects to these members and returns their current builds, or why a member is unreachable.
     pub async fn builds_now(&self, members: &[(NodeId, Member)]) -> Vec<(NodeId, Result<Build, String>)> {
-        let ask = async |(node, member): &(NodeId, Member)| {
-            let met = self.dial(*node, Some(member)).await;
-            (*node, met.map(|_| self.builds.of(*node).expect("it was just met")).map_err(|e| e.to_string()))
+        let fetch_build = async |(node, member): &(NodeId, Member)| {
+            let connected = self.dial(*node, Some(member)).await;
+            (*node, connected.map(|_| self.builds.of(*node).expect("it was just met")).map_err(|e| e.to_string()))
         };
-        join_all(members.iter().map(ask)).await
+        join_all(members.iter().map(fetch_build)).await
     }
 }
 
@@ -143,36 +145,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_work_together_until_the_level_is_raised() {
+    fn adjacent_releases_are_compatible_until_level_is_raised() {
         let build = |level: u32| Build { version: format!("0.{level}.0"), level, processor: "x86_64".into() };
-        let refusal = |theirs, level, ours| build(theirs).refusal(level, &build(ours));
-        for (theirs, ours) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
-            assert_eq!(refusal(theirs, 1, ours), None, "{theirs} {ours}");
+        let incompatibility = |remote, level, local| build(remote).incompatibility(level, &build(local));
+        for (remote, local) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            assert_eq!(incompatibility(remote, 1, local), None, "{remote} {local}");
         }
-        assert!(refusal(1, 2, 2).unwrap().contains("start it with raftlet 0.2.0"));
-        for (theirs, ours) in [(1, 3), (3, 1)] {
-            assert!(refusal(theirs, 1, ours).unwrap().contains("skipped"), "{theirs} {ours}");
+        assert!(incompatibility(1, 2, 2).unwrap().contains("start it with raftlet 0.2.0"));
+        for (remote, local) in [(1, 3), (3, 1)] {
+            assert!(incompatibility(remote, 1, local).unwrap().contains("skipped"), "{remote} {local}");
         }
     }
 
     #[test]
-    fn processors_mix_when_modules_dont_notice() {
+    fn mixed_architectures_require_feature_level_3() {
         let build = |level, processor: &str| Build { version: "0".into(), level, processor: processor.into() };
-        let is_refused = |level, other| {
-            let refusal = build(3, "aarch64").refusal(level, &build(other, "x86_64"));
-            refusal.is_some_and(|why| why.contains("runs on aarch64") && why.contains("cluster upgrade"))
+        let is_rejected = |level, other| {
+            let incompatibility = build(3, "aarch64").incompatibility(level, &build(other, "x86_64"));
+            incompatibility
+                .is_some_and(|reason| reason.contains("runs on aarch64") && reason.contains("cluster upgrade"))
         };
-        assert!(is_refused(2, 3) && is_refused(1, 2), "a member refuses it, or it sees that an older one can't know");
-        assert!(!is_refused(3, 3) && !is_refused(1, 3), "it learns the level only when it has joined");
+        assert!(is_rejected(2, 3) && is_rejected(1, 2), "a member refuses it, or it sees that an older one can't know");
+        assert!(!is_rejected(3, 3) && !is_rejected(1, 3), "it learns the level only when it has joined");
     }
 
     #[test]
-    fn who_says_nothing_is_the_first_release() {
-        let said = |build: &Build| {
+    fn missing_headers_mean_first_release() {
+        let headers_of = |build: &Build| {
             let pairs = build.headers().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             HeaderMap::from_iter(pairs)
         };
-        assert_eq!(Build::read(&said(&Build::ours())), Build::ours());
+        assert_eq!(Build::read(&headers_of(&Build::local())), Build::local());
         assert_eq!(
             Build::read(&HeaderMap::new()),
             Build { version: "0.1.0".into(), level: 1, processor: "x86_64".into() }

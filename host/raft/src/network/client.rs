@@ -26,33 +26,33 @@ use tokio::time::Instant;
 use crate::contact::Contact;
 use crate::entries::clock::Clocks;
 use crate::entries::disks::Disks;
-use crate::network::ask::{Open, ask};
+use crate::network::ask::{Connection, send_request};
 use crate::network::frame::{FrameReader, FrameWriter, Outgoing};
 use crate::network::handshake::Peers;
-use crate::network::message::{Call, Message, PeerReply, invalid};
-use crate::network::pipeline::{Closing, Pipeline, Requests};
-use crate::snapshots::serving::{Offer, Serving};
+use crate::network::message::{Call, Message, PeerResponse, invalid};
+use crate::network::pipeline::{CloseGuard, Pipeline, Requests};
+use crate::snapshots::serving::{Offer, SnapshotServer};
 use raftlet_entry::{LogId, Member, NodeId, SnapshotFile, TypeConfig, Vote};
 
 /// Timeout for an append response, needed because a lost link sends no reset. It is longer than a slow fsync, so that a
 /// slow disk isn't mistaken for a dead node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The slowest supported link, in bytes per second. The time to send a request at this rate is added to the timeout.
-const SLOWEST_LINK: u64 = 1 << 20;
+const LINK_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Delay between attempts to reach a node that is down. It is short, because a refused connection is cheap.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A follower that is fetching a snapshot reports its progress every second, so this allows for several misses.
-const SNAPSHOT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a rejected snapshot is offered again.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Links {
     pub peers: Arc<Peers>,
     pub clocks: Arc<Clocks>,
     pub disks: Arc<Disks>,
     pub contact: Arc<Contact>,
-    pub serving: Arc<Serving>,
+    pub serving: Arc<SnapshotServer>,
 }
 
 /// A connection to one peer, opened on first use.
@@ -64,14 +64,14 @@ pub struct Link {
     clocks: Arc<Clocks>,
     disks: Arc<Disks>,
     contact: Arc<Contact>,
-    serving: Arc<Serving>,
-    open: Option<Open>,
+    serving: Arc<SnapshotServer>,
+    open: Option<Connection>,
     /// When the last attempt to connect failed, if it did.
     failed: Option<Instant>,
     /// Why the peer didn't install a snapshot, so that each reason is logged once.
-    refused: Option<String>,
+    last_rejection: Option<String>,
     /// The entry that the follower was missing at its last conflict, and how often that has repeated.
-    lacked: Option<(LogId, u64)>,
+    last_conflict: Option<(LogId, u64)>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Links {
@@ -89,8 +89,8 @@ impl RaftNetworkFactory<TypeConfig> for Links {
             serving: self.serving.clone(),
             open: None,
             failed: None,
-            refused: None,
-            lacked: None,
+            last_rejection: None,
+            last_conflict: None,
         }
     }
 }
@@ -98,31 +98,31 @@ impl RaftNetworkFactory<TypeConfig> for Links {
 impl Link {
     /// Takes the connection out of the link, connecting if needed. A cancelled caller drops it, so a connection in an
     /// unknown state is never reused.
-    async fn take(&mut self) -> Result<Open, RPCError<TypeConfig>> {
+    async fn take(&mut self) -> Result<Connection, RPCError<TypeConfig>> {
         if let Some(open) = self.open.take() {
             return Ok(open);
         }
         // openraft backs off between the requests of a stream, but retries immediately if no stream can be opened.
         // Without this delay, a leader would spin while a follower is down.
         if let Some(failed) = self.failed {
-            tokio::time::sleep_until(failed + RETRY).await;
+            tokio::time::sleep_until(failed + RETRY_DELAY).await;
         }
         let dialled = self.peers.dial(self.target, Some(&self.member)).await;
         self.failed = dialled.is_err().then(Instant::now);
         dialled.map(|(reader, writer, _)| (reader, writer)).map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))
     }
 
-    async fn call(&mut self, call: Call, option: RPCOption) -> Result<PeerReply, RPCError<TypeConfig>> {
-        self.call_within(call, option.hard_ttl()).await
+    async fn call(&mut self, call: Call, option: RPCOption) -> Result<PeerResponse, RPCError<TypeConfig>> {
+        self.call_with_timeout(call, option.hard_ttl()).await
     }
 
-    async fn call_within(&mut self, call: Call, limit: Duration) -> Result<PeerReply, RPCError<TypeConfig>> {
+    async fn call_with_timeout(&mut self, call: Call, limit: Duration) -> Result<PeerResponse, RPCError<TypeConfig>> {
         let open = self.take().await?;
-        match tokio::time::timeout(limit, ask(open, call)).await {
-            Ok(Ok((answer, open))) => {
+        match tokio::time::timeout(limit, send_request(open, call)).await {
+            Ok(Ok((response, open))) => {
                 self.open = Some(open);
-                self.contact.heard(self.target);
-                Ok(answer)
+                self.contact.record(self.target);
+                Ok(response)
             }
             Ok(Err(e)) => Err(unreachable(e)),
             Err(_) => Err(RPCError::Timeout(Timeout {
@@ -137,9 +137,10 @@ impl Link {
     /// Records a conflict: the follower doesn't have the entry before the appended ones. openraft retries immediately
     /// from an earlier entry, but never from before the last acknowledged one. If the follower has lost that entry, the
     /// same append would repeat forever.
-    fn lacks(&mut self, entry: LogId) {
-        let times = self.lacked.filter(|(lacked, _)| *lacked == entry).map_or(0, |(_, times)| times + 1);
-        self.lacked = Some((entry, times));
+    fn conflict(&mut self, entry: LogId) {
+        let times =
+            self.last_conflict.filter(|(last_conflict, _)| *last_conflict == entry).map_or(0, |(_, times)| times + 1);
+        self.last_conflict = Some((entry, times));
         if times == 1 {
             tracing::warn!(
                 "node {} is still missing entry {entry}; it may have lost entries that it had acknowledged",
@@ -161,34 +162,34 @@ impl Link {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         if !self.serving.is_complete_or_replace(&file).await {
             // openraft then offers the new snapshot.
-            tokio::time::sleep(REFUSED_PAUSE).await;
+            tokio::time::sleep(REJECTED_RETRY_DELAY).await;
             return Err(Unreachable::new(&AnyError::error("the snapshot's file is missing or truncated")).into());
         }
         let call = Call::InstallSnapshot { vote: vote.into(), offer: Offer::of(&file) };
         loop {
             self.serving.hold(file.clone());
-            match self.call_within(call.clone(), SNAPSHOT_ANSWER_TIMEOUT).await? {
-                PeerReply::SnapshotComing { have } => {
+            match self.call_with_timeout(call.clone(), SNAPSHOT_RESPONSE_TIMEOUT).await? {
+                PeerResponse::SnapshotComing { have } => {
                     tracing::debug!(peer = self.target, have, "the follower is fetching a snapshot");
                 }
-                PeerReply::SnapshotInstalled { vote } => {
-                    self.refused = None;
+                PeerResponse::SnapshotInstalled { vote } => {
+                    self.last_rejection = None;
                     return Ok(SnapshotResponse::new(vote.into()));
                 }
-                PeerReply::SnapshotDamaged(why) => {
-                    tracing::warn!("node {} did not install the snapshot: {why}", self.target);
+                PeerResponse::SnapshotDamaged(reason) => {
+                    tracing::warn!("node {} did not install the snapshot: {reason}", self.target);
                     let serving = self.serving.clone();
                     tokio::spawn(async move { serving.recheck(file).await });
-                    tokio::time::sleep(REFUSED_PAUSE).await;
-                    return Err(Unreachable::new(&AnyError::error(why)).into());
+                    tokio::time::sleep(REJECTED_RETRY_DELAY).await;
+                    return Err(Unreachable::new(&AnyError::error(reason)).into());
                 }
-                PeerReply::Refused(why) => {
-                    if self.refused.as_ref() != Some(&why) {
-                        tracing::warn!("node {} did not install the snapshot: {why}", self.target);
-                        self.refused = Some(why.clone());
+                PeerResponse::Refused(reason) => {
+                    if self.last_rejection.as_ref() != Some(&reason) {
+                        tracing::warn!("node {} did not install the snapshot: {reason}", self.target);
+                        self.last_rejection = Some(reason.clone());
                     }
-                    tokio::time::sleep(REFUSED_PAUSE).await;
-                    return Err(Unreachable::new(&AnyError::error(why)).into());
+                    tokio::time::sleep(REJECTED_RETRY_DELAY).await;
+                    return Err(Unreachable::new(&AnyError::error(reason)).into());
                 }
                 other => return Err(unexpected(other).into()),
             }
@@ -204,8 +205,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut answers = self.stream_append(stream::once(async { request }).boxed(), option).await?;
-        match answers.next().await {
+        let mut responses = self.stream_append(stream::once(async { request }).boxed(), option).await?;
+        match responses.next().await {
             Some(Ok(Ok(_))) => Ok(AppendEntriesResponse::Success),
             Some(Ok(Err(StreamAppendError::Conflict(_)))) => Ok(AppendEntriesResponse::Conflict),
             Some(Ok(Err(StreamAppendError::HigherVote(v)))) => Ok(AppendEntriesResponse::HigherVote(v)),
@@ -234,9 +235,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
             // A `JoinSet` aborts its task when it is dropped.
             let mut sender = JoinSet::new();
             sender.spawn(send_all(input, writer, sent, self.contact.clone()));
-            let closing = Closing(pipeline.clone());
-            let session = AppendSession { link: self, reader, expected, pipeline, sender, _closing: closing };
-            Ok(stream::unfold(Some(session), next_answer).boxed())
+            let closing = CloseGuard(pipeline.clone());
+            let session = AppendSession { link: self, reader, expected, pipeline, sender, _close_guard: closing };
+            Ok(stream::unfold(Some(session), next_response).boxed())
         })
     }
 
@@ -246,7 +247,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         match self.call(Call::Vote(request.into()), option).await? {
-            PeerReply::Vote(response) => Ok(response.into()),
+            PeerResponse::Vote(response) => Ok(response.into()),
             other => Err(unexpected(other)),
         }
     }
@@ -257,7 +258,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         match self.call(Call::PreVote(request.into()), option).await? {
-            PeerReply::Vote(response) => Ok(response.into()),
+            PeerResponse::Vote(response) => Ok(response.into()),
             other => Err(unexpected(other)),
         }
     }
@@ -281,13 +282,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         match self.call(Call::TransferLeader(request.into()), option).await? {
-            PeerReply::LeaderTransferred(Ok(())) => Ok(Ok(())),
+            PeerResponse::LeaderTransferred(Ok(())) => Ok(Ok(())),
             other => Err(unexpected(other)),
         }
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(RETRY)))
+        Some(Backoff::new(std::iter::repeat(RETRY_DELAY)))
     }
 }
 
@@ -298,7 +299,7 @@ struct AppendSession<'s> {
     expected: mpsc::UnboundedReceiver<u64>,
     pipeline: Pipeline,
     sender: JoinSet<io::Result<FrameWriter>>,
-    _closing: Closing,
+    _close_guard: CloseGuard,
 }
 
 /// Sends each request as openraft produces it.
@@ -324,13 +325,13 @@ where
     Ok(writer)
 }
 
-type AppendAnswer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendOutcome = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Returns the next response that openraft may see (`pipeline.rs`). The stream ends when the input has ended and every
 /// request has a response. Only then is the connection reused.
-async fn next_answer<'s>(session: Option<AppendSession<'s>>) -> Option<(AppendAnswer, Option<AppendSession<'s>>)> {
+async fn next_response<'s>(session: Option<AppendSession<'s>>) -> Option<(AppendOutcome, Option<AppendSession<'s>>)> {
     let mut session = session?;
-    session.pipeline.asked();
+    session.pipeline.polled();
     loop {
         let Some(bytes) = session.expected.recv().await else {
             return match session.sender.join_next().await? {
@@ -342,22 +343,22 @@ async fn next_answer<'s>(session: Option<AppendSession<'s>>) -> Option<(AppendAn
                 Err(e) => Some((Err(unreachable(io::Error::other(e))), None)),
             };
         };
-        let limit = ANSWER_TIMEOUT + Duration::from_millis(bytes * 1_000 / SLOWEST_LINK);
+        let limit = RESPONSE_TIMEOUT + Duration::from_millis(bytes * 1_000 / LINK_BYTES_PER_SECOND_MIN);
         let frame = match tokio::time::timeout(limit, session.reader.next()).await {
             Ok(frame) => frame,
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         };
         match frame.and_then(Message::read) {
             Ok(Message::Appended(appended)) => {
-                session.link.contact.heard(session.link.target);
-                session.link.clocks.heard(session.link.target, appended.time_ms);
-                session.link.disks.heard(session.link.target, appended.low);
+                session.link.contact.record(session.link.target);
+                session.link.clocks.record(session.link.target, appended.time_ms);
+                session.link.disks.record(session.link.target, appended.low);
                 let result: StreamAppendResult<TypeConfig> = appended.result.into();
-                if !session.pipeline.answered(&result) {
+                if !session.pipeline.on_response(&result) {
                     continue;
                 }
-                if let Err(StreamAppendError::Conflict(lacks)) = &result {
-                    session.link.lacks(*lacks);
+                if let Err(StreamAppendError::Conflict(conflict)) = &result {
+                    session.link.conflict(*conflict);
                 }
                 // After a conflict or a higher vote, both sides drop the connection, along with the requests in the
                 // pipeline.
@@ -379,6 +380,8 @@ fn unreachable(error: io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-fn unexpected(answer: PeerReply) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("unexpected response from the peer: {answer:?}"))))
+fn unexpected(response: PeerResponse) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(&AnyError::error(format!(
+        "unexpected response from the peer: {response:?}"
+    ))))
 }

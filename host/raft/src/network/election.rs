@@ -31,7 +31,7 @@ pub struct TransferLeader {
 
 /// Why the target of a leadership transfer doesn't start an election.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum TransferRefused {
+pub enum TransferRejection {
     VoteChanged { expected: Vote, actual: Vote },
     LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
@@ -79,15 +79,15 @@ impl From<TransferLeader> for raft::TransferLeaderRequest<TypeConfig> {
     }
 }
 
-impl From<raft::TransferLeaderError<TypeConfig>> for TransferRefused {
+impl From<raft::TransferLeaderError<TypeConfig>> for TransferRejection {
     fn from(error: raft::TransferLeaderError<TypeConfig>) -> Self {
         match error {
             raft::TransferLeaderError::VoteChanged { expected, actual } => {
-                TransferRefused::VoteChanged { expected: expected.into(), actual: actual.into() }
+                TransferRejection::VoteChanged { expected: expected.into(), actual: actual.into() }
             }
             raft::TransferLeaderError::LogNotFlushed { expected, actual } => {
                 let (expected, actual) = (expected.map(Into::into), actual.map(Into::into));
-                TransferRefused::LogNotFlushed { expected, actual }
+                TransferRejection::LogNotFlushed { expected, actual }
             }
         }
     }

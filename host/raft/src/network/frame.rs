@@ -25,13 +25,13 @@ pub struct FrameReader {
     io: Box<dyn AsyncRead + Send + Sync + Unpin>,
     buffer: BytesMut,
     /// Counts the bytes read.
-    pub counted: Counter,
+    pub bytes_counter: Counter,
 }
 
 impl FrameReader {
     /// `read_ahead` is the data that hyper had already read after the upgrade.
     pub fn new(io: impl AsyncRead + Send + Sync + Unpin + 'static, read_ahead: Bytes) -> Self {
-        FrameReader { io: Box::new(io), buffer: BytesMut::from(read_ahead), counted: Counter::default() }
+        FrameReader { io: Box::new(io), buffer: BytesMut::from(read_ahead), bytes_counter: Counter::default() }
     }
 
     /// The next frame; `UnexpectedEof` when the peer is gone. Cancel-safe: a partly read frame stays buffered.
@@ -44,7 +44,7 @@ impl FrameReader {
             if bytes == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.counted.inc_by(bytes as u64);
+            self.bytes_counter.inc_by(bytes as u64);
         }
     }
 
@@ -78,18 +78,18 @@ impl FrameReader {
 pub struct FrameWriter {
     io: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     /// Counts the bytes written.
-    pub counted: Counter,
+    pub bytes_counter: Counter,
 }
 
 impl FrameWriter {
     pub fn new(io: impl AsyncWrite + Send + Sync + Unpin + 'static) -> Self {
-        FrameWriter { io: Box::new(io), counted: Counter::default() }
+        FrameWriter { io: Box::new(io), bytes_counter: Counter::default() }
     }
 
     /// Writes all frames with as few system calls as the kernel allows. Not cancel-safe: a dropped call may leave
     /// half a frame behind, so the connection must be dropped with it.
     pub async fn write(&mut self, frames: &mut Outgoing) -> io::Result<()> {
-        self.counted.inc_by(frames.remaining() as u64);
+        self.bytes_counter.inc_by(frames.remaining() as u64);
         self.io.write_all_buf(frames).await?;
         // TLS buffers data.
         self.io.flush().await
@@ -112,8 +112,8 @@ impl Outgoing {
             self.parts.push_back(part);
         }
         let mut head = [0; 5];
-        let stated = u32::try_from(length).expect("openraft and the batcher bound a message far below 4 GiB");
-        head[..4].copy_from_slice(&stated.to_le_bytes());
+        let declared_length = u32::try_from(length).expect("openraft and the batcher bound a message far below 4 GiB");
+        head[..4].copy_from_slice(&declared_length.to_le_bytes());
         head[4] = kind;
         self.parts.insert(at, Bytes::copy_from_slice(&head));
         self.remaining += 4 + length;
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_of_many_parts_arrive_whole_and_in_order() {
+    async fn multipart_frames_arrive_intact_and_in_order() {
         let (mut writer, mut reader, _c, _d) = pair().await;
         let big = Bytes::from(vec![7u8; 3 << 20]);
         let mut out = Outgoing::default();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_that_claims_too_much_is_refused() {
+    async fn oversized_frame_is_rejected() {
         let (_w, _r, mut raw, other) = pair().await;
         let (reader, _keep) = other.into_split();
         let mut reader = FrameReader::new(reader, Bytes::new());

@@ -18,7 +18,7 @@ use raftlet_disk::{read_checked, write_checked};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::testing::{assert_golden, case, entry, membership};
 use raftlet_entry::{BatchId, Kind, Member, NodeId, SnapshotMeta, StoredMembership, Vote};
-use raftlet_state::health::{Quarantine, What};
+use raftlet_state::health::{DigestKind, Quarantine};
 use raftlet_state::{Activation, TaskId, skips};
 use tokio::net::TcpListener;
 use tokio_rustls::{TlsAcceptor, TlsStream};
@@ -26,7 +26,7 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use crate::audit::modules::ModuleReport;
 use crate::audit::quarantine;
 use crate::audit::round::Report;
-use crate::audit::{NoMajority, Verdict};
+use crate::audit::{MajorityDigest, NoMajority};
 use crate::members::change::{Listed, MemberChange};
 use crate::members::identity::Identity;
 use crate::members::invitation::Invitation;
@@ -36,7 +36,7 @@ use crate::members::secret::{self, Keys};
 use crate::network::Peers;
 use crate::network::handshake::Caller;
 use crate::network::message::tests::{bytes_of, read};
-use crate::network::message::{AppendResult, Appended, Call, Forward, Message, PeerReply};
+use crate::network::message::{AppendResult, Appended, Call, Forward, Message, PeerResponse};
 use crate::network::tls::authority_of;
 use crate::snapshots::serving::Offer;
 
@@ -71,8 +71,8 @@ fn calls() -> Vec<Call> {
     let (vote, last) = (Vote::new(5, 2), Some(log_id(4, 300)));
     let id = BatchId { node: 1, boot: 0xb007, sequence: 3 };
     let activation = Activation { path: "/shop".into(), ..Activation::read(&[0; 48]).unwrap() };
-    let verdict = |what| Call::Verdict(Verdict { what, index: 300, right: [8; 16] });
-    let enter = MemberChange::Enter { invitation: invitation(), address: "10.0.0.5:9080".into(), identity: 0x1d05 };
+    let majority = |what| Call::MajorityDigest(MajorityDigest { what, index: 300, expected: [8; 16] });
+    let enter = MemberChange::Join { invitation: invitation(), address: "10.0.0.5:9080".into(), identity: 0x1d05 };
     let changes = [
         enter,
         MemberChange::Remove(3),
@@ -89,23 +89,23 @@ fn calls() -> Vec<Call> {
         Call::Rekey(Rekey::Accept(KEY)),
         Call::Rekey(Rekey::Use(KEY)),
         Call::Rekey(Rekey::Forget(KEY)),
-        Call::Lead { node: 3 },
-        Call::Audit { at: vec![300, 301] },
-        verdict(What::Chain),
-        verdict(What::Content),
-        Call::Stop(NoMajority { what: What::Chain, index: 300, digests: "1: 08".into() }),
+        Call::TransferLeadershipTo { node: 3 },
+        Call::Audit { indices: vec![300, 301] },
+        majority(DigestKind::Chain),
+        majority(DigestKind::Content),
+        Call::SuspendApply(NoMajority { what: DigestKind::Chain, index: 300, digests: "1: 08".into() }),
         Call::RequestAudit,
         Call::ListMembers,
         Call::Prepare { id, activation },
         Call::OfferSnapshot { at_least: 300 },
-        Call::SnapshotPiece { name: "name".into(), offset: 300, bytes: 400 },
+        Call::SnapshotChunk { name: "name".into(), offset: 300, bytes: 400 },
         Call::InstallSnapshot { vote: vote.into(), offer: offer() },
     ];
     calls.extend(changes.map(Call::Members));
     calls
 }
 
-fn answers() -> Vec<PeerReply> {
+fn answers() -> Vec<PeerResponse> {
     let (vote, last) = (Vote::new(5, 2), Some(log_id(4, 300)));
     let listed = Listed {
         id: 3,
@@ -121,25 +121,25 @@ fn answers() -> Vec<PeerReply> {
         contents: vec![(299, [9; 16])],
         quarantined: true,
         held: true,
-        doubt: Some((What::Content, 298)),
+        mismatch: Some((DigestKind::Content, 298)),
     };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new(6, 3) };
     let not_flushed = TransferLeaderError::LogNotFlushed { expected: last, actual: None };
     vec![
-        PeerReply::Vote(VoteResponse::new(vote, last, true).into()),
-        PeerReply::LeaderTransferred(Ok(())),
-        PeerReply::LeaderTransferred(Err(changed.into())),
-        PeerReply::LeaderTransferred(Err(not_flushed.into())),
-        PeerReply::Done,
-        PeerReply::Member(3),
-        PeerReply::Refused("no".into()),
-        PeerReply::Members(vec![listed]),
-        PeerReply::Report(report),
-        PeerReply::SnapshotOffered(Box::new(offer())),
-        PeerReply::SnapshotGone,
-        PeerReply::SnapshotComing { have: 300 },
-        PeerReply::SnapshotInstalled { vote: vote.into() },
-        PeerReply::SnapshotDamaged("block 3".into()),
+        PeerResponse::Vote(VoteResponse::new(vote, last, true).into()),
+        PeerResponse::LeaderTransferred(Ok(())),
+        PeerResponse::LeaderTransferred(Err(changed.into())),
+        PeerResponse::LeaderTransferred(Err(not_flushed.into())),
+        PeerResponse::Done,
+        PeerResponse::Member(3),
+        PeerResponse::Refused("no".into()),
+        PeerResponse::Members(vec![listed]),
+        PeerResponse::Report(report),
+        PeerResponse::SnapshotOffered(Box::new(offer())),
+        PeerResponse::SnapshotGone,
+        PeerResponse::SnapshotComing { have: 300 },
+        PeerResponse::SnapshotInstalled { vote: vote.into() },
+        PeerResponse::SnapshotDamaged("block 3".into()),
     ]
 }
 
@@ -174,15 +174,15 @@ fn messages_have_the_released_bytes() {
     let others = [
         Message::Nack { sequence: 300, term: 5, full: true },
         Message::ReadIndex { round: 300, term: None },
-        Message::ReadFrom { round: 300, index: Some(301) },
-        Message::ReadFrom { round: 300, index: None },
+        Message::ReadIndexResponse { round: 300, index: Some(301) },
+        Message::ReadIndexResponse { round: 300, index: None },
         Message::Ping,
         Message::Pong,
-        Message::Piece(Bytes::from_static(b"piece")),
+        Message::Chunk(Bytes::from_static(b"piece")),
     ];
     let calls = calls().into_iter().map(Message::Call);
     let messages = [Message::Append(append)].into_iter().chain(appended).chain(calls);
-    let messages = messages.chain(answers().into_iter().map(Message::Answer)).chain(forwarded).chain(others);
+    let messages = messages.chain(answers().into_iter().map(Message::Response)).chain(forwarded).chain(others);
     let line =
         |message| case(format!("kind {}", bytes_of(&message)[4]), &message, bytes_of, |bytes| read(bytes).unwrap());
     assert_golden("messages", messages.map(line));
@@ -191,8 +191,8 @@ fn messages_have_the_released_bytes() {
     let task = TaskId::new(300, "/shop");
     let since_level_4 = [
         Message::Call(Call::AuditModules { tasks: vec![task], finished: vec![task] }),
-        Message::Call(Call::ModuleVerdict { task, right: [8; 16] }),
-        Message::Answer(PeerReply::ModuleReport(Some(ModuleReport {
+        Message::Call(Call::ModuleMajorityDigest { task, expected: [8; 16] }),
+        Message::Response(PeerResponse::ModuleReport(Some(ModuleReport {
             newest: vec![task],
             digests: vec![Some([8; 16]), None],
         }))),
@@ -206,7 +206,7 @@ fn invitations_have_the_released_form() {
     let open = |bytes: &[u8]| Invitation::open(std::str::from_utf8(bytes).unwrap(), &KEY, 0).unwrap();
     let join_request =
         JoinRequest { invitation: "raftlet-invite-".into(), address: "10.0.0.5:9080".into(), identity: 0x1d05 };
-    let welcome = JoinResponse { node: 5, members: [(1, "10.0.0.1:9080".into())].into(), keys: keys() };
+    let join_response = JoinResponse { node: 5, members: [(1, "10.0.0.1:9080".into())].into(), keys: keys() };
     assert_golden(
         "joining",
         [
@@ -221,7 +221,7 @@ fn invitations_have_the_released_form() {
             ),
             case(
                 "welcome",
-                &welcome,
+                &join_response,
                 |w| serde_json::to_vec(w).unwrap(),
                 |bytes| serde_json::from_slice(bytes).unwrap(),
             ),
@@ -265,17 +265,17 @@ fn files_have_the_released_form() {
             file(
                 "members.json",
                 members,
-                |dir, m| joining::remember(dir, m).unwrap(),
+                |dir, m| joining::save_members(dir, m).unwrap(),
                 |dir| joining::members(dir).unwrap(),
             ),
             file(
                 "cluster-key.json",
                 keys(),
-                |dir, k| secret::keep(dir, k).unwrap(),
+                |dir, k| secret::save(dir, k).unwrap(),
                 |dir| secret::of_member(dir).unwrap(),
             ),
-            in_quarantine(What::Chain),
-            in_quarantine(What::Content),
+            in_quarantine(DigestKind::Chain),
+            in_quarantine(DigestKind::Content),
             file(
                 "skip.json",
                 skipped,
@@ -302,7 +302,7 @@ fn headers_of(first: String, headers: &HeaderMap) -> String {
 #[tokio::test]
 async fn a_handshake_has_the_released_headers() {
     let dir = tempfile::tempdir().unwrap();
-    secret::keep(dir.path(), &keys()).unwrap();
+    secret::save(dir.path(), &keys()).unwrap();
     let peers = |node| {
         let me = Identity::member(node, 0x1d00 + node, 0xc1);
         Peers::new(dir.path().into(), me, BTreeMap::new()).unwrap()
@@ -312,7 +312,8 @@ async fn a_handshake_has_the_released_headers() {
     let address = listener.local_addr().unwrap().to_string();
     let (sent, received) = (Mutex::default(), Mutex::default());
     let service = service_fn(|request: Request<Incoming>| {
-        let response = called.admit(&request, true).map(|_| called.welcome()).unwrap_or_else(|refusal| refusal);
+        let response =
+            called.admit(&request, true).map(|_| called.upgrade_response()).unwrap_or_else(|rejection| rejection);
         *received.lock().unwrap() = headers_of(response.status().to_string(), response.headers());
         *sent.lock().unwrap() = request.map(drop);
         std::future::ready(Ok::<_, Infallible>(response))
@@ -323,9 +324,9 @@ async fn a_handshake_has_the_released_headers() {
         let stream = TokioIo::new(TlsStream::from(stream));
         http1::Builder::new().serve_connection(stream, service).with_upgrades().await.unwrap();
     };
-    let (met, ()) = tokio::join!(caller.dial_at(2, &address, Some(0x1d02)), serve);
+    let (handshake, ()) = tokio::join!(caller.dial_at(2, &address, Some(0x1d02)), serve);
     let expected = Caller { node: 2, identity: 0x1d02, cluster: Some(0xc1) };
-    assert_eq!(met.map(|(.., caller)| caller).unwrap(), expected);
+    assert_eq!(handshake.map(|(.., caller)| caller).unwrap(), expected);
     let request: Request<()> = sent.into_inner().unwrap();
     let sent = headers_of(format!("{} {}", request.method(), request.uri()), request.headers());
     let lines = [sent, received.into_inner().unwrap()];
@@ -338,7 +339,7 @@ async fn a_handshake_has_the_released_headers() {
     for (node, words) in [("3", "came back with another identity"), ("4", removed)] {
         let mut request = request.clone();
         request.headers_mut().insert("raftlet-node", node.parse().unwrap());
-        let refusal = called.admit(&request, true).unwrap_err().into_body().collect().await.unwrap().to_bytes();
-        assert!(String::from_utf8_lossy(&refusal).contains(words), "{refusal:?}");
+        let rejection = called.admit(&request, true).unwrap_err().into_body().collect().await.unwrap().to_bytes();
+        assert!(String::from_utf8_lossy(&rejection).contains(words), "{rejection:?}");
     }
 }

@@ -44,7 +44,7 @@ pub struct Peers {
     pub me: RwLock<Identity>,
     tls: RwLock<Arc<Tls>>,
     /// Signals that a key was retired. Incoming connections are then closed, so that peers authenticate again.
-    pub replaced: watch::Sender<()>,
+    pub key_retired: watch::Sender<()>,
     /// The addresses from `--peers`, including this node's.
     pub addresses: BTreeMap<NodeId, String>,
     /// The address that this node announces, if one is configured.
@@ -59,13 +59,13 @@ pub struct Peers {
     /// The cluster id that each peer reported.
     clusters: Mutex<BTreeMap<NodeId, Option<u64>>>,
     /// A human-readable reason why this node hasn't joined a cluster, or hasn't finished bootstrapping one.
-    pub waits: watch::Sender<String>,
+    pub join_status: watch::Sender<String>,
     /// Set to a reason when this node must exit: it was removed, or it belongs to a different cluster than its peers.
-    pub misplaced: watch::Sender<Option<String>>,
+    pub exit_reason: watch::Sender<Option<String>>,
     /// The node id and cluster id that a caller from another cluster last expected at this address.
-    pub sought: watch::Sender<Option<(NodeId, u64)>>,
+    pub expected_member: watch::Sender<Option<(NodeId, u64)>>,
     /// The last error for each peer, so that a repeated error is logged once.
-    complaints: Mutex<BTreeMap<NodeId, String>>,
+    last_errors: Mutex<BTreeMap<NodeId, String>>,
 }
 
 /// The identity that the other side of a handshake reported.
@@ -84,15 +84,15 @@ pub enum DialError {
     Timeout(NodeId),
     #[error("node {node} at {address}: {error}")]
     Io { node: NodeId, address: String, error: io::Error },
-    #[error("node {node} at {address} does not speak {PROTOCOL}: {why}")]
-    Protocol { node: NodeId, address: String, why: String },
-    #[error("node {node} rejected the connection: {why}")]
-    Refused { node: NodeId, why: String },
+    #[error("node {node} at {address} does not speak {PROTOCOL}: {reason}")]
+    Protocol { node: NodeId, address: String, reason: String },
+    #[error("node {node} rejected the connection: {reason}")]
+    Rejected { node: NodeId, reason: String },
     #[error("the server at {address} is not node {node} of this cluster: it has no valid certificate for that node")]
-    Stranger { node: NodeId, address: String },
+    InvalidCertificate { node: NodeId, address: String },
     /// The peer's release or architecture is incompatible.
     #[error("{0}")]
-    Unfit(String),
+    Incompatible(String),
 }
 
 impl Peers {
@@ -100,13 +100,13 @@ impl Peers {
     /// The node belongs to a cluster, and the cluster key can't be read.
     pub fn new(dir: PathBuf, me: Identity, addresses: BTreeMap<NodeId, String>) -> io::Result<Self> {
         let tls = match me.cluster {
-            None => Tls::of_stranger(),
+            None => Tls::of_non_member(),
             Some(_) => Tls::of_member(&secret::of_member(&dir)?, me.node).map_err(io::Error::other)?,
         };
         Ok(Peers {
             dir,
             tls: RwLock::new(Arc::new(tls)),
-            replaced: watch::Sender::new(()),
+            key_retired: watch::Sender::new(()),
             me: RwLock::new(me),
             addresses,
             advertised: None,
@@ -116,10 +116,10 @@ impl Peers {
             builds: Builds::default(),
             metrics: PeerMetrics::default(),
             clusters: Mutex::default(),
-            waits: watch::Sender::new("the node has only just started".into()),
-            misplaced: watch::Sender::new(None),
-            sought: watch::Sender::new(None),
-            complaints: Mutex::default(),
+            join_status: watch::Sender::new("the node has only just started".into()),
+            exit_reason: watch::Sender::new(None),
+            expected_member: watch::Sender::new(None),
+            last_errors: Mutex::default(),
         })
     }
 
@@ -129,7 +129,7 @@ impl Peers {
     /// The keys or the identity can't be written.
     pub fn join(&self, cluster: u64, keys: &secret::Keys) -> io::Result<()> {
         let mut me = self.me.write().expect("no code panics under this lock");
-        secret::keep(&self.dir, keys)?;
+        secret::save(&self.dir, keys)?;
         let tls = Tls::of_member(keys, me.node).map_err(io::Error::other)?;
         me.join(&self.dir, cluster)?;
         *self.tls.write().expect("no code panics under this lock") = Arc::new(tls);
@@ -150,10 +150,10 @@ impl Peers {
             return Ok(());
         }
         let tls = Tls::of_member(&keys, me.node).map_err(io::Error::other)?;
-        secret::keep(&self.dir, &keys)?;
+        secret::save(&self.dir, &keys)?;
         *self.tls.write().expect("no code panics under this lock") = Arc::new(tls);
         if matches!(step, Rekey::Forget(_)) {
-            self.replaced.send_replace(());
+            self.key_retired.send_replace(());
         }
         Ok(())
     }
@@ -184,43 +184,43 @@ impl Peers {
         address: &str,
         identity: Option<u64>,
     ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
-        let met = async {
-            let met = self.upgrade(target, address, identity, false).await;
-            if !matches!(met, Err(DialError::Stranger { .. })) {
-                return met;
+        let handshake = async {
+            let handshake = self.upgrade(target, address, identity, false).await;
+            if !matches!(handshake, Err(DialError::InvalidCertificate { .. })) {
+                return handshake;
             }
             // Connect again without verification, only to learn which cluster the other node claims to belong to.
             let _ = self.upgrade(target, address, identity, true).await;
-            met
+            handshake
         };
-        let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, met).await {
+        let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(result) => result,
             Err(_) => Err(DialError::Timeout(target)),
         };
-        if let Err(DialError::Refused { why, .. }) = &result
-            && why.contains(REMOVED)
+        if let Err(DialError::Rejected { reason, .. }) = &result
+            && reason.contains(REMOVED)
         {
-            self.misplaced.send_replace(Some(format!("node {target} reports: {why}")));
+            self.exit_reason.send_replace(Some(format!("node {target} reports: {reason}")));
         }
         match &result {
             Err(e @ (DialError::Io { .. } | DialError::Timeout(_))) => {
-                self.metrics.unreached(target);
-                self.unreached(target, e);
+                self.metrics.unreachable(target);
+                self.unreachable(target, e);
             }
-            Err(e) => self.complain(target, e.to_string()),
-            Ok(_) => self.reached(target),
+            Err(e) => self.log_error_once(target, e.to_string()),
+            Ok(_) => self.reachable(target),
         }
         result
     }
 
     /// Opens an unauthenticated connection, for a node that may not have a cluster certificate yet.
-    pub async fn dial_anybody(
+    pub async fn dial_unauthenticated(
         &self,
         target: NodeId,
         address: &str,
     ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
-        let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.upgrade(target, address, None, true)).await;
-        met.unwrap_or(Err(DialError::Timeout(target)))
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.upgrade(target, address, None, true)).await;
+        handshake.unwrap_or(Err(DialError::Timeout(target)))
     }
 
     /// The cluster id that a node reported when it was last dialled.
@@ -233,20 +233,21 @@ impl Peers {
         target: NodeId,
         address: &str,
         identity: Option<u64>,
-        anybody: bool,
+        unauthenticated: bool,
     ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
         let address_owned = || address.to_owned();
         let io = |error| DialError::Io { node: target, address: address_owned(), error };
-        let protocol = |why: String| DialError::Protocol { node: target, address: address_owned(), why };
+        let protocol = |reason: String| DialError::Protocol { node: target, address: address_owned(), reason };
         let stream = TcpStream::connect(address).await.map_err(io)?;
         stream.set_nodelay(true).map_err(io)?;
         let tls = self.tls();
-        let config = if anybody { None } else { tls.to_member() }.unwrap_or_else(|| tls.to_anybody());
+        let config =
+            if unauthenticated { None } else { tls.member_client() }.unwrap_or_else(|| tls.unauthenticated_client());
         let connected = TlsConnector::from(config).connect(server_name(Some(target)), stream).await;
         let stream =
             connected.map_err(|error| match error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
                 Some(rustls::Error::InvalidCertificate(_)) => {
-                    DialError::Stranger { node: target, address: address_owned() }
+                    DialError::InvalidCertificate { node: target, address: address_owned() }
                 }
                 Some(other) => protocol(other.to_string()),
                 None => io(error),
@@ -269,8 +270,9 @@ impl Peers {
         }
         let request = request.body(Empty::<Bytes>::new()).map_err(|e| protocol(e.to_string()))?;
         // Only a parse error indicates another protocol. A broken connection is a network error.
-        let unanswered = |e: hyper::Error| if e.is_parse() { protocol(e.to_string()) } else { io(io::Error::other(e)) };
-        let response = send.send_request(request).await.map_err(unanswered)?;
+        let request_error =
+            |e: hyper::Error| if e.is_parse() { protocol(e.to_string()) } else { io(io::Error::other(e)) };
+        let response = send.send_request(request).await.map_err(request_error)?;
         let caller = read_caller(response.headers());
         if let Some(caller) = caller.filter(|c| c.node == target) {
             self.compare_clusters(caller);
@@ -279,17 +281,17 @@ impl Peers {
             let status = response.status();
             let body = Limited::new(response.into_body(), REASON_BYTES_MAX).collect().await;
             let text = body.map(|b| String::from_utf8_lossy(&b.to_bytes()).into_owned()).unwrap_or_default();
-            return Err(DialError::Refused { node: target, why: format!("{status}: {text}") });
+            return Err(DialError::Rejected { node: target, reason: format!("{status}: {text}") });
         }
         let caller = caller.ok_or_else(|| protocol("its response lacks the raftlet headers".into()))?;
         if caller.node != target {
-            let why = format!("found node {} at {address} instead; check --peers", caller.node);
-            return Err(DialError::Refused { node: target, why });
+            let reason = format!("found node {} at {address} instead; check --peers", caller.node);
+            return Err(DialError::Rejected { node: target, reason });
         }
         if identity.is_some_and(|i| i != caller.identity) {
-            return Err(DialError::Refused { node: target, why: replaced(target) });
+            return Err(DialError::Rejected { node: target, reason: replaced_message(target) });
         }
-        self.builds.meet(target, response.headers()).map_err(DialError::Unfit)?;
+        self.builds.record(target, response.headers()).map_err(DialError::Incompatible)?;
         let upgraded = hyper::upgrade::on(response).await.map_err(|e| protocol(e.to_string()))?;
         let (reader, writer) = self.split(upgraded, target).map_err(protocol)?;
         Ok((reader, writer, caller))
@@ -300,8 +302,8 @@ impl Peers {
     #[expect(clippy::result_large_err, reason = "once per connection, and the response is sent immediately")]
     pub fn admit<B>(&self, request: &Request<B>, is_certified: bool) -> Result<Caller, Response<Full<Bytes>>> {
         let me = self.identity();
-        let refuse = |status, why: String| {
-            let mut response = Response::new(Full::from(why));
+        let reject = |status, reason: String| {
+            let mut response = Response::new(Full::from(reason));
             *response.status_mut() = status;
             describe(&me, &self.builds, response.headers_mut());
             response
@@ -309,51 +311,51 @@ impl Peers {
         let headers = request.headers();
         let protocol = headers.get(UPGRADE).and_then(|v| v.to_str().ok());
         if protocol != Some(PROTOCOL) {
-            let why =
+            let reason =
                 format!("this is a raftlet peer port, which speaks only {PROTOCOL}; clients must use the client port");
-            return Err(refuse(StatusCode::UPGRADE_REQUIRED, why));
+            return Err(reject(StatusCode::UPGRADE_REQUIRED, reason));
         }
         let (Some(caller), Some(target)) = (read_caller(headers), number(headers, TARGET, 10)) else {
-            return Err(refuse(StatusCode::BAD_REQUEST, "the raftlet headers are missing or malformed".into()));
+            return Err(reject(StatusCode::BAD_REQUEST, "the raftlet headers are missing or malformed".into()));
         };
-        if let Some(theirs) = caller.cluster.filter(|theirs| Some(*theirs) != me.cluster) {
-            self.sought.send_replace(Some((target, theirs)));
+        if let Some(peer_cluster) = caller.cluster.filter(|peer_cluster| Some(*peer_cluster) != me.cluster) {
+            self.expected_member.send_replace(Some((target, peer_cluster)));
         }
         if target != me.node {
-            let why = format!("this is node {}, not node {target}; check --peers", me.node);
-            return Err(refuse(StatusCode::MISDIRECTED_REQUEST, why));
+            let reason = format!("this is node {}, not node {target}; check --peers", me.node);
+            return Err(reject(StatusCode::MISDIRECTED_REQUEST, reason));
         }
         if self.member(caller.node).is_some_and(|m| m.identity != caller.identity) {
-            self.complain(caller.node, replaced(caller.node));
-            return Err(refuse(StatusCode::FORBIDDEN, replaced(caller.node)));
+            self.log_error_once(caller.node, replaced_message(caller.node));
+            return Err(reject(StatusCode::FORBIDDEN, replaced_message(caller.node)));
         }
         match (me.cluster, caller.cluster) {
             (_, None) => {
-                let why = format!("node {} has not joined a cluster", caller.node);
-                return Err(refuse(StatusCode::FORBIDDEN, why));
+                let reason = format!("node {} has not joined a cluster", caller.node);
+                return Err(reject(StatusCode::FORBIDDEN, reason));
             }
-            (Some(mine), Some(theirs)) if mine != theirs => {
-                let why = format!(
-                    "node {} belongs to cluster {mine:016x}, but the caller belongs to cluster {theirs:016x}",
+            (Some(own_cluster), Some(peer_cluster)) if own_cluster != peer_cluster => {
+                let reason = format!(
+                    "node {} belongs to cluster {own_cluster:016x}, but the caller belongs to cluster {peer_cluster:016x}",
                     me.node
                 );
-                return Err(refuse(StatusCode::FORBIDDEN, why));
+                return Err(reject(StatusCode::FORBIDDEN, reason));
             }
             // After the cluster check, because node ids of another cluster mean nothing here.
             _ if self.is_removed(caller.node) => {
-                return Err(refuse(StatusCode::FORBIDDEN, format!("node {} {REMOVED}", caller.node)));
+                return Err(reject(StatusCode::FORBIDDEN, format!("node {} {REMOVED}", caller.node)));
             }
             _ => {}
         }
         // A node without a cluster can't authenticate callers, and must accept the bootstrap node.
         if !is_certified && me.cluster.is_some() {
-            let why = "only members of this cluster may connect, and they must present a certificate";
-            return Err(refuse(StatusCode::FORBIDDEN, why.into()));
+            let reason = "only members of this cluster may connect, and they must present a certificate";
+            return Err(reject(StatusCode::FORBIDDEN, reason.into()));
         }
         // Last, because it records the caller's build, which only an authenticated peer may set.
-        if let Err(why) = self.builds.meet(caller.node, headers) {
-            self.complain(caller.node, why.clone());
-            return Err(refuse(StatusCode::FORBIDDEN, why));
+        if let Err(reason) = self.builds.record(caller.node, headers) {
+            self.log_error_once(caller.node, reason.clone());
+            return Err(reject(StatusCode::FORBIDDEN, reason));
         }
         if is_certified {
             self.learned.announced(caller.node, headers);
@@ -368,7 +370,7 @@ impl Peers {
         node: NodeId,
     ) -> Result<(FrameReader, FrameWriter), String> {
         let (mut reader, mut writer) = halves(upgraded)?;
-        [reader.counted, writer.counted] = self.metrics.bytes(node);
+        [reader.bytes_counter, writer.bytes_counter] = self.metrics.bytes(node);
         Ok((reader, writer))
     }
 
@@ -378,7 +380,7 @@ impl Peers {
     }
 
     /// The response that completes the upgrade.
-    pub fn welcome(&self) -> Response<Full<Bytes>> {
+    pub fn upgrade_response(&self) -> Response<Full<Bytes>> {
         let mut response = Response::new(Full::default());
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         describe(&self.identity(), &self.builds, response.headers_mut());
@@ -391,38 +393,38 @@ impl Peers {
     fn compare_clusters(&self, caller: Caller) {
         let mut clusters = self.clusters.lock().expect("no code panics under this lock");
         clusters.insert(caller.node, caller.cluster);
-        let (Some(mine), Some(theirs)) = (self.identity().cluster, caller.cluster) else { return };
-        let of_theirs = clusters.values().filter(|cluster| **cluster == Some(theirs)).count();
-        if mine != theirs && of_theirs > self.addresses.len() / 2 {
+        let (Some(own_cluster), Some(peer_cluster)) = (self.identity().cluster, caller.cluster) else { return };
+        let peers_in_cluster = clusters.values().filter(|cluster| **cluster == Some(peer_cluster)).count();
+        if own_cluster != peer_cluster && peers_in_cluster > self.addresses.len() / 2 {
             let text = format!(
-                "{} belongs to cluster {mine:016x}, but a majority of the peers belong to cluster {theirs:016x}; \
+                "{} belongs to cluster {own_cluster:016x}, but a majority of the peers belong to cluster {peer_cluster:016x}; \
                  check --dir and --peers",
                 self.dir.display()
             );
-            self.misplaced.send_replace(Some(text));
+            self.exit_reason.send_replace(Some(text));
         }
     }
 
     /// Logs an unreachable peer once per outage, however many attempts fail.
-    fn unreached(&self, node: NodeId, error: &DialError) {
-        let mut complaints = self.complaints.lock().expect("no code panics under this lock");
-        complaints.entry(node).or_insert_with(|| {
+    fn unreachable(&self, node: NodeId, error: &DialError) {
+        let mut last_errors = self.last_errors.lock().expect("no code panics under this lock");
+        last_errors.entry(node).or_insert_with(|| {
             tracing::warn!(peer = node, "peer is unreachable: {error}");
             error.to_string()
         });
     }
 
-    fn reached(&self, node: NodeId) {
-        if self.complaints.lock().expect("no code panics under this lock").remove(&node).is_some() {
+    fn reachable(&self, node: NodeId) {
+        if self.last_errors.lock().expect("no code panics under this lock").remove(&node).is_some() {
             tracing::info!(peer = node, "peer is reachable again");
         }
     }
 
-    fn complain(&self, node: NodeId, text: String) {
-        let mut complaints = self.complaints.lock().expect("no code panics under this lock");
-        if complaints.get(&node) != Some(&text) {
+    fn log_error_once(&self, node: NodeId, text: String) {
+        let mut last_errors = self.last_errors.lock().expect("no code panics under this lock");
+        if last_errors.get(&node) != Some(&text) {
             tracing::warn!(peer = node, "{text}");
-            complaints.insert(node, text);
+            last_errors.insert(node, text);
         }
     }
 }
@@ -442,7 +444,7 @@ pub const REPLACED: &str = "came back with another identity";
 /// launcher match this text, so it must not change.
 pub const REMOVED: &str = "was removed from this cluster; a new member starts on an empty folder, with an invitation";
 
-fn replaced(node: NodeId) -> String {
+fn replaced_message(node: NodeId) -> String {
     format!(
         "node {node} {REPLACED}: its data directory was lost or replaced. It may have lost votes and entries, so it \
          can't resume its membership; start it with the data directory that it last used, or replace it with \
@@ -486,12 +488,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_that_breaks_is_not_taken_for_another_protocol() {
+    async fn broken_connection_is_not_reported_as_protocol_error() {
         let mut me = Identity::bootstrap_node(1, 7);
         me.cluster = None;
         let peers = Peers::new(PathBuf::from("unused"), me, BTreeMap::new()).unwrap();
         // A closed connection, a TLS alert, and another protocol.
-        for (answer, other_protocol) in
+        for (response, other_protocol) in
             [(&b""[..], false), (b"\x15\x03\x03\0\x02\x02\x28", true), (b"SSH-2.0-x\r\n", true)]
         {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -503,7 +505,7 @@ mod tests {
                 stream.read_exact(&mut header).await.unwrap();
                 let mut hello = vec![0; usize::from(u16::from_be_bytes([header[3], header[4]]))];
                 stream.read_exact(&mut hello).await.unwrap();
-                stream.write_all(answer).await.unwrap();
+                stream.write_all(response).await.unwrap();
             });
             let error = result.err().expect("nobody answered as a node does");
             assert_eq!(matches!(error, DialError::Protocol { .. }), other_protocol, "{error}");

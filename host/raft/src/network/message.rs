@@ -9,18 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::audit::modules::ModuleReport;
 use crate::audit::round::Report;
-use crate::audit::{NoMajority, Verdict};
+use crate::audit::{MajorityDigest, NoMajority};
 use crate::entries::received::Sent;
 use crate::members::change::{Listed, MemberChange};
 use crate::members::rekey::Rekey;
 use crate::members::secret;
-use crate::network::election::{TransferLeader, TransferRefused, VoteRequest, VoteResponse};
+use crate::network::election::{TransferLeader, TransferRejection, VoteRequest, VoteResponse};
 use crate::network::frame::{Frame, Outgoing};
 use crate::snapshots::serving::Offer;
 use raftlet_entry::codec;
 use raftlet_entry::wire::{LogId, Vote};
 use raftlet_entry::{BatchId, Kind, TypeConfig};
-use raftlet_state::{Activation, Short, TaskId};
+use raftlet_state::{Activation, ShortDigest, TaskId};
 
 /// The protocol version, which peers compare in the handshake. Changing a message's encoding requires a new one.
 pub const PROTOCOL: &str = "raftlet/2";
@@ -28,22 +28,22 @@ pub const PROTOCOL: &str = "raftlet/2";
 const APPEND: u8 = 1;
 const APPENDED: u8 = 2;
 const CALL: u8 = 3;
-const ANSWER: u8 = 4;
+const RESPONSE: u8 = 4;
 const FORWARD: u8 = 5;
 const NACK: u8 = 6;
 const READ_INDEX: u8 = 7;
-const READ_FROM: u8 = 8;
+const READ_INDEX_RESPONSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
-const PIECE: u8 = 11;
+const CHUNK: u8 = 11;
 const INTERRUPTED: u8 = 12;
 
 pub enum Message {
     Append(AppendEntriesRequest<TypeConfig>),
     Appended(Appended),
-    /// An RPC request. [`Message::Answer`] is the response.
+    /// An RPC request. [`Message::Response`] is the response.
     Call(Call),
-    Answer(PeerReply),
+    Response(PeerResponse),
     /// A proposal for the leader. It gets a response ([`Message::Nack`]) only if it was certainly not logged.
     Forward(Forward),
     Nack {
@@ -59,15 +59,15 @@ pub enum Message {
         term: Option<u64>,
     },
     /// The response to [`Message::ReadIndex`]. `index` is `None` if the node couldn't confirm that it is the leader.
-    ReadFrom {
+    ReadIndexResponse {
         round: u64,
         index: Option<u64>,
     },
     /// A liveness check, to which the peer responds immediately with [`Message::Pong`].
     Ping,
     Pong,
-    /// A snapshot chunk: the response to [`Call::SnapshotPiece`].
-    Piece(Bytes),
+    /// A snapshot chunk: the response to [`Call::SnapshotChunk`].
+    Chunk(Bytes),
     /// Lists the batches that were in flight when the previous connection broke. The leader rejects those that it
     /// hasn't received ([`Message::Nack`]), and ignores that connection from then on. Sent only to leaders that support
     /// feature level 2.
@@ -103,24 +103,24 @@ pub enum Call {
     /// From the leader to each member: one step of a key rotation.
     Rekey(Rekey),
     /// To the leader: transfer leadership to this node.
-    Lead {
+    TransferLeadershipTo {
         node: u64,
     },
     /// Requests a node's health and its digest chain at these indices.
     Audit {
-        at: Vec<u64>,
+        indices: Vec<u64>,
     },
     /// The digest that a majority of the voters has.
-    Verdict(Verdict),
+    MajorityDigest(MajorityDigest),
     /// Voters disagree and no digest has a majority: suspend apply.
-    Stop(NoMajority),
+    SuspendApply(NoMajority),
     /// To the leader: the caller is in doubt, so run an audit now.
     RequestAudit,
-    /// To the leader: change the membership. The response is [`PeerReply::Member`] once the change is complete.
+    /// To the leader: change the membership. The response is [`PeerResponse::Member`] once the change is complete.
     Members(MemberChange),
     /// To the leader: list the members and their status.
     ListMembers,
-    /// Compile the module that the entry `id` will activate. The response is [`PeerReply::Done`] once it is compiled.
+    /// Compile the module that the entry `id` will activate. The response is [`PeerResponse::Done`] once it is compiled.
     Prepare {
         id: BatchId,
         activation: Activation,
@@ -130,13 +130,13 @@ pub enum Call {
         at_least: u64,
     },
     /// Requests a snapshot chunk. These requests may be pipelined, and the responses come in order.
-    SnapshotPiece {
+    SnapshotChunk {
         name: String,
         offset: u64,
         bytes: u32,
     },
     /// From the leader: fetch this snapshot and install it. Repeated as long as the response is
-    /// [`PeerReply::SnapshotComing`] or is lost.
+    /// [`PeerResponse::SnapshotComing`] or is lost.
     InstallSnapshot {
         vote: Vote,
         offer: Offer,
@@ -148,16 +148,16 @@ pub enum Call {
         finished: Vec<TaskId>,
     },
     /// The digest that a majority of the voters has after a task. From feature level 4.
-    ModuleVerdict {
+    ModuleMajorityDigest {
         task: TaskId,
-        right: Short,
+        expected: ShortDigest,
     },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum PeerReply {
+pub enum PeerResponse {
     Vote(VoteResponse),
-    LeaderTransferred(Result<(), TransferRefused>),
+    LeaderTransferred(Result<(), TransferRejection>),
     Done,
     /// The id of the node that a membership change affected.
     Member(u64),
@@ -211,24 +211,24 @@ impl Message {
     pub fn push_to(&self, out: &mut Outgoing) {
         match self {
             Message::Append(request) => push_append(request, out),
-            Message::Appended(m) => out.push(APPENDED, [post(m)]),
-            Message::Call(m) => out.push(CALL, [post(m)]),
-            Message::Answer(m) => out.push(ANSWER, [post(m)]),
+            Message::Appended(m) => out.push(APPENDED, [encode(m)]),
+            Message::Call(m) => out.push(CALL, [encode(m)]),
+            Message::Response(m) => out.push(RESPONSE, [encode(m)]),
             Message::Forward(f) => {
                 let BatchId { node, boot, sequence } = f.id;
                 let head = ForwardHead { term: f.term, kind: f.kind, node, boot, sequence };
-                let head = f.basis.map_or_else(|| post(&head), |basis| post(&(&head, basis)));
+                let head = f.basis.map_or_else(|| encode(&head), |basis| encode(&(&head, basis)));
                 out.push(FORWARD, [length_of(&head), head, f.bytes.clone()]);
             }
-            Message::Nack { sequence, term, full } => out.push(NACK, [post(&(sequence, term, full))]),
+            Message::Nack { sequence, term, full } => out.push(NACK, [encode(&(sequence, term, full))]),
             Message::ReadIndex { round, term } => {
-                out.push(READ_INDEX, [term.map_or_else(|| post(round), |term| post(&(round, term)))]);
+                out.push(READ_INDEX, [term.map_or_else(|| encode(round), |term| encode(&(round, term)))]);
             }
             Message::Ping => out.push(PING, []),
             Message::Pong => out.push(PONG, []),
-            Message::Piece(bytes) => out.push(PIECE, [bytes.clone()]),
-            Message::ReadFrom { round, index } => out.push(READ_FROM, [post(&(round, index))]),
-            Message::Interrupted(sent) => out.push(INTERRUPTED, [post(sent)]),
+            Message::Chunk(bytes) => out.push(CHUNK, [bytes.clone()]),
+            Message::ReadIndexResponse { round, index } => out.push(READ_INDEX_RESPONSE, [encode(&(round, index))]),
+            Message::Interrupted(sent) => out.push(INTERRUPTED, [encode(sent)]),
         }
     }
 
@@ -236,33 +236,33 @@ impl Message {
         let mut body = frame.body;
         Ok(match frame.kind {
             APPEND => Message::Append(read_append(body)?),
-            APPENDED => Message::Appended(unpost(&body)?),
-            CALL => Message::Call(unpost(&body)?),
-            ANSWER => Message::Answer(unpost(&body)?),
+            APPENDED => Message::Appended(decode(&body)?),
+            CALL => Message::Call(decode(&body)?),
+            RESPONSE => Message::Response(decode(&body)?),
             FORWARD => {
                 let head = take_head(&mut body)?;
-                let (ForwardHead { term, kind, node, boot, sequence }, basis) = match unpost(&head) {
+                let (ForwardHead { term, kind, node, boot, sequence }, basis) = match decode(&head) {
                     Ok((head, basis)) => (head, Some(basis)),
-                    Err(_) => (unpost(&head)?, None),
+                    Err(_) => (decode(&head)?, None),
                 };
                 Message::Forward(Forward { term, kind, id: BatchId { node, boot, sequence }, basis, bytes: body })
             }
             NACK => {
-                let (sequence, term, full) = unpost(&body)?;
+                let (sequence, term, full) = decode(&body)?;
                 Message::Nack { sequence, term, full }
             }
-            READ_INDEX => match unpost(&body) {
+            READ_INDEX => match decode(&body) {
                 Ok((round, term)) => Message::ReadIndex { round, term: Some(term) },
-                Err(_) => Message::ReadIndex { round: unpost(&body)?, term: None },
+                Err(_) => Message::ReadIndex { round: decode(&body)?, term: None },
             },
-            READ_FROM => {
-                let (round, index) = unpost(&body)?;
-                Message::ReadFrom { round, index }
+            READ_INDEX_RESPONSE => {
+                let (round, index) = decode(&body)?;
+                Message::ReadIndexResponse { round, index }
             }
             PING => Message::Ping,
             PONG => Message::Pong,
-            PIECE => Message::Piece(body),
-            INTERRUPTED => Message::Interrupted(unpost(&body)?),
+            CHUNK => Message::Chunk(body),
+            INTERRUPTED => Message::Interrupted(decode(&body)?),
             kind => return Err(invalid(format!("a peer sent a message of unknown kind {kind}"))),
         })
     }
@@ -295,7 +295,7 @@ pub fn invalid(text: String) -> io::Error {
 fn push_append(request: &AppendEntriesRequest<TypeConfig>, out: &mut Outgoing) {
     let entries = request.entries.len() as u32;
     let (prev, commit) = (request.prev_log_id.map(Into::into), request.leader_commit.map(Into::into));
-    let head = post(&AppendHead { vote: request.vote.into(), prev, commit, entries });
+    let head = encode(&AppendHead { vote: request.vote.into(), prev, commit, entries });
     let mut parts = Vec::with_capacity(2 + 2 * request.entries.len());
     parts.push(length_of(&head));
     parts.push(head);
@@ -309,7 +309,7 @@ fn push_append(request: &AppendEntriesRequest<TypeConfig>, out: &mut Outgoing) {
 
 fn read_append(mut body: Bytes) -> io::Result<AppendEntriesRequest<TypeConfig>> {
     let head = take_head(&mut body)?;
-    let AppendHead { vote, prev, commit, entries: count } = unpost(&head)?;
+    let AppendHead { vote, prev, commit, entries: count } = decode(&head)?;
     let mut entries = Vec::with_capacity((count as usize).min(body.len() / codec::HEADER_BYTES));
     for _ in 0..count {
         let payload = codec::payload_len(&body).map_err(|e| invalid(e.to_string()))?;
@@ -341,11 +341,11 @@ fn take_head(body: &mut Bytes) -> io::Result<Bytes> {
     Ok(body.split_to(length))
 }
 
-fn post<T: Serialize>(value: &T) -> Bytes {
+fn encode<T: Serialize>(value: &T) -> Bytes {
     postcard::to_allocvec(value).expect("messages can always be encoded").into()
 }
 
-fn unpost<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> io::Result<T> {
+fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> io::Result<T> {
     postcard::from_bytes(bytes).map_err(|e| invalid(format!("can't decode a message from a peer: {e}")))
 }
 
@@ -378,20 +378,20 @@ pub mod tests {
     }
 
     #[test]
-    fn a_basis_is_where_older_leaders_ignore_it() {
+    fn older_leaders_ignore_encoded_basis() {
         for basis in [None, Some(0), Some(300)] {
             let id = BatchId { node: 1, boot: 2, sequence: 3 };
             let bytes =
                 bytes_of(&Message::Forward(Forward { term: 5, kind: Kind::Batch, id, basis, bytes: "batch".into() }));
             let Ok(Message::Forward(forward)) = read(&bytes) else { panic!("it is a forwarded batch") };
             assert_eq!((forward.id, forward.basis, &forward.bytes[..]), (id, basis, &b"batch"[..]));
-            let older: ForwardHead = unpost(&take_head(&mut Bytes::copy_from_slice(&bytes[5..])).unwrap()).unwrap();
+            let older: ForwardHead = decode(&take_head(&mut Bytes::copy_from_slice(&bytes[5..])).unwrap()).unwrap();
             assert_eq!((older.term, older.sequence), (5, 3));
         }
     }
 
     #[test]
-    fn a_cut_or_altered_message_is_an_error_or_another_message_but_never_a_panic() {
+    fn truncated_or_corrupted_message_never_panics() {
         let good = bytes_of(&Message::Append(append()));
         for end in 5..good.len() {
             assert!(read(&good[..end]).is_err(), "cut at {end}");

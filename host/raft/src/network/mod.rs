@@ -19,4 +19,4 @@ pub use builds::Build;
 pub use client::Links;
 pub use frame::{FrameReader, FrameWriter, Outgoing};
 pub use handshake::{Caller, DialError, Peers, REMOVED, REPLACED};
-pub use server::{Served, learn_addresses, serve};
+pub use server::{ServerContext, learn_addresses, serve};

@@ -24,9 +24,9 @@ pub(crate) struct Pipeline(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     /// The previous and the last log id of each request that has no response yet, oldest first.
-    unanswered: VecDeque<(Option<LogId>, Option<LogId>)>,
+    in_flight: VecDeque<(Option<LogId>, Option<LogId>)>,
     /// openraft is processing a response. No request may be created meanwhile, or it could be counted as acknowledged.
-    telling: bool,
+    is_delivering: bool,
     /// openraft has dropped the response stream, so its request source now belongs to the next stream.
     closed: bool,
     sender: Option<Waker>,
@@ -35,9 +35,9 @@ struct State {
 /// Ends the request stream when the response stream is dropped. Aborting the sending task isn't enough, because it may
 /// be running at that moment. openraft's streams share one request source, so the task would take a request from the
 /// next stream, and those entries would never be sent.
-pub(crate) struct Closing(pub Pipeline);
+pub(crate) struct CloseGuard(pub Pipeline);
 
-impl Drop for Closing {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         self.0.lock().closed = true;
     }
@@ -45,9 +45,9 @@ impl Drop for Closing {
 
 impl Pipeline {
     /// Records that openraft is polling for the next response, and so has processed the previous one.
-    pub(crate) fn asked(&self) {
+    pub(crate) fn polled(&self) {
         let mut state = self.lock();
-        state.telling = false;
+        state.is_delivering = false;
         if let Some(sender) = state.sender.take() {
             sender.wake();
         }
@@ -55,16 +55,16 @@ impl Pipeline {
 
     /// Records the response to the oldest request. Returns false if it must be withheld; a later response then covers
     /// it.
-    pub(crate) fn answered(&self, result: &StreamAppendResult<TypeConfig>) -> bool {
+    pub(crate) fn on_response(&self, result: &StreamAppendResult<TypeConfig>) -> bool {
         let mut state = self.lock();
-        state.unanswered.pop_front();
-        let next = state.unanswered.front();
-        state.telling = match result {
+        state.in_flight.pop_front();
+        let next = state.in_flight.front();
+        state.is_delivering = match result {
             Ok(matching) => next.is_none_or(|(prev, end)| prev >= matching && end > matching),
             // An error ends the stream and confirms nothing.
             Err(_) => true,
         };
-        state.telling
+        state.is_delivering
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -96,7 +96,7 @@ where
         if state.closed {
             return Poll::Ready(None);
         }
-        if state.telling {
+        if state.is_delivering {
             state.sender = Some(cx.waker().clone());
             return Poll::Pending;
         }
@@ -104,7 +104,7 @@ where
         let next = this.input.poll_next_unpin(cx);
         if let Poll::Ready(Some(request)) = &next {
             let end = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
-            state.unanswered.push_back((request.prev_log_id, end));
+            state.in_flight.push_back((request.prev_log_id, end));
         }
         next
     }
@@ -140,44 +140,44 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_never_speaks_for_a_later_request_without_entries() {
+    fn response_never_acknowledges_later_empty_request() {
         let pipeline = Pipeline::default();
         let mut requests = requests(&pipeline, &[(0, 5), (5, 5), (5, 5), (5, 9), (9, 9)]);
         for _ in 0..5 {
             assert!(requests.next().now_or_never().flatten().is_some());
         }
-        assert!(!pipeline.answered(&matching(5)), "two that end at 5 have no answer");
-        assert!(!pipeline.answered(&matching(5)));
-        assert!(pipeline.answered(&matching(5)), "the last that ends at 5; the next ends at 9");
-        pipeline.asked();
-        assert!(!pipeline.answered(&matching(9)));
-        assert!(pipeline.answered(&matching(9)));
+        assert!(!pipeline.on_response(&matching(5)), "two that end at 5 have no answer");
+        assert!(!pipeline.on_response(&matching(5)));
+        assert!(pipeline.on_response(&matching(5)), "the last that ends at 5; the next ends at 9");
+        pipeline.polled();
+        assert!(!pipeline.on_response(&matching(9)));
+        assert!(pipeline.on_response(&matching(9)));
     }
 
     #[test]
-    fn an_answer_that_says_more_than_was_asked_waits_for_what_it_says() {
+    fn response_matching_beyond_its_request_is_withheld() {
         for more in [7, 9] {
             let pipeline = Pipeline::default();
             let mut requests = requests(&pipeline, &[(0, 5), (5, 9)]);
             while requests.next().now_or_never().flatten().is_some() {}
-            assert!(!pipeline.answered(&matching(more)), "{more}");
-            assert!(pipeline.answered(&matching(9)));
+            assert!(!pipeline.on_response(&matching(more)), "{more}");
+            assert!(pipeline.on_response(&matching(9)));
         }
     }
 
     #[test]
-    fn a_refusal_is_told_at_once() {
+    fn rejection_is_delivered_immediately() {
         let pipeline = Pipeline::default();
         let mut requests = requests(&pipeline, &[(0, 5), (5, 5)]);
         for _ in 0..2 {
             assert!(requests.next().now_or_never().flatten().is_some());
         }
-        let refusal = openraft::raft::StreamAppendError::HigherVote(Vote::new_committed(2, 2));
-        assert!(pipeline.answered(&Err(refusal)));
+        let rejection = openraft::raft::StreamAppendError::HigherVote(Vote::new_committed(2, 2));
+        assert!(pipeline.on_response(&Err(rejection)));
     }
 
     #[test]
-    fn requests_are_made_under_the_lock_that_ends_them() {
+    fn requests_are_created_under_pipeline_lock() {
         let pipeline = Pipeline::default();
         let lock = pipeline.clone();
         let input = stream::iter([request(0, 5)]).inspect(move |_| assert!(lock.0.try_lock().is_err()));
@@ -186,24 +186,24 @@ mod tests {
     }
 
     #[test]
-    fn no_request_is_made_for_answers_that_nobody_reads() {
+    fn no_request_is_created_after_response_stream_is_dropped() {
         let pipeline = Pipeline::default();
         let mut requests = requests(&pipeline, &[(0, 5), (5, 9)]);
         assert!(requests.next().now_or_never().flatten().is_some());
-        drop(Closing(pipeline.clone()));
+        drop(CloseGuard(pipeline.clone()));
         assert!(matches!(requests.next().now_or_never(), Some(None)), "it would be taken from the next stream");
         assert!(requests.input.next().now_or_never().flatten().is_some(), "it is still there");
     }
 
     #[tokio::test]
-    async fn no_request_is_made_while_openraft_takes_an_answer() {
+    async fn no_request_is_created_while_openraft_processes_response() {
         let pipeline = Pipeline::default();
         let mut requests = requests(&pipeline, &[(0, 5), (5, 5)]);
         assert!(requests.next().now_or_never().flatten().is_some());
-        assert!(pipeline.answered(&matching(5)));
+        assert!(pipeline.on_response(&matching(5)));
         assert!(requests.next().now_or_never().is_none(), "it would be counted as answered");
-        let asked = async { pipeline.asked() };
-        let (next, ()) = tokio::join!(requests.next(), asked);
+        let polled = async { pipeline.polled() };
+        let (next, ()) = tokio::join!(requests.next(), polled);
         assert!(next.is_some(), "it is woken");
     }
 }

@@ -26,13 +26,13 @@ use crate::contact::Contact;
 use crate::entries::clock::now_ms;
 use crate::entries::proposals::Proposals;
 use crate::entries::read_index::Follower;
-use crate::members::change::{Members, NotChanged};
+use crate::members::change::{MemberChangeError, Members};
 use crate::members::joining;
 use crate::network::frame::{FrameReader, FrameWriter, Outgoing};
 use crate::network::handshake::{Caller, Peers};
-use crate::network::message::{Appended, Call, Message, PeerReply};
+use crate::network::message::{Appended, Call, Message, PeerResponse};
 use crate::snapshots::install::Installer;
-use crate::snapshots::serving::Serving;
+use crate::snapshots::serving::SnapshotServer;
 use crate::{Prepare, Raft};
 use raftlet_disk::Space;
 use raftlet_entry::{Entry, Kind, TypeConfig};
@@ -44,42 +44,42 @@ const OUTGOING_MAX: usize = 1024;
 /// Timeout for a caller that connects and sends nothing.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after an accept error, which usually means that there are no file descriptors left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long appends wait for disk space before the connection is closed. It is long so that the leader doesn't resend
 /// them constantly, but shorter than the leader's timeout in `client.rs`.
-const ROOM_WAIT: Duration = Duration::from_secs(4);
+const DISK_SPACE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The components that handle peers' messages.
-pub struct Served {
+pub struct ServerContext {
     pub peers: Arc<Peers>,
     pub raft: Raft,
     pub proposals: Proposals,
     pub audit: Arc<Audit>,
     pub space: Space,
     pub contact: Arc<Contact>,
-    pub serving: Arc<Serving>,
+    pub serving: Arc<SnapshotServer>,
     pub installer: Arc<Installer>,
     pub prepare: Prepare,
     pub members: Arc<Members>,
 }
 
 /// Accepts peer connections until it is dropped, which also closes all of them.
-pub async fn serve(listener: TcpListener, served: Arc<Served>) {
+pub async fn serve(listener: TcpListener, context: Arc<ServerContext>) {
     let mut connections = JoinSet::new();
     for number in 0.. {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let served = served.clone();
+                let context = context.clone();
                 connections.spawn(async move {
-                    if let Err(e) = connection(number, stream, served).await {
+                    if let Err(e) = connection(number, stream, context).await {
                         tracing::debug!("a peer connection ended: {e}");
                     }
                 });
             }
             Err(e) => {
                 tracing::warn!("can't accept a peer connection: {e}");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
         while connections.try_join_next().is_some() {}
@@ -91,7 +91,7 @@ pub async fn learn_addresses(listener: &TcpListener, peers: Arc<Peers>) -> Infal
     let mut connections = JoinSet::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let peers = peers.clone();
@@ -125,13 +125,13 @@ fn respond(status: StatusCode, body: Vec<u8>) -> Response<Full<Bytes>> {
 }
 
 /// Serves one connection. Later connections have a higher `number`.
-async fn connection(number: u64, stream: TcpStream, served: Arc<Served>) -> io::Result<()> {
+async fn connection(number: u64, stream: TcpStream, context: Arc<ServerContext>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // Subscribe before the TLS handshake, so that a key that is retired during it also ends the session.
-    let replaced = served.peers.replaced.subscribe();
-    let (stream, is_certified) = accept_tls(stream, &served.peers).await?;
+    let key_retired = context.peers.key_retired.subscribe();
+    let (stream, is_certified) = accept_tls(stream, &context.peers).await?;
     let (admitted, mut admission) = mpsc::channel(1);
-    let shared = served.clone();
+    let shared = context.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
         let (shared, admitted) = (shared.clone(), admitted.clone());
         async move {
@@ -142,9 +142,9 @@ async fn connection(number: u64, stream: TcpStream, served: Arc<Served>) -> io::
                 Ok(caller) => {
                     // This can't fail, because a connection carries only one HTTP request.
                     let _ = admitted.try_send((caller, hyper::upgrade::on(&mut request)));
-                    shared.peers.welcome()
+                    shared.peers.upgrade_response()
                 }
-                Err(refusal) => refusal,
+                Err(rejection) => rejection,
             };
             Ok(response)
         }
@@ -159,33 +159,33 @@ async fn connection(number: u64, stream: TcpStream, served: Arc<Served>) -> io::
         .map_err(io::Error::other)?;
     let Ok((caller, upgrade)) = admission.try_recv() else { return Ok(()) };
     let upgraded = upgrade.await.map_err(io::Error::other)?;
-    let (reader, writer) = served.peers.split(upgraded, caller.node).map_err(io::Error::other)?;
-    session((number, caller), reader, writer, served, replaced).await
+    let (reader, writer) = context.peers.split(upgraded, caller.node).map_err(io::Error::other)?;
+    session((number, caller), reader, writer, context, key_retired).await
 }
 
 /// Handles a new node's join request.
-async fn handle_join(request: Request<Incoming>, served: &Served) -> Response<Full<Bytes>> {
-    if let Err(why) = served.peers.builds.check(request.headers()) {
-        return respond(StatusCode::FORBIDDEN, format!("the new node is incompatible: {why}").into_bytes());
+async fn handle_join(request: Request<Incoming>, context: &ServerContext) -> Response<Full<Bytes>> {
+    if let Err(reason) = context.peers.builds.check(request.headers()) {
+        return respond(StatusCode::FORBIDDEN, format!("the new node is incompatible: {reason}").into_bytes());
     }
     let body = timeout(HEADER_TIMEOUT, Limited::new(request.into_body(), joining::BODY_BYTES_MAX).collect()).await;
     let join_request = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
     let Some(joining::JoinRequest { invitation, address, identity }) = join_request else {
         return respond(StatusCode::BAD_REQUEST, b"invalid join request".to_vec());
     };
-    match served.members.enter(&invitation, address.clone(), identity).await {
+    match context.members.admit(&invitation, address.clone(), identity).await {
         Ok((node, members, keys)) => {
-            let welcome = serde_json::to_vec(&joining::JoinResponse { node, members, keys });
-            respond(StatusCode::OK, welcome.expect("numbers and text can be written as JSON"))
+            let join_response = serde_json::to_vec(&joining::JoinResponse { node, members, keys });
+            respond(StatusCode::OK, join_response.expect("numbers and text can be written as JSON"))
         }
-        Err(why) => {
-            tracing::warn!("did not admit the node at {address}: {why}");
+        Err(reason) => {
+            tracing::warn!("did not admit the node at {address}: {reason}");
             // The new node gives up on 403, and retries on any other status.
-            let status = match why {
-                NotChanged::Final(_) => StatusCode::FORBIDDEN,
-                NotChanged::NotNow(_) => StatusCode::SERVICE_UNAVAILABLE,
+            let status = match reason {
+                MemberChangeError::Permanent(_) => StatusCode::FORBIDDEN,
+                MemberChangeError::Transient(_) => StatusCode::SERVICE_UNAVAILABLE,
             };
-            respond(status, why.to_string().into_bytes())
+            respond(status, reason.to_string().into_bytes())
         }
     }
 }
@@ -194,18 +194,18 @@ async fn session(
     caller: (u64, Caller),
     reader: FrameReader,
     writer: FrameWriter,
-    served: Arc<Served>,
-    mut replaced: watch::Receiver<()>,
+    context: Arc<ServerContext>,
+    mut key_retired: watch::Receiver<()>,
 ) -> io::Result<()> {
     let (out, outgoing) = mpsc::channel(OUTGOING_MAX);
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         // End the session when a key is retired.
-        let _ = replaced.changed().await;
+        let _ = key_retired.changed().await;
         Ok(())
     });
     tasks.spawn(write_all(writer, outgoing));
-    tasks.spawn(read_all(caller, reader, out, served));
+    tasks.spawn(read_all(caller, reader, out, context));
     // The first task to end aborts the others.
     match tasks.join_next().await {
         Some(Ok(result)) => result,
@@ -230,7 +230,7 @@ async fn read_all(
     (connection, caller): (u64, Caller),
     mut reader: FrameReader,
     out: mpsc::Sender<Message>,
-    served: Arc<Served>,
+    context: Arc<ServerContext>,
 ) -> io::Result<()> {
     let mut tasks = JoinSet::new();
     let mut appends: Option<mpsc::Sender<AppendEntriesRequest<TypeConfig>>> = None;
@@ -241,7 +241,7 @@ async fn read_all(
             // the requests that follow in it are invalid.
             Some(_) = tasks.join_next(), if appends.as_ref().is_some_and(|a| a.is_closed()) => return Ok(()),
         };
-        if served.peers.identity().cluster.is_none() && !matches!(message, Message::Call(Call::Join { .. })) {
+        if context.peers.identity().cluster.is_none() && !matches!(message, Message::Call(Call::Join { .. })) {
             // A node with an empty data directory must neither vote nor accept entries before it has joined.
             return Err(io::Error::other(format!("node {} sent a message to a node that hasn't joined", caller.node)));
         }
@@ -249,56 +249,57 @@ async fn read_all(
             Message::Append(request) => {
                 // Hold the entries back from openraft, because a failed log write stops the node. Entries for elections
                 // and membership changes are small, and may use the reserve.
-                if request.entries.iter().any(is_large) && served.space.is_low() {
-                    let room = tokio::time::timeout(ROOM_WAIT, served.space.enough());
-                    room.await
+                if request.entries.iter().any(is_large) && context.space.is_low() {
+                    let space_available = tokio::time::timeout(DISK_SPACE_TIMEOUT, context.space.wait_for_space());
+                    space_available
+                        .await
                         .map_err(|_| io::Error::other("rejected entries from the leader: the disk is nearly full"))?;
                 }
-                let feed = appends.get_or_insert_with(|| {
-                    let (feed, requests) = mpsc::channel(APPENDS_WAITING_MAX);
+                let sender = appends.get_or_insert_with(|| {
+                    let (sender, requests) = mpsc::channel(APPENDS_WAITING_MAX);
                     tasks.spawn(append(
-                        served.raft.clone(),
+                        context.raft.clone(),
                         requests,
                         out.clone(),
-                        served.space.clone(),
-                        served.contact.clone(),
+                        context.space.clone(),
+                        context.contact.clone(),
                     ));
-                    feed
+                    sender
                 });
-                if feed.send(request).await.is_err() {
+                if sender.send(request).await.is_err() {
                     return Ok(());
                 }
             }
             // The caller was removed after it connected. It learns that from its next handshake.
-            Message::Call(_) if served.peers.is_removed(caller.node) => return Ok(()),
+            Message::Call(_) if context.peers.is_removed(caller.node) => return Ok(()),
             Message::Call(call) => {
-                let answer = match call {
-                    Call::SnapshotPiece { name, offset, bytes } => served.serving.piece(&name, offset, bytes).await?,
-                    call => Message::Answer(answer(call, &caller, &served).await?),
+                let reply = match call {
+                    Call::SnapshotChunk { name, offset, bytes } => context.serving.chunk(&name, offset, bytes).await?,
+                    call => Message::Response(reply(call, &caller, &context).await?),
                 };
-                if out.send(answer).await.is_err() {
+                if out.send(reply).await.is_err() {
                     return Ok(());
                 }
             }
             Message::Forward(forward) => {
-                served.proposals.forwarded((connection, caller.node), forward, out.clone()).await;
+                context.proposals.forwarded((connection, caller.node), forward, out.clone()).await;
             }
             Message::Interrupted(sent) => {
-                for (term, _, sequence) in served.proposals.missing((connection, caller.node), sent) {
+                for (term, _, sequence) in context.proposals.missing((connection, caller.node), sent) {
                     if out.send(Message::Nack { sequence, term, full: false }).await.is_err() {
                         return Ok(());
                     }
                 }
             }
             Message::ReadIndex { round, term } => {
-                let (proposals, out) = (served.proposals.clone(), out.clone());
+                let (proposals, out) = (context.proposals.clone(), out.clone());
                 tasks.spawn(async move {
                     // A follower is ready only after its first read index, so not before the cluster accepts writes.
                     let index = match proposals.is_bootstrapping() {
                         true => None,
                         false => proposals.confirmed_index(term.map(|term| Follower { node: caller.node, term })).await,
                     };
-                    let _ = out.send(Message::ReadFrom { round, index }).await;
+                    let _ = out.send(Message::ReadIndexResponse { round, index }).await;
                 });
             }
             Message::Ping => {
@@ -307,11 +308,11 @@ async fn read_all(
                 }
             }
             Message::Pong
-            | Message::Piece(_)
+            | Message::Chunk(_)
             | Message::Appended(_)
-            | Message::Answer(_)
+            | Message::Response(_)
             | Message::Nack { .. }
-            | Message::ReadFrom { .. } => {
+            | Message::ReadIndexResponse { .. } => {
                 return Err(io::Error::other("a peer sent an unsolicited response"));
             }
         }
@@ -330,10 +331,10 @@ async fn append(
     contact: Arc<Contact>,
 ) {
     let requests = stream::unfold(requests, |mut r| async move { r.recv().await.map(|request| (request, r)) });
-    let mut answers = std::pin::pin!(raft.stream_append(requests));
-    while let Some(Ok(result)) = answers.next().await {
+    let mut responses = std::pin::pin!(raft.stream_append(requests));
+    while let Some(Ok(result)) = responses.next().await {
         if result.is_ok() {
-            contact.led();
+            contact.record_append();
         }
         let appended = Appended { result: result.into(), time_ms: now_ms(), low: space.is_low() };
         if out.send(Message::Appended(appended)).await.is_err() {
@@ -342,69 +343,71 @@ async fn append(
     }
 }
 
-async fn answer(call: Call, caller: &Caller, served: &Served) -> io::Result<PeerReply> {
-    let raft = &served.raft;
+async fn reply(call: Call, caller: &Caller, context: &ServerContext) -> io::Result<PeerResponse> {
+    let raft = &context.raft;
     Ok(match call {
-        Call::Vote(request) => PeerReply::Vote(raft.vote(request.into()).await.map_err(io::Error::other)?.into()),
+        Call::Vote(request) => PeerResponse::Vote(raft.vote(request.into()).await.map_err(io::Error::other)?.into()),
         Call::PreVote(request) => {
-            PeerReply::Vote(raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into())
+            PeerResponse::Vote(raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into())
         }
-        Call::TransferLeader(request) if request.to == *raft.node_id() && !served.audit.may_lead() => {
-            PeerReply::Refused("this node is not eligible to be the leader".into())
+        Call::TransferLeader(request) if request.to == *raft.node_id() && !context.audit.may_lead() => {
+            PeerResponse::Refused("this node is not eligible to be the leader".into())
         }
         Call::TransferLeader(request) => {
             let response = raft.handle_transfer_leader(request.into()).await.map_err(io::Error::other)?;
-            PeerReply::LeaderTransferred(response.map_err(Into::into))
+            PeerResponse::LeaderTransferred(response.map_err(Into::into))
         }
-        Call::Rekey(step) => match served.peers.rekey(&step) {
-            Ok(()) => PeerReply::Done,
-            Err(e) => PeerReply::Refused(e.to_string()),
+        Call::Rekey(step) => match context.peers.rekey(&step) {
+            Ok(()) => PeerResponse::Done,
+            Err(e) => PeerResponse::Refused(e.to_string()),
         },
         Call::Join { cluster, keys } => {
-            let peers = &served.peers;
+            let peers = &context.peers;
             match peers.identity().cluster {
-                Some(mine) if mine == cluster => PeerReply::Done,
-                Some(mine) => PeerReply::Refused(format!("this node belongs to cluster {mine:016x} already")),
+                Some(own_cluster) if own_cluster == cluster => PeerResponse::Done,
+                Some(own_cluster) => {
+                    PeerResponse::Refused(format!("this node belongs to cluster {own_cluster:016x} already"))
+                }
                 None => {
                     // This sync blocks the runtime briefly, which is acceptable once per data directory.
                     peers.join(cluster, &keys)?;
                     raftlet_disk::failpoint!("joining.joined");
                     tracing::info!("joined cluster {cluster:016x}");
-                    PeerReply::Done
+                    PeerResponse::Done
                 }
             }
         }
-        Call::Lead { node } => {
+        Call::TransferLeadershipTo { node } => {
             raft.trigger().transfer_leader(node).await.map_err(io::Error::other)?;
-            PeerReply::Done
+            PeerResponse::Done
         }
-        Call::Audit { at } => PeerReply::Report(served.audit.report(&at)),
-        Call::Verdict(verdict) => {
-            served.audit.judge(verdict).await;
-            PeerReply::Done
+        Call::Audit { indices } => PeerResponse::Report(context.audit.report(&indices)),
+        Call::MajorityDigest(majority) => {
+            context.audit.verify_digest(majority).await;
+            PeerResponse::Done
         }
         Call::AuditModules { tasks, finished } => {
-            PeerReply::ModuleReport(served.audit.report_modules(&tasks, &finished))
+            PeerResponse::ModuleReport(context.audit.report_modules(&tasks, &finished))
         }
-        Call::ModuleVerdict { task, right } => {
-            served.audit.judge_module(task, right).await;
-            PeerReply::Done
+        Call::ModuleMajorityDigest { task, expected } => {
+            context.audit.verify_module_digest(task, expected).await;
+            PeerResponse::Done
         }
-        Call::Stop(split) => {
-            served.audit.stop(split);
-            PeerReply::Done
+        Call::SuspendApply(split) => {
+            context.audit.suspend_apply(split);
+            PeerResponse::Done
         }
         Call::RequestAudit => {
-            served.audit.nudge();
-            PeerReply::Done
+            context.audit.request_round();
+            PeerResponse::Done
         }
-        Call::Members(change) => served.members.answer(change).await,
-        Call::ListMembers => PeerReply::Members(served.members.list()),
-        Call::Prepare { id, activation } if (served.prepare)(id, &activation) => PeerReply::Done,
-        Call::Prepare { .. } => PeerReply::Refused("the module is still being compiled".into()),
-        Call::OfferSnapshot { at_least } => served.serving.offer(at_least).await,
-        Call::InstallSnapshot { vote, offer } => served.installer.install(caller, vote.into(), offer).await,
-        Call::SnapshotPiece { .. } => PeerReply::Refused("unexpected request for a snapshot chunk".into()),
+        Call::Members(change) => context.members.reply(change).await,
+        Call::ListMembers => PeerResponse::Members(context.members.list()),
+        Call::Prepare { id, activation } if (context.prepare)(id, &activation) => PeerResponse::Done,
+        Call::Prepare { .. } => PeerResponse::Refused("the module is still being compiled".into()),
+        Call::OfferSnapshot { at_least } => context.serving.offer(at_least).await,
+        Call::InstallSnapshot { vote, offer } => context.installer.install(caller, vote.into(), offer).await,
+        Call::SnapshotChunk { .. } => PeerResponse::Refused("unexpected request for a snapshot chunk".into()),
     })
 }
 

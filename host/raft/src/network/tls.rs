@@ -30,7 +30,7 @@ pub struct Tls {
     pub server: Arc<ServerConfig>,
     /// `None` until this node has joined a cluster.
     members: Option<Arc<ClientConfig>>,
-    strangers: Arc<ClientConfig>,
+    unauthenticated: Arc<ClientConfig>,
 }
 
 /// The BLAKE3 hash of the CA certificate. An invitation contains it instead of the certificate.
@@ -59,12 +59,12 @@ impl Tls {
         Ok(Tls {
             server: Arc::new(server.with_single_cert(chain.clone(), private()).map_err(|e| text(&e))?),
             members: Some(Arc::new(client.with_client_auth_cert(chain, private()).map_err(|e| text(&e))?)),
-            strangers: unverified(None),
+            unauthenticated: unverified(None),
         })
     }
 
     /// The configuration of a node that hasn't joined a cluster.
-    pub fn of_stranger() -> Tls {
+    pub fn of_non_member() -> Tls {
         let own = KeyPair::generate_for(&PKCS_ED25519).expect("the kernel's random generator answers");
         let params = CertificateParams::new([ANY_NODE.to_owned()]).expect("a plain name");
         let certificate = params.self_signed(&own).expect("Ed25519 signs everything");
@@ -73,23 +73,23 @@ impl Tls {
         let server = server.expect("the provider has TLS 1.3").with_no_client_auth();
         let server =
             server.with_single_cert(vec![certificate.der().clone()], private).expect("they were made together");
-        Tls { server: Arc::new(server), members: None, strangers: unverified(None) }
+        Tls { server: Arc::new(server), members: None, unauthenticated: unverified(None) }
     }
 
     /// The client configuration for mutual TLS with a member, or `None` if this node hasn't joined a cluster.
-    pub fn to_member(&self) -> Option<Arc<ClientConfig>> {
+    pub fn member_client(&self) -> Option<Arc<ClientConfig>> {
         self.members.clone()
     }
 
     /// A client configuration that doesn't authenticate the server. No secret may be sent over it, except to a node
     /// that is being added during bootstrap.
-    pub fn to_anybody(&self) -> Arc<ClientConfig> {
-        self.strangers.clone()
+    pub fn unauthenticated_client(&self) -> Arc<ClientConfig> {
+        self.unauthenticated.clone()
     }
 }
 
 /// The client configuration of an invited node: it verifies the member against the CA hash, and has no certificate.
-pub fn to_host(authority: Authority) -> Arc<ClientConfig> {
+pub fn pinned_client(authority: Authority) -> Arc<ClientConfig> {
     unverified(Some(authority))
 }
 
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     /// Returns `None` if the connection fails, and otherwise whether the server authenticated the client as a member.
-    async fn meet(server: &Tls, client: Arc<ClientConfig>, name: ServerName<'static>) -> Option<bool> {
+    async fn handshake(server: &Tls, client: Arc<ClientConfig>, name: ServerName<'static>) -> Option<bool> {
         let (near, far) = tokio::io::duplex(1 << 16);
         let serve = async {
             let mut stream = TlsAcceptor::from(server.server.clone()).accept(far).await.ok()?;
@@ -203,31 +203,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_know_each_other_and_strangers_are_known_for_strangers() {
+    async fn only_members_are_authenticated() {
         let with = |keys: &[u8], node| {
             let valid = keys.iter().map(|key| [*key; 32]).collect();
             Tls::of_member(&Keys { valid, old: Vec::new() }, node).unwrap()
         };
         let member = |key, node| with(&[key], node);
         let (one, two, foreign) = (member(1, 1), member(1, 2), member(9, 1));
-        let to_member = |tls: &Tls| tls.to_member().unwrap();
-        assert_eq!(meet(&one, to_member(&two), server_name(Some(1))).await, Some(true));
-        assert_eq!(meet(&one, to_member(&two), server_name(Some(3))).await, None, "it is node 1");
-        assert_eq!(meet(&one, to_member(&foreign), server_name(Some(1))).await, None);
-        assert_eq!(meet(&foreign, to_member(&one), server_name(Some(1))).await, None);
+        let member_client = |tls: &Tls| tls.member_client().unwrap();
+        assert_eq!(handshake(&one, member_client(&two), server_name(Some(1))).await, Some(true));
+        assert_eq!(handshake(&one, member_client(&two), server_name(Some(3))).await, None, "it is node 1");
+        assert_eq!(handshake(&one, member_client(&foreign), server_name(Some(1))).await, None);
+        assert_eq!(handshake(&foreign, member_client(&one), server_name(Some(1))).await, None);
         // During a key rotation.
         let both = with(&[9, 1], 1);
-        assert_eq!(meet(&both, to_member(&two), server_name(Some(1))).await, None, "it shows the new one");
-        assert_eq!(meet(&two, to_member(&both), server_name(Some(2))).await, None);
-        assert_eq!(meet(&both, to_member(&with(&[1, 9], 2)), server_name(Some(1))).await, Some(true));
-        let stranger = Tls::of_stranger();
-        assert!(stranger.to_member().is_none());
-        assert_eq!(meet(&stranger, to_member(&one), server_name(None)).await, None);
-        assert_eq!(meet(&stranger, one.to_anybody(), server_name(None)).await, Some(false));
-        assert_eq!(meet(&one, stranger.to_anybody(), server_name(None)).await, Some(false));
+        assert_eq!(handshake(&both, member_client(&two), server_name(Some(1))).await, None, "it shows the new one");
+        assert_eq!(handshake(&two, member_client(&both), server_name(Some(2))).await, None);
+        assert_eq!(handshake(&both, member_client(&with(&[1, 9], 2)), server_name(Some(1))).await, Some(true));
+        let non_member = Tls::of_non_member();
+        assert!(non_member.member_client().is_none());
+        assert_eq!(handshake(&non_member, member_client(&one), server_name(None)).await, None);
+        assert_eq!(handshake(&non_member, one.unauthenticated_client(), server_name(None)).await, Some(false));
+        assert_eq!(handshake(&one, non_member.unauthenticated_client(), server_name(None)).await, Some(false));
         let authority = authority_of(&[1; 32]).unwrap();
-        assert_eq!(meet(&one, to_host(authority), server_name(None)).await, Some(false));
-        assert_eq!(meet(&foreign, to_host(authority), server_name(None)).await, None);
+        assert_eq!(handshake(&one, pinned_client(authority), server_name(None)).await, Some(false));
+        assert_eq!(handshake(&foreign, pinned_client(authority), server_name(None)).await, None);
     }
 
     /// The error of a handshake, as the server and the client see it.
@@ -249,14 +249,14 @@ mod tests {
         let member = Tls::of_member(&Keys { valid: vec![[1; 32]], old: Vec::new() }, 1).unwrap();
         let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&only_12).unwrap();
         let server = Arc::new(server.with_no_client_auth().with_cert_resolver(member.server.cert_resolver.clone()));
-        let stranger = Tls::of_stranger();
-        let invited = to_host(authority_of(&[1; 32]).unwrap());
+        let non_member = Tls::of_non_member();
+        let invited = pinned_client(authority_of(&[1; 32]).unwrap());
         for (server, client) in [
             (member.server.clone(), client.clone()),
-            (stranger.server.clone(), client),
-            (server.clone(), member.to_member().unwrap()),
-            (server.clone(), member.to_anybody()),
-            (server.clone(), stranger.to_anybody()),
+            (non_member.server.clone(), client),
+            (server.clone(), member.member_client().unwrap()),
+            (server.clone(), member.unauthenticated_client()),
+            (server.clone(), non_member.unauthenticated_client()),
             (server, invited),
         ] {
             let [served, called] = handshake_errors(server, client).await;

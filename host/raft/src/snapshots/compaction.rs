@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::snapshots::due::{Due, SnapshotHistory, Stagger};
+use crate::snapshots::due::{SnapshotHistory, SnapshotThreshold, Stagger};
 use crate::snapshots::suspended::SuspendedApply;
 use crate::{Log, Raft};
 use raftlet_disk::{Growth, failpoint};
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The shorter interval for a node with a disk quota, where writes may be waiting for the snapshot.
 const POLL_INTERVAL_WITH_QUOTA: Duration = Duration::from_millis(20);
 /// Delay after a failed snapshot, during which disk space may be freed.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The compaction task.
 pub struct Compaction {
@@ -35,7 +35,7 @@ pub struct Compaction {
     pub gate: Arc<Gate>,
     pub log: Arc<Growth>,
     pub metrics: Arc<Metrics>,
-    pub due: Due,
+    pub due: SnapshotThreshold,
     /// The last entry of the newest snapshot that this task has seen.
     pub newest: Option<LogId>,
     pub(crate) history: SnapshotHistory,
@@ -46,8 +46,8 @@ impl Compaction {
     /// Estimates how much the log has grown since the newest snapshot.
     pub async fn begin(mut self, mut log: impl Log) -> io::Result<Compaction> {
         let state = log.get_log_state().await?;
-        let kept = self.snapshots.kept();
-        self.newest = kept.first().and_then(|file| file.meta.last_log_id);
+        let retained = self.snapshots.retained();
+        self.newest = retained.first().and_then(|file| file.meta.last_log_id);
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let (purged, last) = (index(state.last_purged_log_id), index(state.last_log_id));
         let entries = last.saturating_sub(purged);
@@ -57,8 +57,8 @@ impl Compaction {
         let total = self.log.total();
         let at_newest = total - (total as f64 * part) as u64;
         self.log.snapshot_at(at_newest);
-        self.history.note(self.newest, at_newest, Duration::ZERO);
-        if let Some(file) = kept.first() {
+        self.history.record(self.newest, at_newest, Duration::ZERO);
+        if let Some(file) = retained.first() {
             self.metrics.snapshots.bytes.set(file.bytes);
             self.metrics.snapshots.index.set(index(self.newest));
         }
@@ -69,10 +69,11 @@ impl Compaction {
     pub async fn run(mut self) {
         // A crash may have come between the last snapshot and its purge.
         self.purge().await;
-        let mut looks = interval(if self.due.most == u64::MAX { POLL_INTERVAL } else { POLL_INTERVAL_WITH_QUOTA });
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker =
+            interval(if self.due.max_bytes == u64::MAX { POLL_INTERVAL } else { POLL_INTERVAL_WITH_QUOTA });
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
+            ticker.tick().await;
             let before = self.newest;
             let is_due = self.is_due();
             if self.newest != before {
@@ -81,10 +82,10 @@ impl Compaction {
             if !is_due {
                 continue;
             }
-            if self.suspended.lasts(&self.gate) {
-                if let Err(why) = self.suspended.install_peer_snapshot(&self.snapshots).await {
-                    tracing::warn!("apply is suspended on this node, and its log keeps growing: {why}");
-                    sleep(RETRY).await;
+            if self.suspended.is_prolonged(&self.gate) {
+                if let Err(reason) = self.suspended.install_peer_snapshot(&self.snapshots).await {
+                    tracing::warn!("apply is suspended on this node, and its log keeps growing: {reason}");
+                    sleep(RETRY_DELAY).await;
                 }
                 continue;
             }
@@ -94,27 +95,27 @@ impl Compaction {
             if let Err(e) = self.build().await
                 && !matches!(e, SnapshotError::Obsolete { .. })
             {
-                tracing::error!("can't take a snapshot, so the log keeps growing: {e}; retrying in {RETRY:?}");
+                tracing::error!("can't take a snapshot, so the log keeps growing: {e}; retrying in {RETRY_DELAY:?}");
                 self.metrics.snapshots.failed.inc();
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
     fn is_due(&mut self) -> bool {
-        let kept = self.snapshots.kept();
-        let newest = kept.first().and_then(|file| file.meta.last_log_id);
+        let retained = self.snapshots.retained();
+        let newest = retained.first().and_then(|file| file.meta.last_log_id);
         if newest != self.newest {
             // A snapshot from a peer counts like one that was taken here.
-            let spent = self.view.borrow().spent();
-            self.is_newest(newest, self.log.total(), spent);
+            let execution_time = self.view.borrow().execution_time();
+            self.set_newest(newest, self.log.total(), execution_time);
         }
-        let is_quiet = self.history.is_quiet(self.log.total());
+        let is_idle = self.history.is_idle(self.log.total());
         let state = self.view.borrow();
         let stagger = || Stagger::new(*self.raft.node_id(), state.membership.membership().voter_ids());
-        let last = kept.first().map(|file| file.bytes).ok_or_else(stagger);
+        let last = retained.first().map(|file| file.bytes).ok_or_else(stagger);
         self.log.since_snapshot() >= self.due.bytes(last)
-            || self.history.is_replay_long(state.spent(), last.err(), is_quiet)
+            || self.history.is_replay_long(state.execution_time(), last.err(), is_idle)
     }
 
     fn may_build(&self) -> bool {
@@ -122,19 +123,19 @@ impl Compaction {
         self.gate.may_serve().is_ok() && self.view.borrow().applied > self.newest
     }
 
-    fn is_newest(&mut self, newest: Option<LogId>, total: u64, spent: Duration) {
+    fn set_newest(&mut self, newest: Option<LogId>, total: u64, spent: Duration) {
         self.newest = newest;
-        self.history.note(newest, total, spent);
+        self.history.record(newest, total, spent);
         self.log.snapshot_at(total);
     }
 
     async fn build(&mut self) -> Result<(), SnapshotError> {
         let (started, total) = (Instant::now(), self.log.total());
         let Ok(state) = self.loader.consistent_state().await else { return Ok(()) };
-        let spent = state.spent();
-        let file = self.snapshots.build_apart(state).await?;
+        let execution_time = state.execution_time();
+        let file = self.snapshots.build_in_background(state).await?;
         let last = file.meta.last_log_id;
-        self.is_newest(last, total, spent);
+        self.set_newest(last, total, execution_time);
         self.history.cost = started.elapsed();
         let (seconds, index) = (started.elapsed().as_secs_f64(), last.map_or(0, |l| l.index));
         let metrics = &self.metrics.snapshots;
@@ -153,9 +154,11 @@ impl Compaction {
     /// Purges the log as far as is safe. Followers that need purged entries get a snapshot, and openraft doesn't purge
     /// entries that it is currently sending.
     async fn purge(&mut self) {
-        let kept = self.snapshots.kept();
-        let grown = self.due.bytes(Ok(kept.first().map_or(0, |file| file.bytes)));
-        if let Some(upto) = purge_upto(&kept).and_then(|upto| self.history.spare(upto, self.log.total(), grown)) {
+        let retained = self.snapshots.retained();
+        let grown = self.due.bytes(Ok(retained.first().map_or(0, |file| file.bytes)));
+        if let Some(upto) =
+            purge_upto(&retained).and_then(|upto| self.history.purge_limit(upto, self.log.total(), grown))
+        {
             let _ = self.raft.trigger().purge_log(upto).await;
         }
     }
@@ -163,8 +166,8 @@ impl Compaction {
 
 /// The index up to which the log may be purged, given the snapshots from newest to oldest. It is that of the second
 /// snapshot: if the newest turns out to be damaged, the older one and the log rebuild the state.
-fn purge_upto(kept: &[SnapshotFile]) -> Option<u64> {
-    kept.get(1).and_then(|file| file.meta.last_log_id).map(|last| last.index)
+fn purge_upto(retained: &[SnapshotFile]) -> Option<u64> {
+    retained.get(1).and_then(|file| file.meta.last_log_id).map(|last| last.index)
 }
 
 /// Truncates log entries that conflict with the newest snapshot. Must run before Raft starts.
@@ -224,7 +227,7 @@ mod tests {
     }
 
     /// Returns the indices that remain after `reconcile`, and checks that openraft could start with them.
-    async fn left(case: Case) -> Result<Vec<u64>, String> {
+    async fn remaining(case: Case) -> Result<Vec<u64>, String> {
         let dir = tempfile::tempdir().unwrap();
         let mut log = SledLog::open(dir.path(), LogOptions::default()).unwrap();
         for (term, range) in case.log {
@@ -235,7 +238,7 @@ mod tests {
             log.purge(purged).await.unwrap();
         }
         reconcile(&mut log, Some(case.snapshot)).await.map_err(|e| e.to_string())?;
-        let left = log.try_get_log_entries(0..u64::MAX).await.unwrap().iter().map(|e| e.log_id.index).collect();
+        let remaining = log.try_get_log_entries(0..u64::MAX).await.unwrap().iter().map(|e| e.log_id.index).collect();
         let last = log.get_log_state().await.unwrap().last_log_id;
         if last < Some(case.snapshot) {
             let behind = last.is_none_or(|last| last.index < case.snapshot.index);
@@ -244,40 +247,40 @@ mod tests {
             let state: LogState<_> = log.get_log_state().await.unwrap();
             assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(case.snapshot), Some(case.snapshot)));
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     #[tokio::test]
-    async fn a_log_that_has_the_snapshots_last_entry_stays() {
+    async fn log_matching_snapshot_is_unchanged() {
         let case = Case { log: &[(1, 1..6), (2, 6..20)], committed: None, purged: None, snapshot: log_id(2, 10) };
-        assert_eq!(left(case).await.unwrap(), (1..20).collect::<Vec<_>>());
+        assert_eq!(remaining(case).await.unwrap(), (1..20).collect::<Vec<_>>());
         let case = Case { log: &[(1, 1..9)], committed: None, purged: Some(log_id(1, 4)), snapshot: log_id(1, 4) };
-        assert_eq!(left(case).await.unwrap(), (5..9).collect::<Vec<_>>());
+        assert_eq!(remaining(case).await.unwrap(), (5..9).collect::<Vec<_>>());
     }
 
     #[tokio::test]
-    async fn a_shorter_log_stays() {
+    async fn log_shorter_than_snapshot_is_unchanged() {
         let case = Case { log: &[(1, 1..6)], committed: None, purged: None, snapshot: log_id(2, 10) };
-        assert_eq!(left(case).await.unwrap(), (1..6).collect::<Vec<_>>());
+        assert_eq!(remaining(case).await.unwrap(), (1..6).collect::<Vec<_>>());
         let case = Case { log: &[], committed: None, purged: None, snapshot: log_id(2, 10) };
-        assert_eq!(left(case).await.unwrap(), [0; 0]);
+        assert_eq!(remaining(case).await.unwrap(), [0; 0]);
     }
 
     #[tokio::test]
-    async fn entries_that_the_snapshot_proves_uncommitted_go() {
+    async fn entries_conflicting_with_snapshot_are_truncated() {
         // As long as the snapshot or longer, of an older term.
         let committed = Some(log_id(1, 3));
         let case = Case { log: &[(1, 1..20)], committed, purged: None, snapshot: log_id(2, 10) };
-        assert_eq!(left(case).await.unwrap(), [1, 2, 3]);
+        assert_eq!(remaining(case).await.unwrap(), [1, 2, 3]);
         let case = Case { log: &[(1, 1..11)], committed, purged: Some(log_id(1, 5)), snapshot: log_id(2, 10) };
-        assert_eq!(left(case).await.unwrap(), [0; 0]);
+        assert_eq!(remaining(case).await.unwrap(), [0; 0]);
         // Shorter, but of a later term.
         let case = Case { log: &[(1, 1..4), (3, 4..8)], committed, purged: None, snapshot: log_id(2, 10) };
-        assert_eq!(left(case).await.unwrap(), [1, 2, 3]);
+        assert_eq!(remaining(case).await.unwrap(), [1, 2, 3]);
     }
 
     #[test]
-    fn the_log_goes_back_to_the_older_of_two_snapshots() {
+    fn log_is_purged_up_to_second_newest_snapshot() {
         let file = |index| SnapshotFile {
             meta: SnapshotMeta { last_log_id: Some(log_id(1, index)), ..SnapshotMeta::default() },
             path: "none".into(),
@@ -290,10 +293,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_histories_are_refused() {
+    async fn conflicting_committed_entry_is_rejected() {
         let committed = Some(log_id(1, 15));
         let case = Case { log: &[(1, 1..20)], committed, purged: None, snapshot: log_id(2, 10) };
-        let error = left(case).await.unwrap_err();
+        let error = remaining(case).await.unwrap_err();
         assert!(error.contains("two clusters"), "{error}");
     }
 }

@@ -13,23 +13,23 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::network::ask::ask;
-use crate::network::message::{Call, Message, PeerReply, invalid};
+use crate::network::ask::send_request;
+use crate::network::message::{Call, Message, PeerResponse, invalid};
 use crate::network::{FrameReader, FrameWriter, Outgoing, Peers};
-use crate::snapshots::serving::{Offer, PIECE_BYTES_MAX};
+use crate::snapshots::serving::{CHUNK_BYTES_MAX, Offer};
 use raftlet_entry::{NodeId, SnapshotFile};
 use raftlet_state::snapshot::{self, Incoming, SnapshotError, Snapshots};
 
 /// How many chunks may be requested ahead. This limits the memory and the data in flight to 1 MiB.
-const PIECES_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 4;
 /// Timeout for one chunk. Even the lowest configurable bandwidth, shared by a few transfers, is faster than this.
-const SILENCE: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for an offer. The peer may have to build the snapshot first.
-const OFFER_WITHIN: Duration = Duration::from_secs(15);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before resuming an interrupted transfer.
-const RETRY: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The transfer fails after this many consecutive attempts without progress.
-const FRUITLESS_MAX: u32 = 10;
+const STALLED_ATTEMPTS_MAX: u32 = 10;
 /// The file is synced after this many bytes, so that the final sync doesn't occupy the disk for seconds.
 const SYNC_BYTES: u64 = 1 << 20;
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,10 +47,10 @@ pub enum FetchError {
     Gone(NodeId),
     #[error("node {0} rejected the request: {1}")]
     Refused(NodeId, String),
-    #[error("the snapshot {name} from node {node} is damaged: {why}")]
-    Damaged { node: NodeId, name: String, why: String },
+    #[error("the snapshot {name} from node {node} is damaged: {reason}")]
+    Damaged { node: NodeId, name: String, reason: String },
     #[error("node {0} can't be reached: {1}")]
-    Broken(NodeId, String),
+    Unreachable(NodeId, String),
     #[error("the snapshot can't be stored: {0}")]
     Local(String),
 }
@@ -63,14 +63,14 @@ impl Source {
     pub async fn offer(&self, at_least: u64) -> Result<Offer, FetchError> {
         let exchange = async {
             let open = self.dial().await?;
-            ask(open, Call::OfferSnapshot { at_least }).await
+            send_request(open, Call::OfferSnapshot { at_least }).await
         };
-        let answer = timeout(OFFER_WITHIN, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        match answer {
-            Ok((PeerReply::SnapshotOffered(offer), _)) => Ok(*offer),
-            Ok((PeerReply::Refused(why), _)) => Err(FetchError::Refused(self.node, why)),
-            Ok(_) => Err(FetchError::Broken(self.node, "it sent an unexpected response".into())),
-            Err(e) => Err(FetchError::Broken(self.node, e.to_string())),
+        let response = timeout(OFFER_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        match response {
+            Ok((PeerResponse::SnapshotOffered(offer), _)) => Ok(*offer),
+            Ok((PeerResponse::Refused(reason), _)) => Err(FetchError::Refused(self.node, reason)),
+            Ok(_) => Err(FetchError::Unreachable(self.node, "it sent an unexpected response".into())),
+            Err(e) => Err(FetchError::Unreachable(self.node, e.to_string())),
         }
     }
 
@@ -90,16 +90,16 @@ impl Source {
             Ok(Ok(file)) => file,
             Ok(Err(SnapshotError::Io { error, .. })) => return Err(FetchError::Local(error.to_string())),
             Ok(Err(e @ SnapshotError::Obsolete { .. })) => return Err(FetchError::Local(e.to_string())),
-            Ok(Err(e)) => return Err(FetchError::Damaged { node: self.node, name, why: e.to_string() }),
+            Ok(Err(e)) => return Err(FetchError::Damaged { node: self.node, name, reason: e.to_string() }),
             Err(e) => return Err(FetchError::Local(e.to_string())),
         };
         raftlet_disk::failpoint!("transfer.after-adopt");
         if file.meta != offer.meta {
-            let why = format!(
+            let reason = format!(
                 "the snapshot was offered as ending at {:?}, but ends at {:?}",
                 offer.meta.last_log_id, file.meta.last_log_id
             );
-            return Err(FetchError::Refused(self.node, why));
+            return Err(FetchError::Refused(self.node, reason));
         }
         tracing::info!("the snapshot {name} from node {} was received and verified", self.node);
         Ok(file)
@@ -134,18 +134,18 @@ impl Source {
             have = 0;
         }
         let (name, node, bytes) = (&offer.name, self.node, offer.bytes);
-        snapshots.check_room(bytes - have).map_err(local)?;
+        snapshots.check_space(bytes - have).map_err(local)?;
         if have == 0 {
             tracing::info!("fetching the snapshot {name} from node {node}: {bytes} bytes");
         } else {
             tracing::info!("fetching the snapshot {name} from node {node}: resuming at {have} of {bytes} bytes");
         }
-        let mut fruitless = 0;
+        let mut stalled_attempts = 0;
         while have < offer.bytes {
             let before = have;
-            let broken = match self.session(&file, offer, &mut have, progress).await {
+            let transport_error = match self.session(&file, offer, &mut have, progress).await {
                 Ok(()) => break,
-                Err(FetchError::Broken(_, why)) => why,
+                Err(FetchError::Unreachable(_, reason)) => reason,
                 Err(other @ FetchError::Local(_)) => {
                     // The disk is probably full, so free the space of the partial file.
                     snapshots.discard_incoming(name).map_err(local)?;
@@ -153,14 +153,14 @@ impl Source {
                 }
                 Err(other) => return Err(other),
             };
-            fruitless = if have > before { 0 } else { fruitless + 1 };
-            if fruitless >= FRUITLESS_MAX {
-                return Err(FetchError::Broken(node, broken));
+            stalled_attempts = if have > before { 0 } else { stalled_attempts + 1 };
+            if stalled_attempts >= STALLED_ATTEMPTS_MAX {
+                return Err(FetchError::Unreachable(node, transport_error));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
             if have > before {
                 tracing::info!(
-                    "fetching the snapshot {name} from node {node} was interrupted ({broken}); resuming at {have} \
+                    "fetching the snapshot {name} from node {node} was interrupted ({transport_error}); resuming at {have} \
                      of {bytes} bytes"
                 );
             }
@@ -176,34 +176,34 @@ impl Source {
         have: &mut u64,
         progress: &Progress,
     ) -> Result<(), FetchError> {
-        let broken = |e: io::Error| FetchError::Broken(self.node, e.to_string());
-        let (mut reader, mut writer) = self.dial().await.map_err(broken)?;
-        let mut asked = *have;
-        let mut expected = VecDeque::with_capacity(PIECES_AHEAD);
+        let transport_error = |e: io::Error| FetchError::Unreachable(self.node, e.to_string());
+        let (mut reader, mut writer) = self.dial().await.map_err(transport_error)?;
+        let mut requested = *have;
+        let mut expected = VecDeque::with_capacity(CHUNKS_AHEAD);
         let (mut synced, mut logged) = (*have, Instant::now());
         loop {
-            while expected.len() < PIECES_AHEAD && asked < offer.bytes {
-                let bytes = (offer.bytes - asked).min(u64::from(PIECE_BYTES_MAX)) as u32;
-                let call = Call::SnapshotPiece { name: offer.name.clone(), offset: asked, bytes };
-                send(&mut writer, call).await.map_err(broken)?;
+            while expected.len() < CHUNKS_AHEAD && requested < offer.bytes {
+                let bytes = (offer.bytes - requested).min(u64::from(CHUNK_BYTES_MAX)) as u32;
+                let call = Call::SnapshotChunk { name: offer.name.clone(), offset: requested, bytes };
+                send(&mut writer, call).await.map_err(transport_error)?;
                 expected.push_back(bytes);
-                asked += u64::from(bytes);
+                requested += u64::from(bytes);
             }
             let Some(bytes) = expected.pop_front() else { return Ok(()) };
-            let frame = timeout(SILENCE, reader.next()).await;
-            let frame = frame.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(broken)?;
-            let piece = match Message::read(frame).map_err(broken)? {
-                Message::Piece(piece) if piece.len() == bytes as usize => piece,
-                Message::Answer(PeerReply::SnapshotGone) => return Err(FetchError::Gone(self.node)),
-                Message::Answer(PeerReply::Refused(why)) => return Err(FetchError::Refused(self.node, why)),
+            let frame = timeout(CHUNK_TIMEOUT, reader.next()).await;
+            let frame = frame.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(transport_error)?;
+            let chunk = match Message::read(frame).map_err(transport_error)? {
+                Message::Chunk(chunk) if chunk.len() == bytes as usize => chunk,
+                Message::Response(PeerResponse::SnapshotGone) => return Err(FetchError::Gone(self.node)),
+                Message::Response(PeerResponse::Refused(reason)) => return Err(FetchError::Refused(self.node, reason)),
                 _ => {
-                    return Err(broken(invalid(
+                    return Err(transport_error(invalid(
                         "the peer sent an unexpected message instead of a snapshot chunk".into(),
                     )));
                 }
             };
             let sync = *have + u64::from(bytes) - synced >= SYNC_BYTES;
-            write_at(file, *have, piece, sync).await.map_err(|e| FetchError::Local(e.to_string()))?;
+            write_at(file, *have, chunk, sync).await.map_err(|e| FetchError::Local(e.to_string()))?;
             *have += u64::from(bytes);
             if sync {
                 synced = *have;
@@ -233,10 +233,10 @@ async fn send(writer: &mut FrameWriter, call: Call) -> io::Result<()> {
     writer.write(&mut out).await
 }
 
-async fn write_at(file: &Arc<File>, offset: u64, piece: Bytes, sync: bool) -> io::Result<()> {
+async fn write_at(file: &Arc<File>, offset: u64, chunk: Bytes, sync: bool) -> io::Result<()> {
     let file = file.clone();
     let written = tokio::task::spawn_blocking(move || {
-        file.write_all_at(&piece, offset)?;
+        file.write_all_at(&chunk, offset)?;
         raftlet_disk::failpoint!("transfer.chunk", io);
         if sync { file.sync_data() } else { Ok(()) }
     });

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::Raft;
-use crate::network::message::PeerReply;
+use crate::network::message::PeerResponse;
 use crate::network::{Caller, Peers};
 use crate::snapshots::fetch::{FetchError, Source, percent};
 use crate::snapshots::serving::Offer;
@@ -22,11 +22,11 @@ use raftlet_entry::{LogId, NodeId, SnapshotFile, TypeConfig, Vote};
 use raftlet_state::snapshot::Snapshots;
 
 /// The leader gets a result or a progress report within this time.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A snapshot that has arrived damaged this many times is not fetched again, so that the leader replaces it.
 const DAMAGED_MAX: u32 = 3;
 /// After this time the snapshot is tried again, because the damage may have occurred in transit.
-const DAMAGED_FOR: Duration = Duration::from_secs(60);
+const DAMAGED_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 pub struct Installer {
     inner: Arc<Inner>,
@@ -59,7 +59,7 @@ struct Job {
     from: NodeId,
     bytes: u64,
     have: watch::Receiver<u64>,
-    ended: watch::Receiver<Option<PeerReply>>,
+    result: watch::Receiver<Option<PeerResponse>>,
     /// Cancels the transfer. An installation that has begun is not cancelled.
     cancel: watch::Sender<bool>,
 }
@@ -73,60 +73,60 @@ impl Installer {
     /// Describes the progress of the running transfer, if there is one.
     pub fn progress(&self) -> Option<String> {
         let job = self.job.lock().expect("no code panics under this lock");
-        let job = job.as_ref().filter(|job| job.ended.borrow().is_none())?;
+        let job = job.as_ref().filter(|job| job.result.borrow().is_none())?;
         let done = percent(*job.have.borrow(), job.bytes);
-        let stale_transfers = self.inner.stale_transfers().map_or_else(String::new, |why| format!("; {why}"));
+        let stale_transfers = self.inner.stale_transfers().map_or_else(String::new, |reason| format!("; {reason}"));
         Some(format!(
             "this node is far behind and is fetching a snapshot from node {}: {done} %{stale_transfers}",
             job.from
         ))
     }
 
-    /// Handles the leader's request. Responds within [`ANSWER_WITHIN`], even if the transfer is still running.
-    pub async fn install(&self, caller: &Caller, vote: Vote, offer: Offer) -> PeerReply {
+    /// Handles the leader's request. Responds within [`RESPONSE_TIMEOUT`], even if the transfer is still running.
+    pub async fn install(&self, caller: &Caller, vote: Vote, offer: Offer) -> PeerResponse {
         let committed = match self.inner.check(&vote, &offer).await {
             Ok(committed) => committed,
-            Err(answer) => return answer,
+            Err(response) => return response,
         };
-        let (have, mut ended) = match self.join_or_begin(caller, vote, &offer, committed) {
+        let (have, mut result) = match self.join_or_start(caller, vote, &offer, committed) {
             Some(job) => job,
             // The previous job is still being cancelled.
             None => {
-                tokio::time::sleep(ANSWER_WITHIN / 10).await;
-                return PeerReply::SnapshotComing { have: 0 };
+                tokio::time::sleep(RESPONSE_TIMEOUT / 10).await;
+                return PeerResponse::SnapshotComing { have: 0 };
             }
         };
-        let answer = timeout(ANSWER_WITHIN, ended.wait_for(Option::is_some)).await;
-        match answer {
-            Ok(Ok(answer)) => {
-                let answer = (*answer).clone().expect("waited for");
-                self.forget(&offer.name);
-                answer
+        let response = timeout(RESPONSE_TIMEOUT, result.wait_for(Option::is_some)).await;
+        match response {
+            Ok(Ok(response)) => {
+                let response = (*response).clone().expect("waited for");
+                self.clear_job(&offer.name);
+                response
             }
             Ok(Err(_)) => {
-                self.forget(&offer.name);
-                PeerReply::Refused("the snapshot transfer was aborted".into())
+                self.clear_job(&offer.name);
+                PeerResponse::Refused("the snapshot transfer was aborted".into())
             }
-            Err(_) => PeerReply::SnapshotComing { have: *have.borrow() },
+            Err(_) => PeerResponse::SnapshotComing { have: *have.borrow() },
         }
     }
 
     /// Returns the progress and result of the job for this offer, starting it if needed. Returns `None` if another job
     /// must end first.
-    fn join_or_begin(
+    fn join_or_start(
         &self,
         caller: &Caller,
         vote: Vote,
         offer: &Offer,
         committed: Option<LogId>,
-    ) -> Option<(watch::Receiver<u64>, watch::Receiver<Option<PeerReply>>)> {
+    ) -> Option<(watch::Receiver<u64>, watch::Receiver<Option<PeerResponse>>)> {
         let mut job = self.job.lock().expect("no code panics under this lock");
         if let Some(job) = &*job
-            && job.ended.has_changed().is_ok()
-            && job.ended.borrow().is_none()
+            && job.result.has_changed().is_ok()
+            && job.result.borrow().is_none()
         {
             if job.name == offer.name && job.vote == vote {
-                return Some((job.have.clone(), job.ended.clone()));
+                return Some((job.have.clone(), job.result.clone()));
             }
             job.cancel.send_replace(true);
             return None;
@@ -134,25 +134,29 @@ impl Installer {
         if let Some(job) = &*job
             && job.name == offer.name
             && job.vote == vote
-            && job.ended.borrow().is_some()
+            && job.result.borrow().is_some()
         {
-            return Some((job.have.clone(), job.ended.clone()));
+            return Some((job.have.clone(), job.result.clone()));
         }
-        self.inner.begins(committed);
+        self.inner.record_start(committed);
         let (progress, have) = watch::channel(0);
-        let (end, ended) = watch::channel(None);
+        let (result_sender, result) = watch::channel(None);
         let (cancel, cancelled) = watch::channel(false);
-        let work =
-            Work { inner: self.inner.clone(), vote, offer: offer.clone(), source: self.inner.source(caller, offer) };
+        let task = InstallTask {
+            inner: self.inner.clone(),
+            vote,
+            offer: offer.clone(),
+            source: self.inner.source(caller, offer),
+        };
         let mut tasks = self.tasks.lock().expect("no code panics under this lock");
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
-            let answer = work.run(&progress, cancelled).await;
-            end.send_replace(Some(answer));
+            let response = task.run(&progress, cancelled).await;
+            result_sender.send_replace(Some(response));
         });
         let (name, from, bytes) = (offer.name.clone(), caller.node, offer.bytes);
-        *job = Some(Job { name, vote, from, bytes, have: have.clone(), ended: ended.clone(), cancel });
-        Some((have, ended))
+        *job = Some(Job { name, vote, from, bytes, have: have.clone(), result: result.clone(), cancel });
+        Some((have, result))
     }
 
     /// Aborts the running job.
@@ -160,10 +164,10 @@ impl Installer {
         self.tasks.lock().expect("no code panics under this lock").abort_all();
     }
 
-    fn forget(&self, name: &str) {
+    fn clear_job(&self, name: &str) {
         let mut job = self.job.lock().expect("no code panics under this lock");
         // A newer job of the same name may be under way.
-        let has_ended = |j: &Job| j.ended.borrow().is_some() || j.ended.has_changed().is_err();
+        let has_ended = |j: &Job| j.result.borrow().is_some() || j.result.has_changed().is_err();
         if job.as_ref().is_some_and(|j| j.name == name && has_ended(j)) {
             *job = None;
         }
@@ -176,23 +180,23 @@ impl Inner {
     ///
     /// This reads Raft's state and not its metrics, which may be older than a vote that was already granted. The leader
     /// treats the response as a confirmation of its leadership.
-    async fn check(&self, vote: &Vote, offer: &Offer) -> Result<Option<LogId>, PeerReply> {
-        let asked = self.raft.with_raft_state(|state| (*state.vote_ref(), state.local_committed().cloned())).await;
-        let (mine, committed) = asked.map_err(|e| PeerReply::Refused(format!("Raft has stopped: {e}")))?;
-        if mine > *vote {
-            return Err(PeerReply::SnapshotInstalled { vote: mine.into() });
+    async fn check(&self, vote: &Vote, offer: &Offer) -> Result<Option<LogId>, PeerResponse> {
+        let raft_state = self.raft.with_raft_state(|state| (*state.vote_ref(), state.local_committed().cloned())).await;
+        let (own_vote, committed) = raft_state.map_err(|e| PeerResponse::Refused(format!("Raft has stopped: {e}")))?;
+        if own_vote > *vote {
+            return Err(PeerResponse::SnapshotInstalled { vote: own_vote.into() });
         }
         let Some(last) = offer.meta.last_log_id else {
-            return Err(PeerReply::Refused("the snapshot contains no entries".into()));
+            return Err(PeerResponse::Refused("the snapshot contains no entries".into()));
         };
         if last.leader_id.term > vote.leader_id.term {
-            let why =
+            let reason =
                 format!("the snapshot ends in term {}, which is later than the leader's term", last.leader_id.term);
-            return Err(PeerReply::Refused(why));
+            return Err(PeerResponse::Refused(reason));
         }
         match committed {
-            Some(committed) if last <= committed => Err(PeerReply::SnapshotInstalled { vote: mine.into() }),
-            Some(committed) if last.index <= committed.index => Err(PeerReply::Refused(format!(
+            Some(committed) if last <= committed => Err(PeerResponse::SnapshotInstalled { vote: own_vote.into() }),
+            Some(committed) if last.index <= committed.index => Err(PeerResponse::Refused(format!(
                 "the snapshot's last entry {last} conflicts with {committed}, which is committed on this node"
             ))),
             _ => Ok(committed),
@@ -209,35 +213,35 @@ impl Inner {
 }
 
 /// One fetch and installation.
-struct Work {
+struct InstallTask {
     inner: Arc<Inner>,
     vote: Vote,
     offer: Offer,
     source: Source,
 }
 
-impl Work {
-    async fn run(self, progress: &watch::Sender<u64>, mut cancelled: watch::Receiver<bool>) -> PeerReply {
+impl InstallTask {
+    async fn run(self, progress: &watch::Sender<u64>, mut cancelled: watch::Receiver<bool>) -> PeerResponse {
         let name = &self.offer.name;
         if self.inner.is_damaged(name) {
-            return PeerReply::SnapshotDamaged(format!(
+            return PeerResponse::SnapshotDamaged(format!(
                 "{name} arrived damaged {DAMAGED_MAX} times; a new snapshot is needed"
             ));
         }
-        let kept = self.inner.snapshots.kept().into_iter().find(|s| s.meta == self.offer.meta);
-        let file = match kept {
+        let retained = self.inner.snapshots.retained().into_iter().find(|s| s.meta == self.offer.meta);
+        let file = match retained {
             // The file was fetched before a crash, or was built locally.
             Some(file) => file,
             None => {
                 // Not logged here: the leader retries repeatedly, and the disk monitor has reported the shortage.
-                if let Err(why) = self.inner.snapshots.check_room(self.offer.bytes) {
-                    return PeerReply::Refused(format!("not enough disk space for the snapshot: {why}"));
+                if let Err(reason) = self.inner.snapshots.check_space(self.offer.bytes) {
+                    return PeerResponse::Refused(format!("not enough disk space for the snapshot: {reason}"));
                 }
                 let fetched = tokio::select! {
                     fetched = self.source.fetch(&self.inner.snapshots, &self.offer, progress) => fetched,
                     _ = cancelled.wait_for(|c| *c) => {
                         tracing::info!("cancelled the transfer of {name}: there is a new leader or a newer snapshot");
-                        return PeerReply::Refused("the transfer was superseded by another one".into());
+                        return PeerResponse::Refused("the transfer was superseded by another one".into());
                     }
                 };
                 match fetched {
@@ -247,49 +251,49 @@ impl Work {
             }
         };
         match self.pass_to_raft(file).await {
-            Ok(vote) => PeerReply::SnapshotInstalled { vote: vote.into() },
-            Err(answer) => answer,
+            Ok(vote) => PeerResponse::SnapshotInstalled { vote: vote.into() },
+            Err(response) => response,
         }
     }
 
     /// Installs the snapshot in openraft. Checks it again, because the vote or log may have changed during the
     /// transfer.
-    async fn pass_to_raft(&self, file: SnapshotFile) -> Result<Vote, PeerReply> {
+    async fn pass_to_raft(&self, file: SnapshotFile) -> Result<Vote, PeerResponse> {
         self.inner.check(&self.vote, &self.offer).await?;
         let snapshot = SnapshotOf::<TypeConfig, SnapshotFile> { meta: file.meta.clone(), snapshot: file };
         raftlet_disk::failpoint!("transfer.before-install");
         let installed = self.inner.raft.install_full_snapshot(self.vote, snapshot).await;
         raftlet_disk::failpoint!("transfer.after-install");
-        let response = installed.map_err(|e| PeerReply::Refused(format!("Raft has stopped: {e}")))?;
+        let response = installed.map_err(|e| PeerResponse::Refused(format!("Raft has stopped: {e}")))?;
         tracing::info!("the snapshot {} from node {} is installed", self.offer.name, self.source.node);
         self.inner.stale_transfers.lock().expect("no code panics under this lock").installed =
             self.offer.meta.last_log_id;
         Ok(response.vote)
     }
 
-    fn failed(&self, error: FetchError) -> PeerReply {
+    fn failed(&self, error: FetchError) -> PeerResponse {
         tracing::warn!("{error}");
         match error {
             FetchError::Damaged { .. } => {
-                if self.inner.arrived_damaged(&self.offer.name) < DAMAGED_MAX {
-                    return PeerReply::Refused(error.to_string());
+                if self.inner.record_damaged(&self.offer.name) < DAMAGED_MAX {
+                    return PeerResponse::Refused(error.to_string());
                 }
-                PeerReply::SnapshotDamaged(error.to_string())
+                PeerResponse::SnapshotDamaged(error.to_string())
             }
-            error => PeerReply::Refused(error.to_string()),
+            error => PeerResponse::Refused(error.to_string()),
         }
     }
 }
 
 impl Inner {
     /// Records the start of a transfer, and warns if no entry was committed since the previous snapshot.
-    fn begins(&self, committed: Option<LogId>) {
+    fn record_start(&self, committed: Option<LogId>) {
         let mut stale_transfers = self.stale_transfers.lock().expect("no code panics under this lock");
         let got_nothing_since = stale_transfers.installed.is_some() && stale_transfers.installed == committed;
         stale_transfers.times = if got_nothing_since { stale_transfers.times + 1 } else { 0 };
         drop(stale_transfers);
-        if let Some(why) = self.stale_transfers() {
-            tracing::warn!("{why}");
+        if let Some(reason) = self.stale_transfers() {
+            tracing::warn!("{reason}");
         }
     }
 
@@ -302,11 +306,11 @@ impl Inner {
 
     fn is_damaged(&self, name: &str) -> bool {
         let mut damaged = self.damaged.lock().expect("no code panics under this lock");
-        damaged.retain(|_, (_, last)| last.elapsed() < DAMAGED_FOR);
+        damaged.retain(|_, (_, last)| last.elapsed() < DAMAGED_RETRY_AFTER);
         damaged.get(name).is_some_and(|(times, _)| *times >= DAMAGED_MAX)
     }
 
-    fn arrived_damaged(&self, name: &str) -> u32 {
+    fn record_damaged(&self, name: &str) -> u32 {
         let mut damaged = self.damaged.lock().expect("no code panics under this lock");
         let (times, last) = damaged.entry(name.to_owned()).or_insert((0, Instant::now()));
         *times += 1;

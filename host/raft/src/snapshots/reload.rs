@@ -29,10 +29,10 @@ use raftlet_state::snapshot::Snapshots;
 /// If this file is in the data directory, the next start replaces the local state with a peer's.
 const MARKER: &str = "rejoin";
 /// Delay after all peers have been tried.
-const ROUND: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For this long, only a snapshot that includes the entry at which this node failed is accepted. After that an older
 /// one will do, because the peers may need this node's vote to get that far.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RECENT_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why the state must be fetched from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Reload {
     /// Tries all peers repeatedly, and returns once a peer's snapshot is stored durably. `listener` is the peer port.
     pub async fn run(self, reason: &Reason, log: &mut impl Log, listener: &TcpListener) -> anyhow::Result<()> {
         let purged = log.get_log_state().await?.last_purged_log_id;
-        let why = match reason {
+        let cause = match reason {
             Reason::Rejoin => "this data directory was marked by `raftlet node rejoin`",
             Reason::Gap(text) => text,
         };
@@ -96,49 +96,49 @@ impl Reload {
                         .into()
                 }
             };
-            bail!("{why}; but --peers lists no other node to fetch the state from: {advice}");
+            bail!("{cause}; but --peers lists no other node to fetch the state from: {advice}");
         }
-        tracing::warn!("{why}; fetching the state from a peer; the vote and the log are kept");
+        tracing::warn!("{cause}; fetching the state from a peer; the vote and the log are kept");
         self.progress.send_replace("reloading the state: looking for a peer".into());
         if *reason == Reason::Rejoin {
-            for file in self.snapshots.kept() {
-                self.snapshots.set_aside(&file, "`raftlet node rejoin` replaces it with a peer's state")?;
+            for file in self.snapshots.retained() {
+                self.snapshots.mark_damaged(&file, "`raftlet node rejoin` replaces it with a peer's state")?;
             }
         }
         let file = tokio::select! {
             file = self.search(reason, &peers, purged) => file?,
             never = learn_addresses(listener, peers.clone()) => match never {},
         };
-        self.done(&file)
+        self.finish(&file)
     }
 
     async fn search(&self, reason: &Reason, peers: &Arc<Peers>, purged: Option<LogId>) -> anyhow::Result<SnapshotFile> {
-        let past = if *reason == Reason::Rejoin { self.failed_index()? } else { 0 };
-        let (began, mut said) = (Instant::now(), String::new());
+        let min_index = if *reason == Reason::Rejoin { self.failed_index()? } else { 0 };
+        let (started, mut last_logged) = (Instant::now(), String::new());
         loop {
-            let past = if began.elapsed() < PATIENCE { past } else { 0 };
-            let mut complaints = Vec::new();
+            let min_index = if started.elapsed() < RECENT_SNAPSHOT_TIMEOUT { min_index } else { 0 };
+            let mut errors = Vec::new();
             for node in peers.others() {
                 let source = Source { peers: peers.clone(), node };
-                match self.from(&source, purged, past).await {
+                match self.fetch_from(&source, purged, min_index).await {
                     Ok(file) => return Ok(file),
-                    Err(e) => complaints.push(e.to_string()),
+                    Err(e) => errors.push(e.to_string()),
                 }
             }
-            if let Some(text) = peers.misplaced.borrow().clone() {
+            if let Some(text) = peers.exit_reason.borrow().clone() {
                 bail!("{text}");
             }
-            let mut text = complaints.join("; ");
+            let mut text = errors.join("; ");
             if matches!(reason, Reason::Gap(_)) {
                 text += "; if no node has a usable state, create a new cluster from a backup with `raftlet snapshot \
                      restore`";
             }
-            if said != text {
+            if last_logged != text {
                 tracing::warn!("no peer has provided a snapshot yet: {text}");
             }
             self.progress.send_replace(format!("reloading the state: {text}"));
-            said = text;
-            sleep(ROUND).await;
+            last_logged = text;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -149,31 +149,36 @@ impl Reload {
         Ok(quarantined.max(crash_marker::held(&self.dir)?).unwrap_or(0))
     }
 
-    /// Fetches a snapshot from one peer. It must connect to the local log and include the entry `past`.
-    async fn from(&self, source: &Source, purged: Option<LogId>, past: u64) -> Result<SnapshotFile, FetchError> {
+    /// Fetches a snapshot from one peer. It must connect to the local log and include the entry `min_index`.
+    async fn fetch_from(
+        &self,
+        source: &Source,
+        purged: Option<LogId>,
+        min_index: u64,
+    ) -> Result<SnapshotFile, FetchError> {
         let begin = purged.map_or(0, |p| p.index);
-        let offer = source.offer(begin.max(past)).await?;
-        let fits = offer.meta.last_log_id.is_some_and(|last| last.index > begin || Some(last) == purged);
-        if !fits && purged.is_some() {
-            let why =
+        let offer = source.offer(begin.max(min_index)).await?;
+        let is_contiguous = offer.meta.last_log_id.is_some_and(|last| last.index > begin || Some(last) == purged);
+        if !is_contiguous && purged.is_some() {
+            let cause =
                 format!("its snapshot ends at {:?}, but the local log begins after {purged:?}", offer.meta.last_log_id);
-            return Err(FetchError::Refused(source.node, why));
+            return Err(FetchError::Refused(source.node, cause));
         }
         let (node, bytes) = (source.node, offer.bytes);
         let (progress, mut have) = watch::channel(0);
         let fetch = source.fetch(&self.snapshots, &offer, &progress);
-        let tell = async {
+        let report_progress = async {
             while have.changed().await.is_ok() {
-                let done = percent(*have.borrow_and_update(), bytes);
-                self.progress.send_replace(format!("reloading the state from node {node}: {done} %"));
+                let percent_done = percent(*have.borrow_and_update(), bytes);
+                self.progress.send_replace(format!("reloading the state from node {node}: {percent_done} %"));
             }
             std::future::pending().await
         };
-        tokio::select! { fetched = fetch => fetched, never = tell => never }
+        tokio::select! { fetched = fetch => fetched, never = report_progress => never }
     }
 
     /// Ends the quarantine and removes the marker. This must wait until the new state is durable.
-    fn done(&self, file: &SnapshotFile) -> anyhow::Result<()> {
+    fn finish(&self, file: &SnapshotFile) -> anyhow::Result<()> {
         tracing::info!("received the state up to entry {:?} from a peer", file.meta.last_log_id.map(|l| l.index));
         if is_marked(&self.dir) {
             raftlet_disk::failpoint!("rejoin.before-unmark");

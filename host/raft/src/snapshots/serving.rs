@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Raft;
-use crate::network::message::{Message, PeerReply};
+use crate::network::message::{Message, PeerResponse};
 use crate::snapshots::bandwidth::Bandwidth;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{SnapshotFile, SnapshotMeta};
@@ -19,13 +19,13 @@ use raftlet_state::snapshot::{self, SnapshotError, Snapshots};
 use raftlet_state::{ConsistentState, Loader, View};
 
 /// The maximum size of a chunk.
-pub const PIECE_BYTES_MAX: u32 = 256 << 10;
+pub const CHUNK_BYTES_MAX: u32 = 256 << 10;
 /// How long an offer request waits for a new snapshot to be built. The peer then retries.
-const BUILD_WITHIN: Duration = Duration::from_secs(8);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for this node to apply the requested entry. After that the peer should try another node.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A replaced snapshot stays available until no chunk of it has been requested for this long.
-const HELD: Duration = Duration::from_secs(60);
+const HOLD_DURATION: Duration = Duration::from_secs(60);
 
 /// A snapshot that is available for fetching. The name uniquely identifies its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub fn file_name(file: &SnapshotFile) -> String {
 type MayServe = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Serves this node's snapshots to peers and backups.
-pub struct Serving {
+pub struct SnapshotServer {
     pub snapshots: Arc<Snapshots>,
     view: View,
     loader: Loader,
@@ -76,7 +76,7 @@ struct Held {
     until: Instant,
 }
 
-impl Serving {
+impl SnapshotServer {
     /// `bytes_per_second` limits all transfers together. 0 means unlimited.
     pub fn new(
         snapshots: Arc<Snapshots>,
@@ -84,9 +84,9 @@ impl Serving {
         loader: Loader,
         bytes_per_second: u64,
         may_serve: MayServe,
-    ) -> Arc<Serving> {
+    ) -> Arc<SnapshotServer> {
         let bandwidth = Bandwidth::new(bytes_per_second);
-        Arc::new(Serving {
+        Arc::new(SnapshotServer {
             snapshots,
             view,
             loader,
@@ -115,11 +115,11 @@ impl Serving {
     }
 
     /// Returns the newest snapshot if it includes the entry `index`. Otherwise builds one, and waits for it for at most
-    /// `within`.
-    pub async fn at_least(&self, index: u64, within: Duration) -> Result<SnapshotFile, String> {
+    /// `max_wait`.
+    pub async fn at_least(&self, index: u64, max_wait: Duration) -> Result<SnapshotFile, String> {
         (self.may_serve)()?;
         if let Some(file) = self.newest(0) {
-            drop(timeout(within, self.is_complete_or_replace(&file)).await);
+            drop(timeout(max_wait, self.is_complete_or_replace(&file)).await);
         }
         if let Some(file) = self.newest(index) {
             let is_complete = self.is_complete(&file).await.is_ok();
@@ -132,12 +132,12 @@ impl Serving {
         let raft = self.raft.get().ok_or("this node is starting")?;
         let mut view = self.view.clone();
         let applied = view.wait_for(|s| s.applied_index() >= index.max(1));
-        let caught_up = timeout(CATCH_UP, applied).await.is_ok_and(|state| state.is_ok());
+        let caught_up = timeout(CATCH_UP_TIMEOUT, applied).await.is_ok_and(|state| state.is_ok());
         if !caught_up {
             let applied = self.view.borrow().applied_index();
             return Err(format!("this node has applied only up to entry {applied}, not {index}"));
         }
-        match timeout(within, self.build(index, raft.clone())).await {
+        match timeout(max_wait, self.build(index, raft.clone())).await {
             Ok(built) => built,
             Err(_) => Err("a snapshot is being built; retry later".into()),
         }
@@ -156,7 +156,7 @@ impl Serving {
         let building = tokio::spawn(async move {
             let _guard = build_lock;
             let state = loader.consistent_state().await.map_err(|e| e.to_string())?;
-            let built = snapshots.build_apart(state).await;
+            let built = snapshots.build_in_background(state).await;
             // This fails only if openraft has stopped, in which case the node is exiting.
             let _ = raft.trigger().snapshot().await;
             Ok(built)
@@ -171,24 +171,24 @@ impl Serving {
     }
 
     fn newest(&self, index: u64) -> Option<SnapshotFile> {
-        self.snapshots.kept().into_iter().next().filter(|s| s.meta.last_log_id.is_some_and(|l| l.index >= index))
+        self.snapshots.retained().into_iter().next().filter(|s| s.meta.last_log_id.is_some_and(|l| l.index >= index))
     }
 
     /// Answers [`crate::network::message::Call::OfferSnapshot`].
-    pub async fn offer(&self, at_least: u64) -> PeerReply {
-        match self.at_least(at_least, BUILD_WITHIN).await {
+    pub async fn offer(&self, at_least: u64) -> PeerResponse {
+        match self.at_least(at_least, BUILD_TIMEOUT).await {
             Ok(file) => {
                 let offer = Offer::of(&file);
                 self.hold(file);
-                PeerReply::SnapshotOffered(Box::new(offer))
+                PeerResponse::SnapshotOffered(Box::new(offer))
             }
-            Err(why) => PeerReply::Refused(why),
+            Err(reason) => PeerResponse::Refused(reason),
         }
     }
 
     /// Keeps the file open, so that a transfer can finish even after newer snapshots have replaced it.
     pub fn hold(&self, file: SnapshotFile) {
-        let (name, until) = (file_name(&file), Instant::now() + HELD);
+        let (name, until) = (file_name(&file), Instant::now() + HOLD_DURATION);
         let before =
             self.held.lock().expect("no code panics under this lock").insert(name.clone(), Held { file, until });
         if before.is_none() {
@@ -198,33 +198,33 @@ impl Serving {
 
     fn find(&self, name: &str) -> Option<SnapshotFile> {
         let held = self.held.lock().expect("no code panics under this lock").get(name).map(|h| h.file.clone());
-        let file = held.or_else(|| self.snapshots.kept().into_iter().find(|s| file_name(s) == name))?;
+        let file = held.or_else(|| self.snapshots.retained().into_iter().find(|s| file_name(s) == name))?;
         self.hold(file.clone());
         Some(file)
     }
 
-    /// Answers [`crate::network::message::Call::SnapshotPiece`]: the bytes from `offset`, when the bandwidth allows it.
-    pub async fn piece(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
-        let piece = self.try_piece(name, offset, bytes).await;
-        piece.inspect_err(|e| tracing::warn!("can't read the snapshot {name} at offset {offset}: {e}"))
+    /// Answers [`crate::network::message::Call::SnapshotChunk`]: the bytes from `offset`, when the bandwidth allows it.
+    pub async fn chunk(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
+        let chunk = self.try_chunk(name, offset, bytes).await;
+        chunk.inspect_err(|e| tracing::warn!("can't read the snapshot {name} at offset {offset}: {e}"))
     }
 
-    async fn try_piece(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
+    async fn try_chunk(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
         raftlet_disk::failpoint!("transfer.serve", io);
-        if let Err(why) = (self.may_serve)() {
-            return Ok(Message::Answer(PeerReply::Refused(why)));
+        if let Err(reason) = (self.may_serve)() {
+            return Ok(Message::Response(PeerResponse::Refused(reason)));
         }
         let Some(file) = self.find(name) else {
-            return Ok(Message::Answer(PeerReply::SnapshotGone));
+            return Ok(Message::Response(PeerResponse::SnapshotGone));
         };
         let end = offset.checked_add(u64::from(bytes)).filter(|end| *end <= file.bytes);
-        if end.is_none() || bytes == 0 || bytes > PIECE_BYTES_MAX {
-            let why =
+        if end.is_none() || bytes == 0 || bytes > CHUNK_BYTES_MAX {
+            let reason =
                 format!("{bytes} bytes at offset {offset} are not a valid range in the {} bytes of {name}", file.bytes);
-            return Ok(Message::Answer(PeerReply::Refused(why)));
+            return Ok(Message::Response(PeerResponse::Refused(reason)));
         }
-        self.bandwidth.take(u64::from(bytes)).await;
-        read_at(file.clone(), offset, bytes as usize).await.map(Message::Piece).inspect_err(|_| {
+        self.bandwidth.acquire(u64::from(bytes)).await;
+        read_at(file.clone(), offset, bytes as usize).await.map(Message::Chunk).inspect_err(|_| {
             let this = self.clone();
             tokio::spawn(async move { this.recheck(file).await });
         })
@@ -232,13 +232,13 @@ impl Serving {
 
     /// Waits until the bandwidth limit allows `bytes` of a backup to be sent.
     pub async fn pace(&self, bytes: u64) {
-        self.bandwidth.take(bytes).await;
+        self.bandwidth.acquire(bytes).await;
     }
 
     /// Returns whether all files of a snapshot exist and have their length. If not, builds a new snapshot first.
     pub async fn is_complete_or_replace(&self, file: &SnapshotFile) -> bool {
-        let Err(why) = self.is_complete(file).await else { return true };
-        self.replace(file, &why).await;
+        let Err(reason) = self.is_complete(file).await else { return true };
+        self.replace(file, &reason).await;
         false
     }
 
@@ -251,7 +251,7 @@ impl Serving {
     pub async fn recheck(&self, file: SnapshotFile) {
         {
             let mut rechecked = self.rechecked.lock().expect("no code panics under this lock");
-            rechecked.retain(|_, at| at.elapsed() < HELD);
+            rechecked.retain(|_, at| at.elapsed() < HOLD_DURATION);
             if rechecked.insert(file_name(&file), Instant::now()).is_some() {
                 return;
             }
@@ -269,27 +269,27 @@ impl Serving {
 
     /// Builds a new snapshot and only then sets the damaged one aside. openraft stops a leader that has purged its log
     /// and has no snapshot to send.
-    async fn replace(&self, damaged: &SnapshotFile, why: &str) {
-        if let Err(error) = self.try_replace(damaged.clone(), why.to_owned()).await {
+    async fn replace(&self, damaged: &SnapshotFile, reason: &str) {
+        if let Err(error) = self.try_replace(damaged.clone(), reason.to_owned()).await {
             tracing::warn!("can't replace the damaged snapshot yet: {error}");
         }
     }
 
-    async fn try_replace(&self, damaged: SnapshotFile, why: String) -> Result<(), String> {
+    async fn try_replace(&self, damaged: SnapshotFile, reason: String) -> Result<(), String> {
         (self.may_serve)()?;
         let raft = self.raft.get().ok_or("this node is starting")?.clone();
         let build_lock = self.build_lock.clone().lock_owned().await;
-        if self.snapshots.kept().iter().all(|kept| kept.path != damaged.path) {
+        if self.snapshots.retained().iter().all(|retained| retained.path != damaged.path) {
             return Ok(());
         }
-        tracing::error!("{why}; building a new snapshot");
+        tracing::error!("{reason}; building a new snapshot");
         let (snapshots, loader) = (self.snapshots.clone(), self.loader.clone());
         let replacing = tokio::spawn(async move {
             let _guard = build_lock;
             let state = loader.consistent_state().await.map_err(|e| e.to_string())?;
             snapshots.build_in_place_of(state, &damaged).await.map_err(|e| e.to_string())?;
             let _ = raft.trigger().snapshot().await;
-            snapshots.set_aside(&damaged, &why).map_err(|e| e.to_string())
+            snapshots.mark_damaged(&damaged, &reason).map_err(|e| e.to_string())
         });
         replacing.await.map_err(|e| e.to_string())?
     }
@@ -322,15 +322,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_is_closed_when_it_has_been_unused_for_the_holding_time() {
+    async fn unused_snapshot_is_closed_after_hold_duration() {
         let (open, started) = (Arc::new(tempfile::tempfile().unwrap()), Instant::now());
         let file = SnapshotFile { meta: SnapshotMeta::default(), path: "a".into(), file: open.clone(), bytes: 0 };
-        let held = Arc::new(Mutex::new(HashMap::from([("a".to_owned(), Held { file, until: started + HELD })])));
+        let held =
+            Arc::new(Mutex::new(HashMap::from([("a".to_owned(), Held { file, until: started + HOLD_DURATION })])));
         let use_again = async {
-            sleep_until(started + HELD / 2).await;
-            held.lock().unwrap().get_mut("a").unwrap().until = Instant::now() + HELD;
+            sleep_until(started + HOLD_DURATION / 2).await;
+            held.lock().unwrap().get_mut("a").unwrap().until = Instant::now() + HOLD_DURATION;
         };
         tokio::join!(release_when_unused(Arc::downgrade(&held), "a".into()), use_again);
-        assert_eq!((started.elapsed(), Arc::strong_count(&open)), (HELD * 3 / 2, 1));
+        assert_eq!((started.elapsed(), Arc::strong_count(&open)), (HOLD_DURATION * 3 / 2, 1));
     }
 }

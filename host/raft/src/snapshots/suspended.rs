@@ -19,9 +19,9 @@ use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Gate, Loader};
 
 /// Most doubts are resolved within this time.
-const PATIENCE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long to wait for this node to commit the entries that a peer's snapshot includes.
-const COMMITTED_WITHIN: Duration = Duration::from_secs(30);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct SuspendedApply {
@@ -37,9 +37,9 @@ impl SuspendedApply {
     }
 
     /// Whether the apply gate has been closed for a while. Must be polled regularly.
-    pub fn lasts(&mut self, gate: &Gate) -> bool {
+    pub fn is_prolonged(&mut self, gate: &Gate) -> bool {
         self.since = (!gate.is_open()).then(|| self.since.unwrap_or_else(Instant::now));
-        self.since.is_some_and(|since| since.elapsed() >= PATIENCE)
+        self.since.is_some_and(|since| since.elapsed() >= GRACE_PERIOD)
     }
 
     /// Replaces this node's state with a newer snapshot from a peer, and keeps the file.
@@ -47,20 +47,20 @@ impl SuspendedApply {
     /// # Errors
     /// No peer provided one. The text has each peer's reason.
     pub async fn install_peer_snapshot(&self, snapshots: &Arc<Snapshots>) -> Result<(), String> {
-        let newest = snapshots.kept().first().and_then(|file| file.meta.last_log_id).map_or(0, |last| last.index);
+        let newest = snapshots.retained().first().and_then(|file| file.meta.last_log_id).map_or(0, |last| last.index);
         let members = self.raft.server_metrics().borrow_watched().membership_config.membership().clone();
-        let mut complaints = Vec::new();
+        let mut errors = Vec::new();
         for (id, _) in members.nodes().filter(|(id, _)| *id != self.raft.node_id()) {
             let source = Source { peers: self.peers.clone(), node: *id };
-            match self.take(&source, snapshots, newest + 1).await {
+            match self.install_from(&source, snapshots, newest + 1).await {
                 Ok(()) => return Ok(()),
-                Err(why) => complaints.push(why),
+                Err(reason) => errors.push(reason),
             }
         }
-        Err(format!("no peer provided a snapshot: {}", complaints.join("; ")))
+        Err(format!("no peer provided a snapshot: {}", errors.join("; ")))
     }
 
-    async fn take(&self, source: &Source, snapshots: &Arc<Snapshots>, at_least: u64) -> Result<(), String> {
+    async fn install_from(&self, source: &Source, snapshots: &Arc<Snapshots>, at_least: u64) -> Result<(), String> {
         let offer = source.offer(at_least).await.map_err(|e| e.to_string())?;
         let index = offer.meta.last_log_id.map_or(0, |last| last.index);
         if index < at_least {
@@ -72,7 +72,7 @@ impl SuspendedApply {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(COMMITTED_WITHIN, committed)
+        timeout(COMMIT_TIMEOUT, committed)
             .await
             .map_err(|_| format!("entry {index} isn't committed on this node yet"))?;
         let file: SnapshotFile =

@@ -15,14 +15,14 @@ use super::signature::{UNSIGNED, sha256, sign};
 use crate::backup::exchange::{self, IDLE_TIMEOUT, exchange};
 
 /// The delays before each retry.
-const PAUSES_MS: [u64; 4] = [200, 1_000, 3_000, 10_000];
+const RETRY_DELAYS_MS: [u64; 4] = [200, 1_000, 3_000, 10_000];
 /// The slowest upload speed that doesn't time out.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Size limit of a response other than a backup. A listing of a thousand keys needs a tenth of it.
-const ANSWER_BYTES_MAX: usize = 8 << 20;
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 /// Clock skew above this is reported as the likely cause of a rejected signature.
-const SKEW: Duration = Duration::from_secs(5 * 60);
+const SKEW_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Why a request failed.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Failure {
 
 impl Failure {
     /// A failure without an S3 error response.
-    pub fn here(text: String) -> Failure {
+    pub fn local(text: String) -> Failure {
         Failure { code: String::new(), text, is_transient: false }
     }
 
@@ -67,81 +67,81 @@ pub async fn send<'a>(
     body: Bytes,
     headers: &[Header],
 ) -> Result<(HeaderMap, String), Failure> {
-    let mut pauses = PAUSES_MS.iter();
+    let mut delays = RETRY_DELAYS_MS.iter();
     loop {
-        let failure = match once(store, action, &body, headers).await {
-            Ok(answer) => return Ok(answer),
+        let failure = match send_once(store, action, &body, headers).await {
+            Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
-        match pauses.next().filter(|_| failure.is_transient) {
-            Some(pause) => tokio::time::sleep(Duration::from_millis(*pause)).await,
+        match delays.next().filter(|_| failure.is_transient) {
+            Some(delay) => tokio::time::sleep(Duration::from_millis(*delay)).await,
             None => return Err(failure),
         }
     }
 }
 
 /// Sends a request without retries.
-pub async fn once<'a>(
+pub async fn send_once<'a>(
     store: &Store,
     action: &impl S3Action<'a>,
     body: &Bytes,
     headers: &[Header],
 ) -> Result<(HeaderMap, String), Failure> {
-    let (mut answered, mut answer) = (HeaderMap::new(), Vec::new());
-    let head = |response: &Response<Incoming>| answered.clone_from(response.headers());
-    let take = |piece: &[u8]| {
-        answer.extend_from_slice(piece);
-        if answer.len() > ANSWER_BYTES_MAX { Err("the response is too large".into()) } else { Ok(()) }
+    let (mut response_headers, mut xml) = (HeaderMap::new(), Vec::new());
+    let on_head = |response: &Response<Incoming>| response_headers.clone_from(response.headers());
+    let on_chunk = |chunk: &[u8]| {
+        xml.extend_from_slice(chunk);
+        if xml.len() > RESPONSE_BYTES_MAX { Err("the response is too large".into()) } else { Ok(()) }
     };
-    attempt(store, action, body, headers, head, take).await?;
-    let answer = with_s3_namespace(String::from_utf8_lossy(&answer).into_owned());
+    attempt(store, action, body, headers, on_head, on_chunk).await?;
+    let xml = with_s3_namespace(String::from_utf8_lossy(&xml).into_owned());
     // For a slow operation, S3 sends status 200 first and may then report an error in the body.
-    if root(&answer) == "Error" {
-        return Err(refusal(StatusCode::INTERNAL_SERVER_ERROR, &answered, &answer));
+    if root(&xml) == "Error" {
+        return Err(error_response(StatusCode::INTERNAL_SERVER_ERROR, &response_headers, &xml));
     }
-    Ok((answered, answer))
+    Ok((response_headers, xml))
 }
 
 /// Streams an object of any size, resuming with range requests after an interruption.
 pub async fn read<'a>(
     store: &Store,
     action: &impl S3Action<'a>,
-    mut take: impl FnMut(&[u8]) -> Result<(), String>,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), Failure> {
-    let (mut at, whole, mut pauses) = (0_u64, AtomicU64::new(u64::MAX), PAUSES_MS.iter());
+    let (mut at, total_bytes, mut delays) = (0_u64, AtomicU64::new(u64::MAX), RETRY_DELAYS_MS.iter());
     loop {
         let from = at;
         let range = HeaderValue::from_str(&format!("bytes={from}-")).expect("digits");
         let range = [(hyper::header::RANGE, range)];
-        let (mut is_rest, mut unwritten) = (true, None);
-        let head = |response: &Response<Incoming>| {
-            is_rest = response.status() == StatusCode::PARTIAL_CONTENT;
+        let (mut is_partial, mut write_error) = (true, None);
+        let on_head = |response: &Response<Incoming>| {
+            is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
             if from == 0 {
-                whole.store(response.body().size_hint().exact().unwrap_or(u64::MAX), Relaxed);
+                total_bytes.store(response.body().size_hint().exact().unwrap_or(u64::MAX), Relaxed);
             }
         };
-        let piece = |piece: &[u8]| {
-            at += piece.len() as u64;
-            if at > whole.load(Relaxed) {
-                unwritten = Some("the endpoint sends more data than it announced".into());
+        let chunk = |chunk: &[u8]| {
+            at += chunk.len() as u64;
+            if at > total_bytes.load(Relaxed) {
+                write_error = Some("the endpoint sends more data than it announced".into());
                 return Err(String::new());
             }
-            take(piece).inspect_err(|why| unwritten = Some(why.clone()))
+            on_chunk(chunk).inspect_err(|reason| write_error = Some(reason.clone()))
         };
         let headers = if from == 0 { &[][..] } else { &range };
-        let done = attempt(store, action, &Bytes::new(), headers, head, piece).await;
-        if let Some(text) = unwritten {
-            return Err(Failure::here(text));
+        let result = attempt(store, action, &Bytes::new(), headers, on_head, chunk).await;
+        if let Some(text) = write_error {
+            return Err(Failure::local(text));
         }
-        if from > 0 && !is_rest {
-            return Err(Failure::here("the endpoint doesn't support resuming an interrupted download".into()));
+        if from > 0 && !is_partial {
+            return Err(Failure::local("the endpoint doesn't support resuming an interrupted download".into()));
         }
-        let Err(failure) = done else { return Ok(()) };
+        let Err(failure) = result else { return Ok(()) };
         if at > from {
-            pauses = PAUSES_MS.iter();
+            delays = RETRY_DELAYS_MS.iter();
         }
-        match pauses.next().filter(|_| failure.is_transient) {
-            Some(pause) => tokio::time::sleep(Duration::from_millis(*pause)).await,
+        match delays.next().filter(|_| failure.is_transient) {
+            Some(delay) => tokio::time::sleep(Duration::from_millis(*delay)).await,
             None => return Err(failure),
         }
     }
@@ -152,8 +152,8 @@ async fn attempt<'a>(
     action: &impl S3Action<'a>,
     body: &Bytes,
     headers: &[Header],
-    head: impl FnOnce(&Response<Incoming>),
-    take: impl FnMut(&[u8]) -> Result<(), String>,
+    on_head: impl FnOnce(&Response<Incoming>),
+    on_chunk: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), Failure> {
     // The action has no credentials, so this only builds the URL.
     let url = action.sign(Duration::ZERO);
@@ -162,18 +162,18 @@ async fn attempt<'a>(
     let request = hyper::Request::builder().method(method(action)).uri(target.trim_end_matches('?'));
     let request =
         request.header(HOST, format!("{}{port}", url.host_str().unwrap_or_default())).body(body.clone().into());
-    let mut request = request.map_err(|e| Failure::here(e.to_string()))?;
+    let mut request = request.map_err(|e| Failure::local(e.to_string()))?;
     request.headers_mut().extend(headers.iter().cloned());
     // With TLS and Content-MD5 the payload needs no signature: TLS prevents tampering, and the MD5 detects corruption.
-    let is_guarded = store.url.is_tls() && request.headers().contains_key(CONTENT_MD5);
-    let content = if is_guarded { UNSIGNED.into() } else { sha256(body) };
+    let is_protected = store.url.is_tls() && request.headers().contains_key(CONTENT_MD5);
+    let content = if is_protected { UNSIGNED.into() } else { sha256(body) };
     sign(&mut request, &content, &store.credentials, &store.region, SystemTime::now());
-    let within = IDLE_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
-    exchange(&store.url, request, within, head, take).await.map_err(|failure| match failure {
-        exchange::Failure::Refused { status, headers, body } => {
-            refusal(status, &headers, &String::from_utf8_lossy(&body))
+    let timeout = IDLE_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
+    exchange(&store.url, request, timeout, on_head, on_chunk).await.map_err(|failure| match failure {
+        exchange::Failure::Rejected { status, headers, body } => {
+            error_response(status, &headers, &String::from_utf8_lossy(&body))
         }
-        exchange::Failure::Broken(why) => Failure { is_transient: true, ..Failure::here(why) },
+        exchange::Failure::Broken(reason) => Failure { is_transient: true, ..Failure::local(reason) },
     })
 }
 
@@ -182,9 +182,9 @@ fn method<'a, A: S3Action<'a>>(_: &A) -> &'static str {
 }
 
 /// Converts an S3 error response, adding the variable that probably needs to be corrected.
-fn refusal(status: StatusCode, headers: &HeaderMap, answer: &str) -> Failure {
-    let code = element(answer, "Code").unwrap_or_default();
-    let message = element(answer, "Message").unwrap_or("no reason was given");
+fn error_response(status: StatusCode, headers: &HeaderMap, xml: &str) -> Failure {
+    let code = element(xml, "Code").unwrap_or_default();
+    let message = element(xml, "Message").unwrap_or("no reason was given");
     let is_transient = status.is_server_error()
         || status == StatusCode::TOO_MANY_REQUESTS
         || ["RequestTimeout", "SlowDown"].contains(&code);
@@ -206,19 +206,19 @@ fn refusal(status: StatusCode, headers: &HeaderMap, answer: &str) -> Failure {
         }
         _ => (code, String::new()),
     };
-    let said = if code.is_empty() { status.to_string() } else { code.to_owned() };
-    Failure { code: code.to_owned(), text: format!("{said}: {}{hint}", message.trim_end_matches('.')), is_transient }
+    let label = if code.is_empty() { status.to_string() } else { code.to_owned() };
+    Failure { code: code.to_owned(), text: format!("{label}: {}{hint}", message.trim_end_matches('.')), is_transient }
 }
 
 /// Describes the clock skew against the response's `Date`, if it is significant.
 fn skew(date: &str, now: SystemTime) -> Option<String> {
     let date = httpdate::parse_http_date(date).ok()?;
-    let (by, where_to) = match now.duration_since(date) {
+    let (by, direction) = match now.duration_since(date) {
         Ok(ahead) => (ahead, "ahead of"),
         Err(behind) => (behind.duration(), "behind"),
     };
     let by = Duration::from_secs(by.as_secs());
-    (by > SKEW).then(|| format!("{} {where_to}", humantime::format_duration(by)))
+    (by > SKEW_MAX).then(|| format!("{} {direction}", humantime::format_duration(by)))
 }
 
 /// The text of an XML element without children.
@@ -250,38 +250,38 @@ fn root(xml: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn said(status: u16, date: Option<SystemTime>, body: &str) -> Failure {
+    fn failure_for(status: u16, date: Option<SystemTime>, body: &str) -> Failure {
         let date = date.map(|date| (DATE, HeaderValue::from_str(&httpdate::fmt_http_date(date)).unwrap()));
-        refusal(StatusCode::from_u16(status).unwrap(), &date.into_iter().collect(), body)
+        error_response(StatusCode::from_u16(status).unwrap(), &date.into_iter().collect(), body)
     }
 
     #[test]
-    fn a_refusal_names_its_cause() {
+    fn error_response_names_its_cause() {
         let body = "<?xml version=\"1.0\"?>\n<Error><Code>SignatureDoesNotMatch</Code><Message>It does not match.</Message></Error>";
         let now = SystemTime::now();
-        let wrong = said(403, Some(now), body);
+        let wrong = failure_for(403, Some(now), body);
         assert_eq!(wrong.text, "SignatureDoesNotMatch: It does not match (AWS_SECRET_ACCESS_KEY)");
         assert!(!wrong.is_transient && !wrong.is_denied());
 
         let body = "<Error><Code>AccessDenied</Code><Message>Request has expired</Message></Error>";
-        assert!(said(403, Some(now), body).is_denied());
-        let skewed = said(403, Some(now - Duration::from_secs(7200)), body);
+        assert!(failure_for(403, Some(now), body).is_denied());
+        let skewed = failure_for(403, Some(now - Duration::from_secs(7200)), body);
         assert!(skewed.text.contains("clock is 2h") && skewed.text.contains("ahead of"), "{}", skewed.text);
         assert!(!skewed.is_denied());
-        let skewed = said(403, Some(now + Duration::from_secs(7200)), body);
+        let skewed = failure_for(403, Some(now + Duration::from_secs(7200)), body);
         assert!(skewed.text.contains("behind the store's"), "{}", skewed.text);
 
-        let busy = said(503, None, "");
+        let busy = failure_for(503, None, "");
         assert_eq!(busy.text, "503 Service Unavailable: no reason was given");
         assert!(busy.is_transient);
     }
 
     #[test]
-    fn every_store_gets_amazons_namespace() {
-        let ours = format!("<?xml version=\"1.0\"?>\n<List xmlns=\"{NAMESPACE}\" a=\"b\"><Key>x</Key></List>");
+    fn xml_namespace_is_normalized() {
+        let expected = format!("<?xml version=\"1.0\"?>\n<List xmlns=\"{NAMESPACE}\" a=\"b\"><Key>x</Key></List>");
         for other in [" xmlns=\"http://doc.s3.amazonaws.com/2006-03-01\" a=\"b\"", " a=\"b\" xmlns=\"\"", " a=\"b\""] {
-            let answer = format!("<?xml version=\"1.0\"?>\n<List{other}><Key>x</Key></List>");
-            assert_eq!(with_s3_namespace(answer), ours);
+            let response = format!("<?xml version=\"1.0\"?>\n<List{other}><Key>x</Key></List>");
+            assert_eq!(with_s3_namespace(response), expected);
         }
         for no_xml in ["", "<", "text"] {
             assert_eq!(with_s3_namespace(no_xml.into()), no_xml);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_may_come_with_a_good_status() {
+    fn root_element_identifies_error_responses() {
         assert_eq!(root("  \n<?xml version=\"1.0\"?><Error><Code>InternalError</Code></Error>"), "Error");
         assert_eq!(root("<ListBucketResult xmlns=\"x\"><Error/></ListBucketResult>"), "ListBucketResult");
         assert_eq!(root(""), "");

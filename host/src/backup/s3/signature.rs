@@ -23,7 +23,7 @@ pub fn is_signable(text: &str) -> bool {
 
 /// Signs a request that already has all other headers, including `Host`. `content` is the hash of the body, or
 /// [`UNSIGNED`].
-pub fn sign<B>(request: &mut Request<B>, content: &str, who: &Credentials, region: &str, now: SystemTime) {
+pub fn sign<B>(request: &mut Request<B>, content: &str, credentials: &Credentials, region: &str, now: SystemTime) {
     let value = |text: &str| HeaderValue::from_bytes(text.as_bytes()).expect("credentials and region are signable");
     let secret = |text: &str| {
         let mut value = value(text);
@@ -34,7 +34,7 @@ pub fn sign<B>(request: &mut Request<B>, content: &str, who: &Credentials, regio
     let day = &time[..8];
     request.headers_mut().insert(DATE, value(&time));
     request.headers_mut().insert(CONTENT, value(content));
-    if let Some(token) = who.token() {
+    if let Some(token) = credentials.token() {
         request.headers_mut().insert(TOKEN, secret(token));
     }
 
@@ -53,14 +53,14 @@ pub fn sign<B>(request: &mut Request<B>, content: &str, who: &Credentials, regio
 
     let scope = [day, region, "s3", "aws4_request"];
     let signed = format!("AWS4-HMAC-SHA256\n{time}\n{}\n{}", scope.join("/"), sha256(canonical.as_bytes()));
-    let key = scope.iter().fold(format!("AWS4{}", who.secret()).into_bytes(), |key, part| hmac(&key, part));
+    let key = scope.iter().fold(format!("AWS4{}", credentials.secret()).into_bytes(), |key, part| hmac(&key, part));
     let signature = hex(&hmac(&key, &signed));
-    let said = format!(
+    let authorization = format!(
         "AWS4-HMAC-SHA256 Credential={}/{}, SignedHeaders={names}, Signature={signature}",
-        who.key(),
+        credentials.key(),
         scope.join("/")
     );
-    request.headers_mut().insert(AUTHORIZATION, secret(&said));
+    request.headers_mut().insert(AUTHORIZATION, secret(&authorization));
 }
 
 /// The hash in hexadecimal digits.
@@ -85,8 +85,8 @@ mod tests {
 
     /// The examples of Amazon's page "Signature Calculations for the Authorization Header".
     #[test]
-    fn amazons_examples_have_amazons_signatures() {
-        let who = Credentials::new("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY");
+    fn signatures_match_aws_examples() {
+        let credentials = Credentials::new("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY");
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_369_353_600);
         let put = [("date", "Fri, 24 May 2013 00:00:00 GMT"), ("x-amz-storage-class", "REDUCED_REDUNDANCY")];
         for (method, target, headers, body, signature) in [
@@ -117,21 +117,24 @@ mod tests {
                 Request::builder().method(method).uri(target).header("host", "examplebucket.s3.amazonaws.com");
             let mut request =
                 headers.iter().fold(request, |r, (name, value)| r.header(*name, *value)).body(()).unwrap();
-            sign(&mut request, &sha256(body.as_bytes()), &who, "us-east-1", now);
-            let said = request.headers()[AUTHORIZATION].to_str().unwrap();
-            assert!(said.ends_with(&format!("Signature={signature}")), "{target}: {said}");
+            sign(&mut request, &sha256(body.as_bytes()), &credentials, "us-east-1", now);
+            let authorization = request.headers()[AUTHORIZATION].to_str().unwrap();
+            assert!(authorization.ends_with(&format!("Signature={signature}")), "{target}: {authorization}");
         }
     }
 
     #[test]
-    fn a_session_has_its_token_signed_and_nothing_of_it_is_shown() {
-        let who = Credentials::new_with_token("key", "s3cret", "t0ken");
+    fn session_token_is_signed_and_redacted() {
+        let credentials = Credentials::new_with_token("key", "s3cret", "t0ken");
         let mut request = Request::get("/").header("host", "b.example").body(()).unwrap();
-        sign(&mut request, UNSIGNED, &who, "us-east-1", SystemTime::now());
+        sign(&mut request, UNSIGNED, &credentials, "us-east-1", SystemTime::now());
         assert_eq!(request.headers()[TOKEN], "t0ken");
-        let said = request.headers()[AUTHORIZATION].to_str().unwrap();
-        assert!(said.contains("SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-security-token,"), "{said}");
-        let shown = format!("{request:?}");
-        assert!(!shown.contains("t0ken") && !shown.contains("Signature"), "{shown}");
+        let authorization = request.headers()[AUTHORIZATION].to_str().unwrap();
+        assert!(
+            authorization.contains("SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-security-token,"),
+            "{authorization}"
+        );
+        let debug_output = format!("{request:?}");
+        assert!(!debug_output.contains("t0ken") && !debug_output.contains("Signature"), "{debug_output}");
     }
 }

@@ -12,15 +12,15 @@ const XMLNS: &str = "xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"";
 struct Mock {
     address: SocketAddr,
     /// The heads of the requests, in lower case.
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-/// `answer` gets the request line and the number of earlier requests. It returns a status, extra headers and a body, or
+/// `respond` gets the request line and the number of earlier requests. It returns a status, extra headers and a body, or
 /// `None` to drop the connection.
-fn mock(answer: impl Fn(&str, usize) -> Option<(u16, &'static str, String)> + Send + 'static) -> Mock {
+fn mock(respond: impl Fn(&str, usize) -> Option<(u16, &'static str, String)> + Send + 'static) -> Mock {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, asked) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
-    let heads = asked.clone();
+    let (address, requests) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let heads = requests.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let stream = stream.unwrap();
@@ -28,7 +28,7 @@ fn mock(answer: impl Fn(&str, usize) -> Option<(u16, &'static str, String)> + Se
             let first = head.lines().next().unwrap_or_default().to_owned();
             let before = heads.lock().unwrap().len();
             heads.lock().unwrap().push(head.to_lowercase());
-            let Some((status, headers, body)) = answer(&first, before) else { continue };
+            let Some((status, headers, body)) = respond(&first, before) else { continue };
             let length = format!("content-length: {}\r\n", body.len());
             // A test may set a wrong length on purpose.
             let length = if headers.contains("content-length") { "" } else { &length };
@@ -36,7 +36,7 @@ fn mock(answer: impl Fn(&str, usize) -> Option<(u16, &'static str, String)> + Se
             let _ = (&stream).write_all((head + &body).as_bytes());
         }
     });
-    Mock { address, asked }
+    Mock { address, requests }
 }
 
 /// Reads all of it, and returns its head.
@@ -52,7 +52,7 @@ fn request(stream: &TcpStream) -> String {
 }
 
 impl Mock {
-    fn directory(&self, place: &str) -> Prefix {
+    fn directory(&self, location: &str) -> Prefix {
         let endpoint = format!("http://{}", self.address);
         let variable = |name: &str| match name {
             "AWS_ACCESS_KEY_ID" => Some("our-key".to_owned()),
@@ -61,11 +61,11 @@ impl Mock {
             "AWS_ENDPOINT_URL" => Some(endpoint.clone()),
             _ => None,
         };
-        Prefix::new(place, variable).unwrap()
+        Prefix::new(location, variable).unwrap()
     }
 
-    fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap().clone()
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
@@ -82,7 +82,7 @@ fn page(names: &[&str], next: Option<&str>) -> String {
 }
 
 #[tokio::test]
-async fn no_url_says_who_asks() {
+async fn credentials_never_appear_in_urls() {
     let store = mock(|line, _| {
         let body = match line.split(' ').next().unwrap() {
             "POST" if line.contains("uploads") => CREATED.into(),
@@ -97,9 +97,9 @@ async fn no_url_says_who_asks() {
     directory.put("a b", file.as_file()).await.unwrap();
     directory.get("a b", file.as_file()).await.unwrap();
     directory.delete("a b").await.unwrap();
-    let asked = store.asked();
-    assert_eq!(asked.len(), 6, "{asked:?}");
-    for head in asked {
+    let requests = store.requests();
+    assert_eq!(requests.len(), 6, "{requests:?}");
+    for head in requests {
         let (line, headers) = head.split_once("\r\n").unwrap();
         assert!(!["x-amz", "our-", "signature"].iter().any(|word| line.contains(word)), "{line}");
         assert!(headers.contains("authorization: aws4-hmac-sha256 credential=our-key/"), "{headers}");
@@ -110,8 +110,8 @@ async fn no_url_says_who_asks() {
 const CREATED: &str = "<InitiateMultipartUploadResult><Bucket>b</Bucket><Key>k</Key><UploadId>id</UploadId></InitiateMultipartUploadResult>";
 
 #[tokio::test]
-async fn an_upload_whose_answer_got_lost_is_done_if_it_is_there() {
-    for (bytes, is_there) in [(5, true), (4, false)] {
+async fn upload_with_lost_response_succeeds_if_object_exists() {
+    for (bytes, exists) in [(5, true), (4, false)] {
         let store = mock(move |line, before| match line.split(' ').next().unwrap() {
             "POST" if line.contains("uploads") => Some((200, "", CREATED.into())),
             "PUT" => Some((200, "etag: \"tag\"\r\n", String::new())),
@@ -122,12 +122,12 @@ async fn an_upload_whose_answer_got_lost_is_done_if_it_is_there() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "12345").unwrap();
         let put = store.directory("s3://b/f").put("a.snapshot", file.as_file()).await;
-        assert_eq!(put.is_ok(), is_there, "{put:?}");
+        assert_eq!(put.is_ok(), exists, "{put:?}");
     }
 }
 
 #[tokio::test]
-async fn a_list_without_an_end_is_refused() {
+async fn listing_follows_pages_and_rejects_cycles() {
     let pages = mock(|_, before| {
         let next = ["one", "two", "three"].get(before).copied();
         Some((200, "", page(&[&format!("{before}.snapshot"), "other"], next)))
@@ -139,19 +139,19 @@ async fn a_list_without_an_end_is_refused() {
     );
     // The mock eventually returns an error, so that the test terminates even if the loop isn't detected.
     for tokens in [&["one"][..], &["one", "two"]] {
-        let circle = mock(|_, before| {
+        let looping = mock(|_, before| {
             let next = tokens[before % tokens.len()];
             (before < 20).then(|| (200, "", page(&[], Some(next)))).or(Some((400, "", String::new())))
         });
-        let refused = circle.directory("s3://b/f").list().await.unwrap_err();
-        assert!(refused.contains("repeats a continuation token"), "{refused}");
+        let error = looping.directory("s3://b/f").list().await.unwrap_err();
+        assert!(error.contains("repeats a continuation token"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn an_object_is_no_longer_than_was_said() {
+async fn download_resumes_but_never_exceeds_announced_length() {
     // Each answer breaks off after five bytes. Later the store says no, so that a loop ends.
-    for (last, said) in [(2, None), (20, Some("sends more"))] {
+    for (last, expected) in [(2, None), (20, Some("sends more"))] {
         let store = mock(move |_, before| match before {
             0 => Some((200, "content-length: 15\r\n", "01234".into())),
             _ if before < last => Some((206, "content-length: 10\r\n", "01234".into())),
@@ -160,23 +160,23 @@ async fn an_object_is_no_longer_than_was_said() {
         });
         let file = tempfile::NamedTempFile::new().unwrap();
         let got = store.directory("s3://b/f").get("a", file.as_file()).await;
-        match said {
+        match expected {
             None => assert_eq!((got, std::fs::read(file.path()).unwrap()), (Ok(()), b"012340123401234".to_vec())),
-            Some(said) => assert!(got.as_ref().is_err_and(|why| why.contains(said)), "{got:?}"),
+            Some(expected) => assert!(got.as_ref().is_err_and(|reason| reason.contains(expected)), "{got:?}"),
         }
     }
 }
 
-fn directory(place: &str, variables: &[(&str, &str)]) -> Result<Prefix, String> {
+fn directory(location: &str, variables: &[(&str, &str)]) -> Result<Prefix, String> {
     let known = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
     let variables: Vec<_> = variables.iter().chain(&known).copied().collect();
-    Prefix::new(place, |name| variables.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned()))
+    Prefix::new(location, |name| variables.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned()))
 }
 
 #[test]
-fn the_variables_say_where_it_is() {
-    let url = |place: &str, variables: &[(&str, &str)]| {
-        directory(place, variables)
+fn environment_variables_select_endpoint() {
+    let url = |location: &str, variables: &[(&str, &str)]| {
+        directory(location, variables)
             .map(|f| format!("{} {}", f.bucket.object_url(&format!("{}x", f.prefix)), f.store.url))
     };
     let (region, endpoint) = (("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "http://127.0.0.1:9000"));
@@ -195,12 +195,12 @@ fn the_variables_say_where_it_is() {
 }
 
 #[test]
-fn what_is_missing_is_named() {
-    let refused = |place: &str, variables: &[(&str, &str)]| directory(place, variables).map(drop).unwrap_err();
-    assert!(refused("s3://b", &[]).contains("AWS_REGION"));
-    assert!(refused("s3:///a", &[]).contains("no bucket"));
-    assert!(refused("s3://b", &[("AWS_ACCESS_KEY_ID", "")]).contains("AWS_ACCESS_KEY_ID"));
-    let bundle = refused("s3://b", &[("AWS_REGION", "a"), ("AWS_CA_BUNDLE", "/nowhere.pem")]);
+fn configuration_errors_name_their_cause() {
+    let error = |location: &str, variables: &[(&str, &str)]| directory(location, variables).map(drop).unwrap_err();
+    assert!(error("s3://b", &[]).contains("AWS_REGION"));
+    assert!(error("s3:///a", &[]).contains("no bucket"));
+    assert!(error("s3://b", &[("AWS_ACCESS_KEY_ID", "")]).contains("AWS_ACCESS_KEY_ID"));
+    let bundle = error("s3://b", &[("AWS_REGION", "a"), ("AWS_CA_BUNDLE", "/nowhere.pem")]);
     assert!(bundle.contains("AWS_CA_BUNDLE=/nowhere.pem: No such file"), "{bundle}");
-    assert!(refused("s3://b", &[("AWS_ENDPOINT_URL", "127.0.0.1:9000")]).contains("127.0.0.1:9000"));
+    assert!(error("s3://b", &[("AWS_ENDPOINT_URL", "127.0.0.1:9000")]).contains("127.0.0.1:9000"));
 }

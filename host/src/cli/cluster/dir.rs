@@ -123,7 +123,7 @@ impl ClusterDir {
     }
 
     /// Reads the manifest. Returns `None` if no cluster was ever started here.
-    pub fn record(&self) -> anyhow::Result<Option<Manifest>> {
+    pub fn manifest(&self) -> anyhow::Result<Option<Manifest>> {
         let path = self.manifest_file();
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -137,13 +137,13 @@ impl ClusterDir {
             }
             Err(error) => return Err(error).with_context(|| format!("can't read {}", path.display())),
         };
-        let record: Manifest = toml::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?;
-        Ok(Some(record))
+        let manifest: Manifest = toml::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?;
+        Ok(Some(manifest))
     }
 
     /// Replaces the manifest atomically.
-    pub fn write_manifest(&self, record: &Manifest) -> anyhow::Result<()> {
-        let Manifest { nodes, founded, gone } = record;
+    pub fn write_manifest(&self, manifest: &Manifest) -> anyhow::Result<()> {
+        let Manifest { nodes, founded, gone } = manifest;
         let mut text = format!(
             "# Written by `raftlet cluster start`, which reads it at the next start.\nnodes = {nodes}\nfounded = \
              {founded}\n"
@@ -216,29 +216,29 @@ mod tests {
     }
 
     #[test]
-    fn the_record_is_read_as_written_and_damage_is_named() {
+    fn manifest_round_trips_and_damage_is_reported() {
         let (_temporary, cluster_dir) = cluster_dir();
-        let _held = cluster_dir.lock().unwrap();
-        assert_eq!(cluster_dir.record().unwrap(), None);
+        let _lock = cluster_dir.lock().unwrap();
+        assert_eq!(cluster_dir.manifest().unwrap(), None);
         let founded = Manifest { nodes: 3, founded: true, gone: [2].into() };
-        for record in [Manifest { nodes: 3, ..Manifest::default() }, founded] {
-            cluster_dir.write_manifest(&record).unwrap();
-            assert_eq!(cluster_dir.record().unwrap(), Some(record));
+        for manifest in [Manifest { nodes: 3, ..Manifest::default() }, founded] {
+            cluster_dir.write_manifest(&manifest).unwrap();
+            assert_eq!(cluster_dir.manifest().unwrap(), Some(manifest));
         }
         fs::write(cluster_dir.manifest_file(), "nodes = 3\nfounded = true\nsize = 1\n").unwrap();
-        let error = format!("{:#}", cluster_dir.record().unwrap_err());
+        let error = format!("{:#}", cluster_dir.manifest().unwrap_err());
         assert!(error.contains("cluster.toml is damaged") && error.contains("size"), "{error}");
     }
 
     #[test]
-    fn nodes_without_a_record_are_refused() {
+    fn nodes_without_manifest_are_rejected() {
         let (_temporary, cluster_dir) = cluster_dir();
         fs::create_dir_all(cluster_dir.node(1)).unwrap();
-        assert!(cluster_dir.record().unwrap_err().to_string().contains("contains nodes but no"));
+        assert!(cluster_dir.manifest().unwrap_err().to_string().contains("contains nodes but no"));
     }
 
     #[test]
-    fn without_a_lock_there_is_no_launcher_whatever_the_file_says() {
+    fn stale_lock_file_means_no_launcher() {
         let (_temporary, cluster_dir) = cluster_dir();
         assert_eq!(cluster_dir.launcher().unwrap(), None);
         drop(cluster_dir.lock().unwrap());
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_is_the_last_lines() {
+    fn log_tail_returns_last_lines() {
         let (_temporary, cluster_dir) = cluster_dir();
         assert_eq!(cluster_dir.log_tail(1, 2), "(its log is empty)");
         let mut log = cluster_dir.open_log(1).unwrap();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_is_put_aside() {
+    fn large_log_is_rotated() {
         let (_temporary, cluster_dir) = cluster_dir();
         cluster_dir.open_log(1).unwrap().set_len(LOG_ROTATE_BYTES).unwrap();
         assert_eq!(cluster_dir.open_log(1).unwrap().metadata().unwrap().len(), LOG_ROTATE_BYTES);

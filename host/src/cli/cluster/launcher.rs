@@ -14,9 +14,9 @@ use super::dir::{ClusterDir, Manifest};
 use super::ports::Ports;
 use super::process::{DesiredState, Event, NodeSpec, supervise_node};
 use crate::cli::node_status::{brief_status, is_ready, status};
-use crate::cli::sources::Shared;
+use crate::cli::sources::SharedSettings;
 use raftlet_client::Url;
-use raftlet_config::Founding;
+use raftlet_config::BootstrapOptions;
 use raftlet_http::Status;
 
 /// How long all nodes may take to become ready.
@@ -39,8 +39,8 @@ pub struct Plan {
     pub bootstrap: bool,
     pub module: Option<PathBuf>,
     /// The module's initial configuration.
-    pub founding: Founding,
-    pub settings: Shared,
+    pub bootstrap_options: BootstrapOptions,
+    pub settings: SharedSettings,
     /// Whether to restart nodes that exit.
     pub restart: bool,
     /// IDs of nodes that have been removed.
@@ -104,7 +104,8 @@ impl Cluster {
     }
 
     fn start(&mut self, id: u64, ports: Ports, join: Option<String>) {
-        let Plan { executable, cluster_dir, bootstrap, module, founding, settings, restart, gone, .. } = &self.plan;
+        let Plan { executable, cluster_dir, bootstrap, module, bootstrap_options, settings, restart, gone, .. } =
+            &self.plan;
         self.nodes.urls.push(Url::new("127.0.0.1", ports.client));
         if gone.contains(&id) {
             return;
@@ -121,8 +122,8 @@ impl Cluster {
             join,
             peers: peers.collect::<Vec<_>>().join(","),
             module: module.clone().filter(|_| bootstraps),
-            founding: if bootstraps { founding.clone() } else { Founding::default() },
-            shared: settings.shared_by(self.plan.ports.len()),
+            bootstrap_options: if bootstraps { bootstrap_options.clone() } else { BootstrapOptions::default() },
+            shared: settings.child_flags(self.plan.ports.len()),
             restart: *restart,
         };
         // If all children have exited, the channel is closed and `next_event` reports that.
@@ -141,14 +142,14 @@ impl Cluster {
     }
 
     /// The manifest to write once all nodes are ready.
-    pub fn record(&self) -> Manifest {
+    pub fn manifest(&self) -> Manifest {
         Manifest { nodes: self.nodes.urls.len() as u64, founded: true, gone: self.plan.gone.clone() }
     }
 
     /// Waits for the next event of a child. Returns `None` when all have exited and none will be restarted.
     pub async fn next_event(&mut self) -> Option<Event> {
         let event = self.events.recv().await;
-        if let Some(Event::Left { id }) = &event {
+        if let Some(Event::Removed { id }) = &event {
             self.plan.gone.insert(*id);
         }
         event
@@ -156,36 +157,36 @@ impl Cluster {
 
     /// Waits until there is a leader and all nodes are ready. Fails with the end of a node's log if that node exits or
     /// the timeout expires.
-    pub async fn wait_until_ready(&mut self, within: Duration) -> anyhow::Result<Vec<Status>> {
-        let begun = Instant::now();
+    pub async fn wait_until_ready(&mut self, timeout: Duration) -> anyhow::Result<Vec<Status>> {
+        let started = Instant::now();
         loop {
-            let look = async {
+            let poll = async {
                 let (ready, statuses) = (self.nodes.ready().await, self.nodes.statuses().await);
                 tokio::time::sleep(START_POLL).await;
                 (ready, statuses)
             };
             let waiting = tokio::select! {
-                (ready, statuses) = look => {
+                (ready, statuses) = poll => {
                     let all: Vec<_> = statuses.iter().flatten().cloned().collect();
-                    let led = !all.is_empty() && all.iter().all(|s| s.leader_id.is_some());
+                    let has_leader = !all.is_empty() && all.iter().all(|s| s.leader_id.is_some());
                     let waiting: Vec<u64> = self.members().filter(|id| !ready[*id as usize - 1]).collect();
-                    if led && waiting.is_empty() {
+                    if has_leader && waiting.is_empty() {
                         return Ok(all);
                     }
                     waiting
                 }
                 event = self.events.recv() => match event {
-                    Some(Event::Left { id }) => {
+                    Some(Event::Removed { id }) => {
                         self.plan.gone.insert(id);
                         continue;
                     }
                     event => bail!("{}", self.explain(event.as_ref())),
                 },
             };
-            if begun.elapsed() > within {
+            if started.elapsed() > timeout {
                 let id = waiting.first().copied().unwrap_or(1);
                 let (log, tail) = (self.cluster_dir.log_file(id), self.cluster_dir.log_tail(id, TAIL_LINES));
-                let seconds = within.as_secs();
+                let seconds = timeout.as_secs();
                 bail!("not ready within {seconds} s: nodes {waiting:?}; last lines of {}:\n{tail}", log.display());
             }
         }
@@ -193,15 +194,15 @@ impl Cluster {
 
     /// Describes an unexpected event, with the end of the node's log.
     pub fn explain(&self, event: Option<&Event>) -> String {
-        let (id, what) = match event {
+        let (id, description) = match event {
             None => return "all nodes have exited".into(),
-            Some(Event::Died { id, how, .. }) => (*id, how.clone()),
-            Some(Event::NotStarted { why, .. }) => return why.clone(),
+            Some(Event::Exited { id, description, .. }) => (*id, description.clone()),
+            Some(Event::SpawnFailed { reason, .. }) => return reason.clone(),
             Some(Event::Killed { id }) => (*id, "killed".into()),
-            Some(Event::Left { id }) => (*id, "was removed from the cluster".into()),
+            Some(Event::Removed { id }) => (*id, "was removed from the cluster".into()),
         };
         let (log, tail) = (self.cluster_dir.log_file(id), self.cluster_dir.log_tail(id, TAIL_LINES));
-        format!("node {id} {what}; last lines of {}:\n{tail}", log.display())
+        format!("node {id} {description}; last lines of {}:\n{tail}", log.display())
     }
 
     /// The last line that a node printed.

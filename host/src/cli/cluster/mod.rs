@@ -23,10 +23,10 @@ pub enum ClusterCommand {
 impl ClusterCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
-            ClusterCommand::Start(args) => super::on_this_thread(start::run(*args)),
-            ClusterCommand::Status(args) => super::on_this_thread(status::run(args)),
-            ClusterCommand::Stop(args) => super::on_this_thread(stop::run(args)),
-            ClusterCommand::Upgrade(args) => super::on_this_thread(upgrade::run(args)),
+            ClusterCommand::Start(args) => super::block_on(start::run(*args)),
+            ClusterCommand::Status(args) => super::block_on(status::run(args)),
+            ClusterCommand::Stop(args) => super::block_on(stop::run(args)),
+            ClusterCommand::Upgrade(args) => super::block_on(upgrade::run(args)),
         }
     }
 }

@@ -25,7 +25,7 @@ pub struct Ports {
 
 /// The ports of node 1. The other nodes use the following ports.
 #[derive(Args, Debug, Clone, Copy, Default)]
-pub struct First {
+pub struct BasePorts {
     /// Client port of node 1. The other nodes use the following ports
     #[arg(long = "port", env = "RAFTLET_PORT", value_name = "PORT", default_value = "8080")]
     pub client: u16,
@@ -38,7 +38,7 @@ pub struct First {
     pub admin: Option<u16>,
 }
 
-impl First {
+impl BasePorts {
     /// The command-line flags that select these ports.
     pub fn flags(&self) -> Vec<String> {
         let flags = [("--port", Some(self.client)), ("--peer-port", self.peer), ("--admin-port", self.admin)];
@@ -46,7 +46,7 @@ impl First {
     }
 }
 
-pub fn plan(First { client, peer, admin }: First, nodes: u64) -> Result<Vec<Ports>, ConfigError> {
+pub fn plan(BasePorts { client, peer, admin }: BasePorts, nodes: u64) -> Result<Vec<Ports>, ConfigError> {
     if !(1..=NODES_MAX).contains(&nodes) {
         return Err(ConfigError(format!("--nodes must be from 1 to {NODES_MAX}, not {nodes}")));
     }
@@ -96,9 +96,9 @@ pub fn check_free(ports: &[Ports]) -> anyhow::Result<()> {
             (Some(*peer), "peer", "--peer-port"),
             (*admin, "admin", "--admin-port"),
         ];
-        for (port, whose, flag) in all.into_iter().filter_map(|(port, whose, flag)| Some((port?, whose, flag))) {
+        for (port, kind, flag) in all.into_iter().filter_map(|(port, kind, flag)| Some((port?, kind, flag))) {
             let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) else { continue };
-            let needed = format!("the {whose} port of node {id}");
+            let needed = format!("the {kind} port of node {id}");
             if error.kind() == std::io::ErrorKind::AddrInUse {
                 bail!(
                     "port {port} is in use ({needed}); stop the process that uses it, or choose other ports with {flag}"
@@ -117,7 +117,7 @@ pub fn find_free(nodes: u64) -> anyhow::Result<Vec<Ports>> {
     let start = u64::from(std::process::id()).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     (0..500)
         .map(|attempt| RANGE.start + (start + attempt * 13) % (RANGE.end - RANGE.start))
-        .filter_map(|port| plan(First { client: port as u16, ..First::default() }, nodes).ok())
+        .filter_map(|port| plan(BasePorts { client: port as u16, ..BasePorts::default() }, nodes).ok())
         .find(|ports| check_free(ports).is_ok())
         .ok_or_else(|| anyhow!("found no free ports between {} and {}", RANGE.start, RANGE.end))
 }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     fn plan(client: u16, admin: Option<u16>, nodes: u64) -> Result<Vec<Ports>, ConfigError> {
-        super::plan(First { client, peer: None, admin }, nodes)
+        super::plan(BasePorts { client, peer: None, admin }, nodes)
     }
 
     #[test]
@@ -139,22 +139,25 @@ mod tests {
     }
 
     #[test]
-    fn admin_ports_never_meet_others() {
+    fn admin_ports_must_not_overlap_other_ports() {
         assert_eq!(plan(1000, None, 1).unwrap()[0].admin, None);
-        for (admin, why) in [(0, "can't be 0"), (8079, "8080 would be"), (9082, "9082 would be"), (65_534, "too high")]
+        for (admin, reason) in
+            [(0, "can't be 0"), (8079, "8080 would be"), (9082, "9082 would be"), (65_534, "too high")]
         {
             let error = plan(8080, Some(admin), 3).unwrap_err().0;
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 
     #[test]
-    fn peers_may_have_ports_of_their_own() {
-        let plan = |client, peer| super::plan(First { client, peer: Some(peer), admin: None }, 3);
+    fn peer_ports_are_configurable() {
+        let plan = |client, peer| super::plan(BasePorts { client, peer: Some(peer), admin: None }, 3);
         assert_eq!(plan(65_000, 9000).unwrap()[2], Ports { client: 65_002, peer: 9002, admin: Some(64_002) });
-        for (peer, why) in [(0, "can't be 0"), (8082, "8082 would be"), (8078, "8080 would be"), (65_534, "too high")] {
+        for (peer, reason) in
+            [(0, "can't be 0"), (8082, "8082 would be"), (8078, "8080 would be"), (65_534, "too high")]
+        {
             let error = plan(8080, peer).unwrap_err().0;
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 

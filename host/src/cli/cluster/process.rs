@@ -8,8 +8,8 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use raftlet_config::Founding;
-use raftlet_guest::native::{FUNCTIONS, end_with_parent};
+use raftlet_config::BootstrapOptions;
+use raftlet_guest::native::{FUNCTIONS, exit_with_parent};
 use raftlet_raft::REMOVED;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 use tokio::process::{Child, Command};
@@ -40,7 +40,7 @@ pub struct NodeSpec {
     /// The value of `--peers`.
     pub peers: String,
     pub module: Option<PathBuf>,
-    pub founding: Founding,
+    pub bootstrap_options: BootstrapOptions,
     /// Flags that are common to all nodes.
     pub shared: Vec<OsString>,
     /// Whether to restart the process when it exits.
@@ -60,12 +60,12 @@ pub enum DesiredState {
 /// What became of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The process exited unexpectedly. It is restarted after `again_in`, if that is set.
-    Died { id: u64, how: String, again_in: Option<Duration> },
-    /// The process couldn't be spawned. Another attempt follows after `again_in`, if that is set.
-    NotStarted { id: u64, why: String, again_in: Option<Duration> },
+    /// The process exited unexpectedly. It is restarted after `restart_in`, if that is set.
+    Exited { id: u64, description: String, restart_in: Option<Duration> },
+    /// The process couldn't be spawned. Another attempt follows after `restart_in`, if that is set.
+    SpawnFailed { id: u64, reason: String, restart_in: Option<Duration> },
     /// The node was removed from the cluster and is not restarted.
-    Left { id: u64 },
+    Removed { id: u64 },
     /// The process didn't exit in time after SIGTERM and got SIGKILL.
     Killed { id: u64 },
 }
@@ -76,10 +76,10 @@ pub async fn supervise_node(
     mut desired: watch::Receiver<DesiredState>,
     events: mpsc::UnboundedSender<Event>,
 ) {
-    let mut pause = BACKOFF_FIRST;
+    let mut backoff = BACKOFF_FIRST;
     loop {
         let id = spec.id;
-        let again_in = spec.restart.then_some(pause);
+        let restart_in = spec.restart.then_some(backoff);
         let started_at = Instant::now();
         let event = match spawn(&spec) {
             Ok(mut child) => {
@@ -87,18 +87,18 @@ pub async fn supervise_node(
                     status = child.wait() => Some(status),
                     _ = desired.wait_for(|w| *w != DesiredState::Run) => None,
                 };
-                let Some(status) = status else { return end(&spec, child, desired, &events).await };
+                let Some(status) = status else { return stop_child(&spec, child, desired, &events).await };
                 spec.cluster_dir.remove_pid(id);
                 if spec.cluster_dir.log_tail(id, 1).contains(REMOVED) {
-                    drop(events.send(Event::Left { id }));
+                    drop(events.send(Event::Removed { id }));
                     return;
                 }
-                let how = status.map_or_else(|e| e.to_string(), describe);
-                let calm = started_at.elapsed() >= BACKOFF_RESET;
-                pause = if calm { BACKOFF_FIRST } else { pause };
-                Event::Died { id, how, again_in: spec.restart.then_some(pause) }
+                let description = status.map_or_else(|e| e.to_string(), describe);
+                let was_stable = started_at.elapsed() >= BACKOFF_RESET;
+                backoff = if was_stable { BACKOFF_FIRST } else { backoff };
+                Event::Exited { id, description, restart_in: spec.restart.then_some(backoff) }
             }
-            Err(error) => Event::NotStarted { id, why: format!("{error:#}"), again_in },
+            Err(error) => Event::SpawnFailed { id, reason: format!("{error:#}"), restart_in },
         };
         // The receiver is gone only while the launcher is shutting down.
         drop(events.send(event));
@@ -106,22 +106,22 @@ pub async fn supervise_node(
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => pause = longer(pause),
+            () = tokio::time::sleep(backoff) => backoff = next_backoff(backoff),
             _ = desired.wait_for(|w| *w != DesiredState::Run) => return,
         }
     }
 }
 
-fn longer(pause: Duration) -> Duration {
-    (pause * 2).min(BACKOFF_MAX)
+fn next_backoff(backoff: Duration) -> Duration {
+    (backoff * 2).min(BACKOFF_MAX)
 }
 
 /// Must be called on the process's main thread: the child dies with the *thread* that started it.
 fn spawn(spec: &NodeSpec) -> anyhow::Result<Child> {
     let log = spec.cluster_dir.open_log(spec.id)?;
-    let (founding, stdin) = to_child(&spec.founding)?;
+    let (bootstrap_options, stdin) = to_child(&spec.bootstrap_options)?;
     let mut command = Command::new(&spec.executable);
-    command.args(arguments(spec)).args(founding);
+    command.args(arguments(spec)).args(bootstrap_options);
     // The launcher has already turned its environment into flags. A variable such as RAFTLET_MODULE must not reach
     // every node.
     for (name, _) in std::env::vars_os() {
@@ -136,7 +136,7 @@ fn spawn(spec: &NodeSpec) -> anyhow::Result<Child> {
     // SAFETY: the closure runs between fork and exec; it only makes two system calls and allocates nothing.
     unsafe {
         command.pre_exec(move || {
-            end_with_parent(Signal::KILL)?;
+            exit_with_parent(Signal::KILL)?;
             // If the launcher died before that call, no signal will ever come.
             if getppid() == Some(launcher) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
         });
@@ -173,7 +173,7 @@ fn arguments(spec: &NodeSpec) -> Vec<OsString> {
 }
 
 /// Stops a child with SIGTERM, and with SIGKILL after the drain timeout or on request.
-async fn end(
+async fn stop_child(
     spec: &NodeSpec,
     mut child: Child,
     mut desired: watch::Receiver<DesiredState>,
@@ -226,7 +226,7 @@ mod tests {
             join: None,
             peers: "1=127.0.0.1:9080,2=127.0.0.1:9081".into(),
             module: None,
-            founding: Founding::default(),
+            bootstrap_options: BootstrapOptions::default(),
             shared: vec!["--batching=on".into()],
             restart,
         };
@@ -265,13 +265,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dead_child_is_reported_and_started_again() {
+    async fn exited_child_is_reported_and_restarted() {
         let (_temporary, spec) = spec("echo run; exit 7", true);
         let cluster_dir = spec.cluster_dir.clone();
-        let (desired, seen) = watch::channel(DesiredState::Run);
+        let (desired, desired_rx) = watch::channel(DesiredState::Run);
         let (events, mut queue) = mpsc::unbounded_channel();
-        let supervisor = tokio::spawn(supervise_node(spec, seen, events));
-        let died = |again_in| Event::Died { id: 2, how: "exited with code 7".into(), again_in: Some(again_in) };
+        let supervisor = tokio::spawn(supervise_node(spec, desired_rx, events));
+        let died = |restart_in| Event::Exited {
+            id: 2,
+            description: "exited with code 7".into(),
+            restart_in: Some(restart_in),
+        };
         assert_eq!(queue.recv().await, Some(died(BACKOFF_FIRST)));
         assert_eq!(queue.recv().await, Some(died(BACKOFF_FIRST * 2)));
         assert_eq!(std::fs::read_to_string(cluster_dir.log_file(2)).unwrap(), "run\nrun\n");
@@ -281,12 +285,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_restart_a_death_is_the_end() {
+    async fn supervisor_stops_after_exit_if_restart_is_disabled() {
         let (_temporary, spec) = spec("kill -9 $$", false);
-        let (_desired, seen) = watch::channel(DesiredState::Run);
+        let (_desired, desired_rx) = watch::channel(DesiredState::Run);
         let (events, mut queue) = mpsc::unbounded_channel();
-        supervise_node(spec, seen, events).await;
-        assert_eq!(queue.recv().await, Some(Event::Died { id: 2, how: "killed (SIGKILL)".into(), again_in: None }));
+        supervise_node(spec, desired_rx, events).await;
+        assert_eq!(
+            queue.recv().await,
+            Some(Event::Exited { id: 2, description: "killed (SIGKILL)".into(), restart_in: None })
+        );
         assert_eq!(queue.recv().await, None);
     }
 
@@ -299,9 +306,9 @@ mod tests {
         {
             let (_temporary, spec) = spec(script, true);
             let cluster_dir = spec.cluster_dir.clone();
-            let (desired, seen) = watch::channel(DesiredState::Run);
+            let (desired, desired_rx) = watch::channel(DesiredState::Run);
             let (events, mut queue) = mpsc::unbounded_channel();
-            let supervisor = tokio::spawn(supervise_node(spec, seen, events));
+            let supervisor = tokio::spawn(supervise_node(spec, desired_rx, events));
             printed(&cluster_dir, "up").await;
             assert!(cluster_dir.pid_file(2).exists());
             desired.send(DesiredState::Drain).unwrap();
@@ -320,19 +327,21 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_the_longest() {
-        assert_eq!(longer(BACKOFF_FIRST), Duration::from_secs(1));
-        assert_eq!(longer(BACKOFF_MAX), BACKOFF_MAX);
+    fn backoff_doubles_up_to_maximum() {
+        assert_eq!(next_backoff(BACKOFF_FIRST), Duration::from_secs(1));
+        assert_eq!(next_backoff(BACKOFF_MAX), BACKOFF_MAX);
     }
 
     #[tokio::test]
-    async fn an_executable_that_is_not_there_is_reported() {
+    async fn missing_executable_is_reported() {
         let (_temporary, mut spec) = spec("", false);
         spec.executable = "/nowhere/raftlet".into();
-        let (_desired, seen) = watch::channel(DesiredState::Run);
+        let (_desired, desired_rx) = watch::channel(DesiredState::Run);
         let (events, mut queue) = mpsc::unbounded_channel();
-        supervise_node(spec, seen, events).await;
-        let Some(Event::NotStarted { id: 2, why, again_in: None }) = queue.recv().await else { panic!("no event") };
-        assert!(why.contains("can't start /nowhere/raftlet"), "{why}");
+        supervise_node(spec, desired_rx, events).await;
+        let Some(Event::SpawnFailed { id: 2, reason, restart_in: None }) = queue.recv().await else {
+            panic!("no event")
+        };
+        assert!(reason.contains("can't start /nowhere/raftlet"), "{reason}");
     }
 }

@@ -11,19 +11,19 @@ use hyper::{HeaderMap, Method};
 
 use super::dir::{ClusterDir, Manifest};
 use super::launcher::{Cluster, Plan, START_TIMEOUT};
-use super::ports::{self, First, Ports};
+use super::ports::{self, BasePorts, Ports};
 use super::process::DRAIN_TIMEOUT;
 use super::watch::Watch;
 use crate::cli::local::{AccessArgs, AdminArgs};
 use crate::cli::module::read_module_file;
-use crate::cli::module::settings::FoundingArgs;
-use crate::cli::out::{complain, counted, event, say, say_lines, table};
-use crate::cli::signals::EndSignals;
+use crate::cli::module::settings::BootstrapArgs;
+use crate::cli::out::{counted, eprint_line, event, print_line, print_lines, table};
+use crate::cli::signals::ShutdownSignals;
 use crate::cli::snapshot::BackupArgs;
-use crate::cli::sources::Shared;
+use crate::cli::sources::SharedSettings;
 use crate::restore::{Restore, Restored, ca_notice};
 use raftlet_client::Url;
-use raftlet_config::{ConfigError, Founding};
+use raftlet_config::{BootstrapOptions, ConfigError};
 use raftlet_group::read_module;
 use raftlet_http::Status;
 
@@ -33,7 +33,7 @@ const NODES: u64 = 3;
 pub const DIR: &str = "./raftlet-data";
 /// Extra startup time per MiB of the module. A JavaScript module has 12 MiB and takes 110 s to compile on one slow
 /// core.
-const COMPILE_MIB: Duration = Duration::from_secs(10);
+const COMPILE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(10);
 /// Startup timeout after a restore, when every node must first receive the whole state.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Polling interval while the cluster is healthy.
@@ -58,13 +58,13 @@ pub struct StartArgs {
     #[arg(long, env = "RAFTLET_DIR", value_name = "DIR", default_value = DIR)]
     pub dir: PathBuf,
     #[command(flatten)]
-    pub ports: First,
+    pub ports: BasePorts,
     /// Module to deploy at / in a new cluster: a WebAssembly file, or the built-in `kv` or `etcd` [default: kv, or the
     /// module in the backup]
     #[arg(long, env = "RAFTLET_MODULE", value_name = "FILE")]
     pub module: Option<PathBuf>,
     #[command(flatten)]
-    pub founding: FoundingArgs,
+    pub bootstrap_options: BootstrapArgs,
     /// Create a new cluster from this backup file, or from the newest backup in this directory or S3 prefix
     #[arg(long, value_name = "FILE")]
     pub restore: Option<PathBuf>,
@@ -77,12 +77,22 @@ pub struct StartArgs {
     #[arg(long)]
     pub no_restart: bool,
     #[command(flatten)]
-    pub settings: Shared,
+    pub settings: SharedSettings,
 }
 
 pub async fn run(args: StartArgs) -> anyhow::Result<()> {
-    let StartArgs { nodes, dir, ports: first, module, founding, restore, key, reset_clock, no_restart, settings } =
-        args;
+    let StartArgs {
+        nodes,
+        dir,
+        ports: first,
+        module,
+        bootstrap_options,
+        restore,
+        key,
+        reset_clock,
+        no_restart,
+        settings,
+    } = args;
     settings.settings.validate()?;
     // Validate as much as possible before anything is written or started.
     let bytes = module.as_deref().map_or(Ok(0), module_bytes)?;
@@ -93,44 +103,48 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
         ports::check_free(&ports)?;
     }
     let cluster_dir = ClusterDir::new(&dir);
-    let is_founded = |record: &Option<Manifest>| record.as_ref().is_some_and(|record| record.founded);
-    let founding = if is_founded(&cluster_dir.record()?) { Founding::default() } else { founding.read()? };
+    let is_bootstrapped = |manifest: &Option<Manifest>| manifest.as_ref().is_some_and(|manifest| manifest.founded);
+    let bootstrap_options = if is_bootstrapped(&cluster_dir.manifest()?) {
+        BootstrapOptions::default()
+    } else {
+        bootstrap_options.read()?
+    };
     // Installed before the lock is taken, so that from here on a signal causes a graceful shutdown.
-    let mut signals = EndSignals::new()?;
-    let _held = cluster_dir.lock()?;
-    let record = cluster_dir.record()?;
-    let wanted = highest_node_id(nodes, record.as_ref(), &dir)?;
+    let mut signals = ShutdownSignals::new()?;
+    let _lock = cluster_dir.lock()?;
+    let manifest = cluster_dir.manifest()?;
+    let wanted = highest_node_id(nodes, manifest.as_ref(), &dir)?;
     let mut ports = ports::plan(first, wanted)?;
     ports::check_free(&ports)?;
     // Additional nodes join once the existing ones are ready.
-    let founded = is_founded(&record);
-    let Manifest { nodes, gone, .. } = record.clone().unwrap_or(Manifest { nodes: wanted, ..Manifest::default() });
+    let founded = is_bootstrapped(&manifest);
+    let Manifest { nodes, gone, .. } = manifest.clone().unwrap_or(Manifest { nodes: wanted, ..Manifest::default() });
     let missing = ports.split_off(nodes as usize);
     let restoring = restore.is_some();
     if let Some(backup) = restore {
-        if record.is_some() {
+        if manifest.is_some() {
             bail!("{} already contains a cluster, and --restore creates a new one; use another --dir", dir.display());
         }
         let address = format!("127.0.0.1:{}", ports[0].peer);
         let source = key.of(backup);
-        let (dir, module, founding) = (cluster_dir.node(1), module.clone(), founding.clone());
-        let restore = Restore { source, dir, node: 1, address, module, founding, reset_clock, code_dir: None };
+        let (dir, module, bootstrap_options) = (cluster_dir.node(1), module.clone(), bootstrap_options.clone());
+        let restore = Restore { source, dir, node: 1, address, module, bootstrap_options, reset_clock, code_dir: None };
         let Restored { backup, summary, next_steps, warnings, .. } = restore.run().await?;
-        say(format_args!(
+        print_line(format_args!(
             "Restored {} up to entry {} from {}",
             counted(summary.keys, "key"),
             summary.header.last.index,
             backup.display()
         ));
-        warnings.iter().for_each(|warning| crate::cli::out::complain(format_args!("warning: {warning}")));
-        say(ca_notice(&cluster_dir.node(1)));
-        say(next_steps);
+        warnings.iter().for_each(|warning| crate::cli::out::eprint_line(format_args!("warning: {warning}")));
+        print_line(ca_notice(&cluster_dir.node(1)));
+        print_line(next_steps);
     }
     cluster_dir.write_manifest(&Manifest { nodes, founded, gone: gone.clone() })?;
 
     let verb = if founded { "Continuing" } else { "Starting" };
     let members = nodes - gone.len() as u64;
-    say(format_args!(
+    print_line(format_args!(
         "{verb} {} in {} (logs: {})",
         counted(members, "node"),
         dir.display(),
@@ -145,16 +159,16 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
         ports,
         bootstrap,
         module: module_file,
-        founding,
+        bootstrap_options,
         settings,
         restart,
         gone,
     };
     let cluster = Cluster::launch(plan);
-    let within = if restoring { RESTORE_TIMEOUT } else { START_TIMEOUT };
+    let timeout = if restoring { RESTORE_TIMEOUT } else { START_TIMEOUT };
     // Every node compiles the module, and they share the cores.
-    let within = within + COMPILE_MIB * (nodes as usize * (bytes >> 20)) as u32;
-    supervise(cluster, &cluster_dir, missing, module.as_deref(), within, &mut signals).await
+    let timeout = timeout + COMPILE_TIMEOUT_PER_MIB * (nodes as usize * (bytes >> 20)) as u32;
+    supervise(cluster, &cluster_dir, missing, module.as_deref(), timeout, &mut signals).await
 }
 
 fn module_bytes(module: &Path) -> anyhow::Result<usize> {
@@ -164,17 +178,17 @@ fn module_bytes(module: &Path) -> anyhow::Result<usize> {
 
 /// Returns the highest node ID for the requested number of members. IDs of removed nodes are never reused, and the
 /// cluster can't shrink this way.
-fn highest_node_id(asked: Option<u64>, record: Option<&Manifest>, dir: &Path) -> Result<u64, ConfigError> {
-    let Some(Manifest { nodes, gone, .. }) = record else { return Ok(asked.unwrap_or(NODES)) };
+fn highest_node_id(requested: Option<u64>, manifest: Option<&Manifest>, dir: &Path) -> Result<u64, ConfigError> {
+    let Some(Manifest { nodes, gone, .. }) = manifest else { return Ok(requested.unwrap_or(NODES)) };
     let gone = gone.len() as u64;
     let members = nodes - gone;
-    match asked {
-        Some(asked) if asked < members => Err(ConfigError(format!(
-            "{} has a cluster of {members} nodes, not {asked}; shrink it with `raftlet node remove ID`, or use \
+    match requested {
+        Some(requested) if requested < members => Err(ConfigError(format!(
+            "{} has a cluster of {members} nodes, not {requested}; shrink it with `raftlet node remove ID`, or use \
              another --dir",
             dir.display()
         ))),
-        asked => Ok(asked.unwrap_or(members) + gone),
+        requested => Ok(requested.unwrap_or(members) + gone),
     }
 }
 
@@ -184,26 +198,26 @@ async fn supervise(
     cluster_dir: &ClusterDir,
     missing: Vec<Ports>,
     module: Option<&Path>,
-    within: Duration,
-    signals: &mut EndSignals,
+    timeout: Duration,
+    signals: &mut ShutdownSignals,
 ) -> anyhow::Result<()> {
     let started = tokio::select! {
-        started = start_all(&mut cluster, cluster_dir, missing, within) => started,
+        started = start_all(&mut cluster, cluster_dir, missing, timeout) => started,
         signal = signals.next() => return stop(cluster, signal, signals).await,
     };
-    let seen = match started {
-        Ok(seen) => seen,
+    let node_statuses = match started {
+        Ok(node_statuses) => node_statuses,
         Err(error) => {
             cluster.stop(signals.another()).await;
             return Err(error);
         }
     };
-    if let Some(why) = module.and_then(|file| other_module(file, &seen)) {
+    if let Some(reason) = module.and_then(|file| module_mismatch(file, &node_statuses)) {
         cluster.stop(signals.another()).await;
-        bail!(why);
+        bail!(reason);
     }
-    welcome(cluster_dir, &cluster.nodes().urls, &seen);
-    let newest = seen.iter().filter_map(|s| Some((s.term, s.leader_id?))).max();
+    print_welcome(cluster_dir, &cluster.nodes().urls, &node_statuses);
+    let newest = node_statuses.iter().filter_map(|s| Some((s.term, s.leader_id?))).max();
     let mut watch = Watch::new(cluster.members(), newest.map(|(term, id)| (id, term)));
     let all = cluster.nodes().clone();
     loop {
@@ -219,10 +233,10 @@ async fn supervise(
         tokio::select! {
             biased;
             signal = signals.next() => return stop(cluster, signal, signals).await,
-            happened = cluster.next_event() => match happened {
-                Some(happened) => {
-                    event(watch.process(&happened, |id| cluster.last_log_line(id)));
-                    cluster_dir.write_manifest(&cluster.record())?;
+            process_event = cluster.next_event() => match process_event {
+                Some(process_event) => {
+                    event(watch.process(&process_event, |id| cluster.last_log_line(id)));
+                    cluster_dir.write_manifest(&cluster.manifest())?;
                 }
                 None => bail!("all nodes have exited; see the logs in {}", cluster_dir.path().display()),
             },
@@ -236,34 +250,34 @@ async fn start_all(
     cluster: &mut Cluster,
     cluster_dir: &ClusterDir,
     missing: Vec<Ports>,
-    within: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<Vec<Status>> {
-    let before = cluster.record().gone;
-    let mut seen = cluster.wait_until_ready(within).await?;
-    let record = cluster.record();
-    cluster_dir.write_manifest(&record)?;
-    record.gone.difference(&before).for_each(|id| say(format_args!("node {id} was removed from the cluster")));
+    let before = cluster.manifest().gone;
+    let mut node_statuses = cluster.wait_until_ready(timeout).await?;
+    let manifest = cluster.manifest();
+    cluster_dir.write_manifest(&manifest)?;
+    manifest.gone.difference(&before).for_each(|id| print_line(format_args!("node {id} was removed from the cluster")));
     for ports in missing {
-        let admin = seen
+        let admin = node_statuses
             .iter()
             .find_map(|status| status.admin_address.as_ref())
             .context("adding nodes needs the admin API; set --admin-port")?;
         let node =
             AdminArgs { admin: Some(admin.parse()?), dir: cluster_dir.path().into(), access: AccessArgs::default() };
-        let said = node.ask(Method::POST, "/_/nodes/invite", HeaderMap::new(), Vec::new()).await?;
-        let invitation = said["invitation"].as_str().context("the response contains no invitation")?;
+        let response = node.request(Method::POST, "/_/nodes/invite", HeaderMap::new(), Vec::new()).await?;
+        let invitation = response["invitation"].as_str().context("the response contains no invitation")?;
         cluster.add(ports, invitation.into());
-        seen = cluster.wait_until_ready(within).await?;
-        cluster_dir.write_manifest(&cluster.record())?;
-        say(format_args!("node {} has joined", cluster.record().nodes));
+        node_statuses = cluster.wait_until_ready(timeout).await?;
+        cluster_dir.write_manifest(&cluster.manifest())?;
+        print_line(format_args!("node {} has joined", cluster.manifest().nodes));
     }
-    Ok(seen)
+    Ok(node_statuses)
 }
 
 /// Returns an error message if `file` is not the module that the cluster runs at `/`.
-fn other_module(file: &Path, seen: &[Status]) -> Option<String> {
+fn module_mismatch(file: &Path, node_statuses: &[Status]) -> Option<String> {
     let wanted = blake3::hash(&read_module(file).ok()?).to_hex();
-    let module = seen.iter().find_map(|status| status.modules.iter().find(|module| module.path == "/"))?;
+    let module = node_statuses.iter().find_map(|status| status.modules.iter().find(|module| module.path == "/"))?;
     (module.digest != wanted.as_str()).then(|| {
         let (name, version, file) = (&module.name, &module.version, file.display());
         format!(
@@ -274,24 +288,24 @@ fn other_module(file: &Path, seen: &[Status]) -> Option<String> {
 }
 
 /// Prints the table of nodes and some example commands.
-fn welcome(cluster_dir: &ClusterDir, urls: &[Url], seen: &[Status]) {
-    let urls: Vec<Url> = seen.iter().map(|status| urls[status.node_id as usize - 1].clone()).collect();
-    let rows = seen.iter().zip(&urls).map(|(status, url)| {
-        let (id, leads) = (status.node_id, status.leader_id == Some(status.node_id));
+fn print_welcome(cluster_dir: &ClusterDir, urls: &[Url], node_statuses: &[Status]) {
+    let urls: Vec<Url> = node_statuses.iter().map(|status| urls[status.node_id as usize - 1].clone()).collect();
+    let rows = node_statuses.iter().zip(&urls).map(|(status, url)| {
+        let (id, is_leader) = (status.node_id, status.leader_id == Some(status.node_id));
         let pid = fs::read_to_string(cluster_dir.pid_file(id)).unwrap_or_default().trim().to_string();
         let admin = status.admin_address.as_deref().unwrap_or("-").to_string();
-        [id.to_string(), url.to_string(), pid, admin, if leads { "leader" } else { "" }.to_string()]
+        [id.to_string(), url.to_string(), pid, admin, if is_leader { "leader" } else { "" }.to_string()]
     });
-    say_lines(table(["node", "URL", "pid", "admin", ""], rows));
-    let module = seen.iter().find_map(|s| s.modules.iter().find(|m| m.path == "/"));
-    say("The cluster is ready. Try:");
+    print_lines(table(["node", "URL", "pid", "admin", ""], rows));
+    let module = node_statuses.iter().find_map(|s| s.modules.iter().find(|m| m.path == "/"));
+    print_line("The cluster is ready. Try:");
     for line in suggestions(&urls, module.map_or("", |module| &module.name)) {
-        say(format_args!("  {line}"));
+        print_line(format_args!("  {line}"));
     }
     if let Some(url) = urls.first() {
-        say(format_args!("The status page is at {url}/_/"));
+        print_line(format_args!("The status page is at {url}/_/"));
     }
-    say("Press Ctrl-C to stop the cluster. Events:");
+    print_line("Press Ctrl-C to stop the cluster. Events:");
 }
 
 /// Three example commands, spread over the nodes.
@@ -317,7 +331,7 @@ fn suggestions(urls: &[Url], module: &str) -> [String; 3] {
 }
 
 /// Shuts down gracefully. A second signal kills the nodes.
-async fn stop(cluster: Cluster, signal: &str, signals: &mut EndSignals) -> anyhow::Result<()> {
+async fn stop(cluster: Cluster, signal: &str, signals: &mut ShutdownSignals) -> anyhow::Result<()> {
     event(format_args!("{signal}: stopping all nodes (repeat to kill them)"));
     let mut forced = false;
     let killed = cluster
@@ -330,7 +344,7 @@ async fn stop(cluster: Cluster, signal: &str, signals: &mut EndSignals) -> anyho
         bail!("the nodes were killed; they will recover from their logs at the next start");
     }
     for id in killed {
-        complain(format_args!("warning: node {id} did not stop within {DRAIN_TIMEOUT:?} and was killed"));
+        eprint_line(format_args!("warning: node {id} did not stop within {DRAIN_TIMEOUT:?} and was killed"));
     }
     event("all nodes have stopped");
     Ok(())
@@ -343,8 +357,8 @@ mod tests {
     #[test]
     fn a_directory_keeps_its_number_of_nodes() {
         let dir = Path::new("data");
-        let record = Manifest { nodes: 5, founded: true, ..Manifest::default() };
-        let five = Some(&record);
+        let manifest = Manifest { nodes: 5, founded: true, ..Manifest::default() };
+        let five = Some(&manifest);
         assert_eq!(highest_node_id(None, None, dir), Ok(3));
         assert_eq!(highest_node_id(Some(1), None, dir), Ok(1));
         assert_eq!(highest_node_id(None, five, dir), Ok(5));
@@ -352,16 +366,16 @@ mod tests {
         assert_eq!(highest_node_id(Some(7), five, dir), Ok(7));
         let error = highest_node_id(Some(3), five, dir).unwrap_err().0;
         assert!(error.contains("data has a cluster of 5 nodes, not 3") && error.contains("node remove"), "{error}");
-        let left = Manifest { gone: [2, 5].into(), ..record };
+        let left = Manifest { gone: [2, 5].into(), ..manifest };
         assert_eq!(
-            [None, Some(3), Some(4)].map(|asked| highest_node_id(asked, Some(&left), dir)),
+            [None, Some(3), Some(4)].map(|requested| highest_node_id(requested, Some(&left), dir)),
             [Ok(5), Ok(5), Ok(6)]
         );
         assert!(highest_node_id(Some(2), Some(&left), dir).is_err());
     }
 
     #[test]
-    fn what_to_try_fits_the_module_and_the_nodes() {
+    fn suggestions_match_module_and_nodes() {
         let urls: Vec<_> = (8080..8083).map(|port| Url::new("127.0.0.1", port)).collect();
         let [put, get, list] = suggestions(&urls, "kv");
         assert_eq!(put, "curl -X PUT --data-binary hello http://127.0.0.1:8080/kv/a");

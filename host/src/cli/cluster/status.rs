@@ -14,7 +14,7 @@ use super::start::DIR;
 use crate::cli::hints::Rejected;
 use crate::cli::local::{self, AccessArgs, AdminArgs};
 use crate::cli::node_status::status;
-use crate::cli::out::{say, say_lines, table};
+use crate::cli::out::{print_line, print_lines, table};
 use crate::cli::sources::ValueSources;
 use crate::node::CLOCK_AHEAD_MAX;
 use crate::version::named;
@@ -58,7 +58,7 @@ pub struct StatusArgs {
 struct MemberStatus {
     member: Member,
     url: Option<Url>,
-    answer: Result<Status, String>,
+    response: Result<Status, String>,
 }
 
 /// The status of the node that the flags select, and that node's client URL.
@@ -66,7 +66,7 @@ async fn first_status(args: &StatusArgs) -> anyhow::Result<(Status, Url)> {
     let url = match (&args.admin, &args.url) {
         (Some(admin), _) => {
             let node = AdminArgs { admin: Some(admin.clone()), dir: args.dir.clone(), access: args.access.clone() };
-            let overview = node.ask(Method::GET, "/_/overview", HeaderMap::new(), Vec::new()).await;
+            let overview = node.request(Method::GET, "/_/overview", HeaderMap::new(), Vec::new()).await;
             let mut overview = overview.map_err(|error| match error.downcast_ref() {
                 Some(Rejected { status: 403, .. }) => anyhow!("{error}\npass a node's client URL with --url instead"),
                 _ => error,
@@ -90,44 +90,45 @@ pub async fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     }
     let (first, url) = first_status(&args).await?;
     // For a node found through --dir, reuse the credentials from its directory. Otherwise use --token and --ca.
-    let reach = |other: Url| match (&args.admin, &args.url) {
+    let with_credentials = |other: Url| match (&args.admin, &args.url) {
         (None, None) => Some(other.with_access(url.access())),
         _ => args.access.to(&other).ok(),
     };
-    let seen = query_members(&first, &url, &reach).await;
+    let queried = query_members(&first, &url, &with_credentials).await;
     if args.json {
-        say(to_json(&first, &seen));
+        print_line(to_json(&first, &queried));
     } else {
-        say_lines(to_table(&first, &seen));
+        print_lines(to_table(&first, &queried));
     }
-    let is_ready = |seen: &MemberStatus| seen.answer.as_ref().is_ok_and(|status| status.unready.is_none());
-    if !seen.iter().any(is_ready) {
+    let is_ready = |queried: &MemberStatus| queried.response.as_ref().is_ok_and(|status| status.unready.is_none());
+    if !queried.iter().any(is_ready) {
         bail!("no node is ready to serve requests");
     }
     Ok(())
 }
 
-async fn query_members(first: &Status, url: &Url, reach: &impl Fn(Url) -> Option<Url>) -> Vec<MemberStatus> {
+async fn query_members(first: &Status, url: &Url, with_credentials: &impl Fn(Url) -> Option<Url>) -> Vec<MemberStatus> {
     // Prefer the leader's view: it is in contact with every member, while a follower's addresses may be missing or
     // stale.
     let leader = first.members.iter().find(|member| Some(member.id) == first.leader_id && member.id != first.node_id);
     let leader = match leader {
-        Some(leader) => Some(query_member(leader, first, client_urls(leader.id, &[first]), reach).await),
+        Some(leader) => Some(query_member(leader, first, client_urls(leader.id, &[first]), with_credentials).await),
         None => None,
     };
-    let statuses: Vec<&Status> = leader.iter().filter_map(|seen| seen.answer.as_ref().ok()).chain([first]).collect();
+    let statuses: Vec<&Status> =
+        leader.iter().filter_map(|queried| queried.response.as_ref().ok()).chain([first]).collect();
     let others =
         first.members.iter().filter(|member| leader.as_ref().is_none_or(|leader| leader.member.id != member.id));
     let others = others.map(async |member| {
         if member.id == first.node_id {
-            return MemberStatus { member: member.clone(), url: Some(url.clone()), answer: Ok(first.clone()) };
+            return MemberStatus { member: member.clone(), url: Some(url.clone()), response: Ok(first.clone()) };
         }
-        query_member(member, first, client_urls(member.id, &statuses), reach).await
+        query_member(member, first, client_urls(member.id, &statuses), with_credentials).await
     });
-    let mut seen = join_all(others).await;
-    seen.extend(leader);
-    seen.sort_by_key(|seen| seen.member.id);
-    seen
+    let mut queried = join_all(others).await;
+    queried.extend(leader);
+    queried.sort_by_key(|queried| queried.member.id);
+    queried
 }
 
 /// Gets the member's status from the first of these URLs at which that member responds.
@@ -135,21 +136,21 @@ async fn query_member(
     member: &Member,
     first: &Status,
     urls: Vec<Url>,
-    reach: &impl Fn(Url) -> Option<Url>,
+    with_credentials: &impl Fn(Url) -> Option<Url>,
 ) -> MemberStatus {
     let member = member.clone();
-    let mut seen = MemberStatus { member, url: None, answer: Err("its client URL is unknown".into()) };
-    for url in urls.into_iter().filter_map(reach) {
+    let mut queried = MemberStatus { member, url: None, response: Err("its client URL is unknown".into()) };
+    for url in urls.into_iter().filter_map(with_credentials) {
         match status(&url, TIMEOUT).await {
-            Ok(status) if status.node_id == seen.member.id && status.cluster_id == first.cluster_id => {
-                return MemberStatus { url: Some(url), answer: Ok(status), ..seen };
+            Ok(status) if status.node_id == queried.member.id && status.cluster_id == first.cluster_id => {
+                return MemberStatus { url: Some(url), response: Ok(status), ..queried };
             }
             // Another node has taken over that address.
             Ok(_) => {}
-            Err(error) => (seen.url, seen.answer) = (Some(url), Err(format!("{error:#}"))),
+            Err(error) => (queried.url, queried.response) = (Some(url), Err(format!("{error:#}"))),
         }
     }
-    seen
+    queried
 }
 
 /// The client URLs that a member has announced to the nodes with these statuses. Never guesses one: the request
@@ -166,14 +167,14 @@ fn engine_name(identity: &str) -> Option<String> {
     Some(identity.split_whitespace().next()?.replacen('-', " ", 1))
 }
 
-fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
+fn to_table(first: &Status, queried: &[MemberStatus]) -> String {
     let number = |n: Option<u64>| n.map_or_else(|| "-".into(), |n| n.to_string());
     let short = |digest: &str| digest.chars().take(DIGEST_DIGITS).collect::<String>();
-    let newest = seen.iter().filter_map(|seen| seen.answer.as_ref().ok()?.last_log_index).max().unwrap_or(0);
-    let rows = seen.iter().map(|MemberStatus { member, url, answer }| {
+    let newest = queried.iter().filter_map(|queried| queried.response.as_ref().ok()?.last_log_index).max().unwrap_or(0);
+    let rows = queried.iter().map(|MemberStatus { member, url, response }| {
         let id = member.id.to_string();
         let url = url.as_ref().map_or_else(|| format!("(peers: {})", member.peer_address), Url::to_string);
-        match answer {
+        match response {
             Ok(s) => {
                 let name = |m: &ModuleStatus| {
                     let at = if m.path == "/" { String::new() } else { format!(" at {}", m.path) };
@@ -201,8 +202,8 @@ fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
                 ]
             }
             Err(_) => {
-                let leads = first.leader_id == Some(member.id);
-                let role = if leads { "unreachable (leader)" } else { "unreachable" };
+                let is_leader = first.leader_id == Some(member.id);
+                let role = if is_leader { "unreachable (leader)" } else { "unreachable" };
                 let blank = || "-".to_string();
                 let version = member.version.clone().unwrap_or_else(blank);
                 [id, url, role.into(), blank(), blank(), blank(), blank(), blank(), blank(), version, blank()]
@@ -212,15 +213,15 @@ fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
     let header =
         ["node", "URL", "role", "health", "applied", "behind", "modules", "state digest", "disk", "version", "admin"];
     let mut text = table(header, rows);
-    for MemberStatus { member, answer, .. } in seen {
-        match answer {
+    for MemberStatus { member, response, .. } in queried {
+        match response {
             Ok(Status { unready: Some(unready), .. }) => {
                 text.push_str(&format!("\nNode {} isn't ready: {}", member.id, one_line(&unready.reason)));
             }
             Ok(_) => {}
-            Err(why) => text.push_str(&format!("\nNode {} is unreachable: {}", member.id, one_line(why))),
+            Err(reason) => text.push_str(&format!("\nNode {} is unreachable: {}", member.id, one_line(reason))),
         }
-        let lags = answer.iter().flat_map(|status| &status.module_lag);
+        let lags = response.iter().flat_map(|status| &status.module_lag);
         if let Some((path, lag)) = lags.max_by_key(|(_, lag)| **lag).filter(|(_, lag)| **lag >= MODULE_LAG_MIN) {
             text.push_str(&format!(
                 "\nOn node {}, the module at {} is {lag} entries behind.",
@@ -243,7 +244,7 @@ fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
         );
     }
     for ModuleStatus { name, path, digest, .. } in &first.modules {
-        if built_in_digest(name).is_some_and(|own| own != *digest) {
+        if built_in_digest(name).is_some_and(|built_in| built_in != *digest) {
             text.push_str(&format!(
                 "\nThis binary includes a different version of the module {name} than the one at {path}; deploy it \
                  with `raftlet module deploy {name} --at {path}`."
@@ -253,32 +254,32 @@ fn to_table(first: &Status, seen: &[MemberStatus]) -> String {
     if first.leader_id.is_none() {
         text.push_str(&format!("\nNode {} knows no leader.", first.node_id));
     }
-    text + &summary(first, seen)
+    text + &summary(first, queried)
 }
 
 /// The summary lines: feature level, engine versions, and whether an upgrade is possible.
-fn summary(first: &Status, seen: &[MemberStatus]) -> String {
-    let answers = || seen.iter().filter_map(|seen| seen.answer.as_ref().ok());
+fn summary(first: &Status, queried: &[MemberStatus]) -> String {
+    let responses = || queried.iter().filter_map(|queried| queried.response.as_ref().ok());
     // Older releases don't report an engine.
-    let mut engines: Vec<String> = answers().filter_map(|status| engine_name(&status.engine)).collect();
+    let mut engines: Vec<String> = responses().filter_map(|status| engine_name(&status.engine)).collect();
     engines.sort_unstable();
     engines.dedup();
-    let level = answers().map(|status| status.level).max().unwrap_or(first.level);
+    let level = responses().map(|status| status.level).max().unwrap_or(first.level);
     let mut text = format!("\nFeature level {level}, engine {}", engines.join(" and "));
     // Prefer the leader's advice, because it knows the version of every member.
-    let upgrade = answers().filter_map(|status| Some((status.role != "leader", status.upgrade.as_ref()?)));
+    let upgrade = responses().filter_map(|status| Some((status.role != "leader", status.upgrade.as_ref()?)));
     if let Some((_, upgrade)) = upgrade.min() {
         text.push_str(&format!("\n{upgrade}"));
     }
     text
 }
 
-fn to_json(first: &Status, seen: &[MemberStatus]) -> Value {
-    let nodes: Vec<Value> = seen
+fn to_json(first: &Status, queried: &[MemberStatus]) -> Value {
+    let nodes: Vec<Value> = queried
         .iter()
-        .map(|MemberStatus { member, url, answer }| {
+        .map(|MemberStatus { member, url, response }| {
             let url = url.as_ref().map(Url::to_string);
-            match answer {
+            match response {
                 Ok(status) => json!({ "node_id": member.id, "url": url, "status": status }),
                 Err(error) => json!({ "node_id": member.id, "url": url, "error": error }),
             }
@@ -292,11 +293,11 @@ mod tests {
     use super::*;
     use crate::cli::node_status::tests::status;
 
-    fn seen() -> (Status, Vec<MemberStatus>) {
+    fn queried() -> (Status, Vec<MemberStatus>) {
         let first = status(1, Some(2), 7);
-        let query_member = |n: usize, answer| {
+        let query_member = |n: usize, response| {
             let member = first.members[n].clone();
-            MemberStatus { url: Some(Url::new("127.0.0.1", 8080 + n as u16)), member, answer }
+            MemberStatus { url: Some(Url::new("127.0.0.1", 8080 + n as u16)), member, response }
         };
         let nodes = vec![
             query_member(0, Ok(first.clone())),
@@ -308,8 +309,8 @@ mod tests {
 
     #[test]
     fn the_table_shows_each_member() {
-        let (first, seen) = seen();
-        let text = to_table(&first, &seen);
+        let (first, queried) = queried();
+        let text = to_table(&first, &queried);
         let line = |id: &str| {
             let all: Vec<_> = text.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
             all.into_iter().find(|l| l.starts_with(id)).unwrap_or_else(|| panic!("no row {id} in\n{text}"))
@@ -318,28 +319,28 @@ mod tests {
         assert!(line("2 ").contains("http://127.0.0.1:8081 leader ready"));
         assert_eq!(line("3 "), "3 http://127.0.0.1:8082 unreachable - - - - - - - -");
         assert!(text.contains("\nNode 3 is unreachable: refused") && !text.contains("knows no leader"));
-        assert!(to_table(&Status { schedule_paused: true, ..first }, &seen).contains("raftlet schedule resume"));
-        let headless = status(1, None, 7);
-        assert!(to_table(&headless, &seen).contains("\nNode 1 knows no leader."));
+        assert!(to_table(&Status { schedule_paused: true, ..first }, &queried).contains("raftlet schedule resume"));
+        let leaderless = status(1, None, 7);
+        assert!(to_table(&leaderless, &queried).contains("\nNode 1 knows no leader."));
     }
 
     #[test]
-    fn what_can_be_upgraded_is_the_leaders_to_say() {
-        let (first, mut seen) = seen();
-        let mut say = |at: usize, engine: &str, upgrade: &str| {
-            let status = seen[at].answer.as_mut().unwrap();
+    fn upgrade_advice_comes_from_leader() {
+        let (first, mut queried) = queried();
+        let mut set_upgrade = |at: usize, engine: &str, upgrade: &str| {
+            let status = queried[at].response.as_mut().unwrap();
             (status.engine, status.level, status.upgrade) = (engine.into(), 1, Some(upgrade.into()));
         };
-        say(0, "wasmtime-49 settings-7.1 counted", "a follower's guess");
-        say(1, "wasmtime-48 settings-6.1", "wait for node 3");
+        set_upgrade(0, "wasmtime-49 settings-7.1 counted", "a follower's guess");
+        set_upgrade(1, "wasmtime-48 settings-6.1", "wait for node 3");
         let summary = "\nFeature level 1, engine wasmtime 48 and wasmtime 49\nwait for node 3";
-        assert!(to_table(&first, &seen).ends_with(summary));
+        assert!(to_table(&first, &queried).ends_with(summary));
     }
 
     #[test]
-    fn the_object_says_the_same_to_machines() {
-        let (first, seen) = seen();
-        let object = to_json(&first, &seen);
+    fn json_output_lists_each_member() {
+        let (first, queried) = queried();
+        let object = to_json(&first, &queried);
         assert_eq!(object["leader_id"], 2);
         assert_eq!(object["nodes"][1]["status"]["role"], "leader");
         assert_eq!(object["nodes"][2], json!({ "node_id": 3, "url": "http://127.0.0.1:8082", "error": "refused" }));
@@ -352,12 +353,12 @@ mod tests {
             client_urls(id, statuses).iter().map(Url::to_string).collect()
         };
         assert_eq!(urls(3, &[&first]), [""; 0], "a URL must not be derived from the peer address");
-        let tell = |url: &str| {
+        let with_client_url = |url: &str| {
             let mut status = first.clone();
             status.members[2].client_url = Some(url.into());
             status
         };
-        let (leader, follower) = (tell("https://db3.example:8443"), tell("http://10.0.0.3:8080"));
+        let (leader, follower) = (with_client_url("https://db3.example:8443"), with_client_url("http://10.0.0.3:8080"));
         assert_eq!(urls(3, &[&leader, &first]), ["https://db3.example:8443"]);
         assert_eq!(urls(3, &[&leader, &follower]), ["https://db3.example:8443", "http://10.0.0.3:8080"]);
     }

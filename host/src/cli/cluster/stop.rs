@@ -11,11 +11,11 @@ use rustix::process::Signal;
 use super::dir::ClusterDir;
 use super::process::DRAIN_TIMEOUT;
 use super::start::DIR;
-use crate::cli::out::say;
+use crate::cli::out::print_line;
 
 /// Longer than the launcher waits for its nodes.
-const WAIT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_secs(5));
-const POLL: Duration = Duration::from_millis(50);
+const STOP_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_secs(5));
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stop a local cluster that was started with `raftlet cluster start`
 #[derive(Args, Debug)]
@@ -35,14 +35,14 @@ pub async fn run(args: StopArgs) -> anyhow::Result<()> {
              that `raftlet node start` runs, send it SIGTERM"
         );
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     while cluster_dir.launcher()?.is_some() {
-        if begun.elapsed() > WAIT {
-            bail!("the cluster in {dir} is still running {} s after SIGTERM", WAIT.as_secs());
+        if started.elapsed() > STOP_TIMEOUT {
+            bail!("the cluster in {dir} is still running {} s after SIGTERM", STOP_TIMEOUT.as_secs());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    say(format_args!("The cluster in {dir} has stopped."));
+    print_line(format_args!("The cluster in {dir} has stopped."));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use clap::Args;
 use hyper::{HeaderMap, Method};
 
 use crate::cli::local::AdminArgs;
-use crate::cli::out::say;
+use crate::cli::out::print_line;
 
 /// Raise the cluster's feature level to enable the features of a new release
 ///
@@ -18,10 +18,15 @@ pub struct UpgradeArgs {
 }
 
 pub async fn run(args: UpgradeArgs) -> anyhow::Result<()> {
-    let done = args.node.ask(Method::POST, "/_/upgrade", HeaderMap::new(), Vec::new()).await?;
-    match done["index"].as_u64() {
-        Some(index) => say(format_args!("the cluster is now at feature level {} (log entry {index})", done["level"])),
-        None => say(format_args!("the cluster is already at feature level {}; nothing has changed", done["level"])),
+    let response = args.node.request(Method::POST, "/_/upgrade", HeaderMap::new(), Vec::new()).await?;
+    match response["index"].as_u64() {
+        Some(index) => {
+            print_line(format_args!("the cluster is now at feature level {} (log entry {index})", response["level"]))
+        }
+        None => print_line(format_args!(
+            "the cluster is already at feature level {}; nothing has changed",
+            response["level"]
+        )),
     }
     Ok(())
 }

@@ -35,21 +35,24 @@ impl Watch {
 
     /// Returns the line for a process event. `last_log_line` returns the last line of a node's log.
     pub fn process(&mut self, event: &Event, last_log_line: impl FnOnce(u64) -> String) -> String {
-        let again = |again_in: &Option<std::time::Duration>| match again_in {
-            Some(pause) => format!("restarting it in {pause:?}"),
+        let restart_note = |restart_in: &Option<std::time::Duration>| match restart_in {
+            Some(delay) => format!("restarting it in {delay:?}"),
             None => "it stays down (--no-restart)".into(),
         };
         let (id, line) = match event {
-            Event::Died { id, how, again_in } => {
-                let words =
-                    if how.starts_with("killed") { String::new() } else { format!(" ({})", last_log_line(*id)) };
-                (*id, format!("node {id} lost: {how}{words}; {}", again(again_in)))
+            Event::Exited { id, description, restart_in } => {
+                let last_line = if description.starts_with("killed") {
+                    String::new()
+                } else {
+                    format!(" ({})", last_log_line(*id))
+                };
+                (*id, format!("node {id} lost: {description}{last_line}; {}", restart_note(restart_in)))
             }
-            Event::NotStarted { id, why, again_in } => {
-                (*id, format!("node {id} can't be started: {why}; {}", again(again_in)))
+            Event::SpawnFailed { id, reason, restart_in } => {
+                (*id, format!("node {id} can't be started: {reason}; {}", restart_note(restart_in)))
             }
             Event::Killed { id } => (*id, format!("node {id} had to be killed")),
-            Event::Left { id } => {
+            Event::Removed { id } => {
                 self.nodes.remove(id);
                 return format!("node {id} was removed from the cluster");
             }
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_calm_cluster_says_nothing() {
+    fn stable_cluster_reports_nothing() {
         let mut watch = watch();
         assert_eq!(watch.poll(&all(Some(1), 2), &[true; 3]), [""; 0]);
         assert_eq!(watch.poll(&all(Some(1), 3), &[true; 3]), [""; 0]);
@@ -119,61 +122,65 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_leader_is_lost_replaced_and_back() {
+    fn leader_loss_election_and_recovery_are_reported() {
         let mut watch = watch();
-        let died = Event::Died { id: 1, how: "killed (SIGKILL)".into(), again_in: Some(Duration::from_millis(500)) };
+        let died = Event::Exited {
+            id: 1,
+            description: "killed (SIGKILL)".into(),
+            restart_in: Some(Duration::from_millis(500)),
+        };
         assert_eq!(watch.process(&died, |_| "x".into()), "node 1 lost: killed (SIGKILL); restarting it in 500ms");
-        let mut seen = all(Some(1), 2);
-        seen[0] = None;
+        let mut statuses = all(Some(1), 2);
+        statuses[0] = None;
         // The others still name the dead leader: that is no leader.
-        assert_eq!(watch.poll(&seen, &[false, true, true]), ["the cluster has no leader"]);
+        assert_eq!(watch.poll(&statuses, &[false, true, true]), ["the cluster has no leader"]);
         assert!(watch.is_degraded());
-        let mut seen = all(Some(3), 3);
-        seen[0] = None;
-        assert_eq!(watch.poll(&seen, &[false, true, true]), ["node 3 is the leader now (term 3)"]);
+        let mut statuses = all(Some(3), 3);
+        statuses[0] = None;
+        assert_eq!(watch.poll(&statuses, &[false, true, true]), ["node 3 is the leader now (term 3)"]);
         assert_eq!(watch.poll(&all(Some(3), 3), &[false, true, true]), [""; 0]);
         assert_eq!(watch.poll(&all(Some(3), 3), &[true; 3]), ["node 1 is back"]);
         assert!(!watch.is_degraded());
     }
 
     #[test]
-    fn a_node_that_exits_is_quoted() {
-        let died = Event::Died { id: 2, how: "exited with code 1".into(), again_in: None };
+    fn exit_report_includes_last_log_line() {
+        let died = Event::Exited { id: 2, description: "exited with code 1".into(), restart_in: None };
         let line = watch().process(&died, |id| format!("error: disk {id} is full"));
         assert_eq!(line, "node 2 lost: exited with code 1 (error: disk 2 is full); it stays down (--no-restart)");
     }
 
     #[test]
-    fn a_silent_process_is_lost_after_three_looks() {
+    fn unresponsive_node_is_lost_after_three_polls() {
         let mut watch = watch();
-        let mut seen = all(Some(1), 2);
-        seen[2] = None;
+        let mut statuses = all(Some(1), 2);
+        statuses[2] = None;
         for _ in 1..MISSES_MAX {
-            assert_eq!(watch.poll(&seen, &[true, true, false]), [""; 0]);
+            assert_eq!(watch.poll(&statuses, &[true, true, false]), [""; 0]);
         }
         assert_eq!(
-            watch.poll(&seen, &[true, true, false]),
+            watch.poll(&statuses, &[true, true, false]),
             ["node 3 lost: its process is running but doesn't respond"]
         );
-        assert_eq!(watch.poll(&seen, &[true, true, false]), [""; 0]);
+        assert_eq!(watch.poll(&statuses, &[true, true, false]), [""; 0]);
         assert_eq!(watch.poll(&all(Some(1), 2), &[true; 3]), ["node 3 is back"]);
     }
 
     #[test]
-    fn a_node_that_was_taken_out_is_not_missed() {
+    fn removed_node_is_not_reported_as_lost() {
         let mut watch = watch();
-        assert_eq!(watch.process(&Event::Left { id: 3 }, |_| String::new()), "node 3 was removed from the cluster");
-        let mut seen = all(Some(1), 2);
-        seen[2] = None;
+        assert_eq!(watch.process(&Event::Removed { id: 3 }, |_| String::new()), "node 3 was removed from the cluster");
+        let mut statuses = all(Some(1), 2);
+        statuses[2] = None;
         for _ in 0..=MISSES_MAX {
-            assert_eq!(watch.poll(&seen, &[true, true, false]), [""; 0]);
+            assert_eq!(watch.poll(&statuses, &[true, true, false]), [""; 0]);
         }
         assert!(!watch.is_degraded());
     }
 
     #[test]
-    fn the_newest_term_decides_who_leads() {
-        let seen = vec![Some(status(1, Some(1), 2)), Some(status(2, Some(2), 5)), Some(status(3, Some(2), 5))];
-        assert_eq!(watch().poll(&seen, &[true; 3]), ["node 2 is the leader now (term 5)"]);
+    fn highest_term_determines_leader() {
+        let statuses = vec![Some(status(1, Some(1), 2)), Some(status(2, Some(2), 5)), Some(status(3, Some(2), 5))];
+        assert_eq!(watch().poll(&statuses, &[true; 3]), ["node 2 is the leader now (term 5)"]);
     }
 }

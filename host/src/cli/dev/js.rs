@@ -12,10 +12,10 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::cli::out::{complain, say};
+use crate::cli::out::{eprint_line, print_line};
 
 /// The environment variable that tells `raftlet-build` to stay.
-const STAY: &str = "RAFTLET_RELOAD";
+const RELOAD_VARIABLE: &str = "RAFTLET_RELOAD";
 /// The lines with which it ends a build.
 const SUCCEEDED: &str = "raftlet-build: succeeded";
 const FAILED: &str = "raftlet-build: failed";
@@ -38,8 +38,8 @@ impl JsBuilder {
         let text = fs::read(project.join("package.json")).unwrap_or_default();
         let package: Value = match serde_json::from_slice(&text) {
             Ok(package) => package,
-            Err(why) => {
-                complain(format_args!("package.json is not valid JSON: {why}"));
+            Err(error) => {
+                eprint_line(format_args!("package.json is not valid JSON: {error}"));
                 return Ok(None);
             }
         };
@@ -80,13 +80,13 @@ impl Running {
         let mut npm = Command::new("npm");
         npm.args(["run", "--silent", "build"]).env("NODE_ENV", "development");
         npm.current_dir(project).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
-        if can_stay(&package["scripts"]) {
+        if can_reuse_process(&package["scripts"]) {
             // It exits when its input is closed.
-            npm.env(STAY, "1").stdin(Stdio::piped());
+            npm.env(RELOAD_VARIABLE, "1").stdin(Stdio::piped());
         }
         if package["scripts"]["build"].is_null() {
             // `--silent` hides npm's own message.
-            complain("package.json has no build script; add \"build\": \"raftlet-build\" to its \"scripts\"");
+            eprint_line("package.json has no build script; add \"build\": \"raftlet-build\" to its \"scripts\"");
         }
         let mut npm = npm.spawn().context("cannot run npm; install Node.js and add it to PATH")?;
         let output = BufReader::new(npm.stdout.take().expect("it is piped"));
@@ -100,7 +100,7 @@ impl Running {
             match String::from_utf8_lossy(&line).trim_end() {
                 SUCCEEDED => return Ok(Some(true)),
                 FAILED => return Ok(Some(false)),
-                other => say(other),
+                other => print_line(other),
             }
             line.clear();
         }
@@ -109,7 +109,7 @@ impl Running {
 }
 
 /// Whether `npm run build` runs nothing but `raftlet-build`. Further steps must run for each build.
-fn can_stay(scripts: &Value) -> bool {
+fn can_reuse_process(scripts: &Value) -> bool {
     let script = scripts["build"].as_str().unwrap_or_default();
     let is_plain = script.chars().all(|c| c.is_ascii_alphanumeric() || " -=".contains(c));
     let has_hooks = ["prebuild", "postbuild"].iter().any(|hook| !scripts[hook].is_null());
@@ -125,12 +125,16 @@ mod tests {
     #[test]
     fn a_script_with_further_steps_is_started_for_each_build() {
         for build in ["raftlet-build", "raftlet-build --feature-level 3"] {
-            assert!(can_stay(&json!({ "build": build })), "{build}");
-            assert!(["prebuild", "postbuild"].iter().all(|&hook| !can_stay(&json!({ "build": build, hook: "tsc" }))));
+            assert!(can_reuse_process(&json!({ "build": build })), "{build}");
+            assert!(
+                ["prebuild", "postbuild"]
+                    .iter()
+                    .all(|&hook| !can_reuse_process(&json!({ "build": build, hook: "tsc" })))
+            );
         }
         for build in ["tsc && raftlet-build", "raftlet-build && cp a b", "raftlet-build | tee log", "raftlet-builder"] {
-            assert!(!can_stay(&json!({ "build": build })), "{build}");
+            assert!(!can_reuse_process(&json!({ "build": build })), "{build}");
         }
-        assert!(!can_stay(&Value::Null));
+        assert!(!can_reuse_process(&Value::Null));
     }
 }

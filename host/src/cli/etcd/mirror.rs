@@ -18,9 +18,9 @@ use super::check::{
 };
 use super::source::{Source, SourceArgs};
 use super::target::{StoreFull, Target};
-use super::{ImportBatch, ModuleArgs, PROGRESS_INTERVAL, copy, shown};
+use super::{ImportBatch, ModuleArgs, PROGRESS_INTERVAL, copy, summarize};
 use crate::cli::hints::Rejected;
-use crate::cli::out::{complain, say};
+use crate::cli::out::{eprint_line, print_line};
 
 /// Continuously copy a running etcd into an empty etcd module, for a live migration
 ///
@@ -48,22 +48,22 @@ pub struct MirrorArgs {
 /// How long to wait for more events before sending a request. Each request costs an fsync, however small it is.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Delay between attempts to reconnect to the source.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the source may take to send the events of a revision that it has.
-const SENT_WITHIN: Duration = Duration::from_millis(500);
+const EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl MirrorArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let MirrorArgs { source: from, cutover, quiet_period, module } = self;
         let source = from.connect().await?;
         let target = Target::new(module);
-        let mut mirror = Mirror { target, revision: 0, compacted: 0, known: HashSet::new(), events_stream: None };
-        let done = async {
+        let mut mirror = Mirror { target, revision: 0, compacted: 0, sent_leases: HashSet::new(), events_stream: None };
+        let result = async {
             mirror.begin(&source, cutover).await?;
             if cutover { mirror.cut_over(&source, quiet_period).await } else { mirror.follow(source, &from).await }
         };
-        let done = done.await;
-        mirror.target.with_way_out(done)
+        let result = result.await;
+        mirror.target.with_recovery_hint(result)
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Mirror {
     /// How far the module has followed the source's compactions.
     compacted: i64,
     /// Leases that have been sent to the module.
-    known: HashSet<i64>,
+    sent_leases: HashSet<i64>,
     /// The watch stream from the source.
     events_stream: Option<Messages>,
 }
@@ -88,50 +88,50 @@ impl Mirror {
     /// Runs the preflight checks. Then resumes at the module's revision, or starts with a snapshot of the source.
     async fn begin(&mut self, source: &Source, is_cutover: bool) -> anyhow::Result<()> {
         check_source(source).await?;
-        let taken = self.target.take(&Import::default()).await?;
+        let progress = self.target.take(&Import::default()).await?;
         if let Err(error) = check_module(&mut self.target).await {
-            ensure!(taken.opened > 0, error);
-            let since = check_unchanged(source, &taken, self.target.at()).await;
-            bail!("{error:#}\n{}", since.unwrap_or_else(|why| format!("{why:#}")));
+            ensure!(progress.opened > 0, error);
+            let since = check_unchanged(source, &progress, self.target.at()).await;
+            bail!("{error:#}\n{}", since.unwrap_or_else(|error| format!("{error:#}")));
         }
-        if !taken.importing || taken.revision <= 1 {
+        if !progress.importing || progress.revision <= 1 {
             check_distinct(source, &mut self.target).await?;
             return self.copy(source).await;
         }
         ensure!(check_same_source(source, &mut self.target).await? || !is_cutover, UNRECOGNIZED);
-        self.revision = taken.revision;
+        self.revision = progress.revision;
         self.target.status().await.map_or(Ok(()), |module| check_quota(&module, module.bytes))
     }
 
     async fn copy(&mut self, source: &Source) -> anyhow::Result<()> {
-        say("Copying a snapshot of the source cluster.");
+        print_line("Copying a snapshot of the source cluster.");
         let (id, snapshot) = (source.header().await?.cluster_id, source.snapshot().await?);
-        let found = snapshot.found;
-        check_data(&found, &self.target).await?;
-        self.known.clear();
+        let summary = snapshot.summary;
+        check_data(&summary, &self.target).await?;
+        self.sent_leases.clear();
         copy(snapshot, id, &mut self.target).await?;
-        say(format_args!("The module has {}.", shown(&found)));
-        (self.revision, self.compacted, self.events_stream) = (found.revision, found.compacted, None);
+        print_line(format_args!("The module has {}.", summarize(&summary)));
+        (self.revision, self.compacted, self.events_stream) = (summary.revision, summary.compacted, None);
         Ok(())
     }
 
     /// Mirrors, and reconnects, until an error occurs that a retry can't fix.
     async fn follow(&mut self, mut source: Source, from: &SourceArgs) -> anyhow::Result<()> {
-        say(format_args!(
+        print_line(format_args!(
             "Mirroring {} into the module at {}, which follows it from revision {}.",
             from.url,
             self.target.at(),
             self.revision
         ));
-        say("To cut over, stop all writers to the source cluster and run this command again with --cutover.");
+        print_line("To cut over, stop all writers to the source cluster and run this command again with --cutover.");
         loop {
-            let Err(why) = self.replicate(&source).await;
-            if why.is::<Opened>() || why.is::<StoreFull>() || why.is::<WrongSource>() || why.is::<Rejected>() {
-                return Err(why);
+            let Err(error) = self.replicate(&source).await;
+            if error.is::<Opened>() || error.is::<StoreFull>() || error.is::<WrongSource>() || error.is::<Rejected>() {
+                return Err(error);
             }
-            say(format_args!("{}: {why:#}; retrying", from.url));
+            print_line(format_args!("{}: {error:#}; retrying", from.url));
             source = loop {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 if let Ok(source) = from.connect().await {
                     break source;
                 }
@@ -142,11 +142,11 @@ impl Mirror {
     /// Mirrors until an error occurs.
     async fn replicate(&mut self, source: &Source) -> anyhow::Result<Infallible> {
         // After an error, the module may have less than was sent, and another etcd may be at the address.
-        let taken = self.target.take(&Import::default()).await?;
-        ensure!(taken.importing, Opened);
+        let progress = self.target.take(&Import::default()).await?;
+        ensure!(progress.importing, Opened);
         check_same_source(source, &mut self.target).await?;
-        (self.revision, self.events_stream) = (taken.revision, None);
-        self.known.clear();
+        (self.revision, self.events_stream) = (progress.revision, None);
+        self.sent_leases.clear();
         if self.revision == 0 {
             self.copy(source).await?;
         }
@@ -159,12 +159,12 @@ impl Mirror {
             // Doubles as a health check of an idle source.
             let newest = source.revision().await?;
             if reported.1 != self.revision {
-                say(format_args!("revision {}, {} behind", self.revision, newest - self.revision));
+                print_line(format_args!("revision {}, {} behind", self.revision, newest - self.revision));
             }
             reported = (Instant::now(), self.revision);
             self.follow_compaction(source).await?;
             let full = self.target.status().await.and_then(|module| check_quota(&module, module.bytes).err());
-            full.iter().filter(|_| !was_full).for_each(|why| complain(format_args!("warning: {why}")));
+            full.iter().filter(|_| !was_full).for_each(|error| eprint_line(format_args!("warning: {error}")));
             was_full = full.is_some();
         }
     }
@@ -186,8 +186,8 @@ impl Mirror {
         // A new watch begins with the module's last revision, of which it may have only a part.
         while self.events_stream.is_none() || self.revision < revision {
             let before = self.revision;
-            let within = if before < revision { PROGRESS_INTERVAL } else { SENT_WITHIN };
-            if !self.step(source, within).await? && before < revision {
+            let timeout = if before < revision { PROGRESS_INTERVAL } else { EVENTS_TIMEOUT };
+            if !self.step(source, timeout).await? && before < revision {
                 // Fails if the connection is dead.
                 source.revision().await?;
             }
@@ -196,20 +196,20 @@ impl Mirror {
     }
 
     /// Waits at most this long for new revisions, and sends them to the module. Returns whether there were any.
-    async fn step(&mut self, source: &Source, within: Duration) -> anyhow::Result<bool> {
+    async fn step(&mut self, source: &Source, wait_timeout: Duration) -> anyhow::Result<bool> {
         if self.events_stream.is_none() {
             self.events_stream = Some(source.watch(self.revision, false).await?);
         }
         let events_stream = self.events_stream.as_mut().expect("it was just there");
         let mut changes = Changes::default();
-        while !changes.is_many() {
-            let within = if changes.all.is_empty() { within } else { BATCH_DELAY };
-            let Ok(message) = timeout(within, events_stream.next()).await else { break };
+        while !changes.is_full() {
+            let wait_timeout = if changes.all.is_empty() { wait_timeout } else { BATCH_DELAY };
+            let Ok(message) = timeout(wait_timeout, events_stream.next()).await else { break };
             let response = WatchResponse::decode(message?.context("the source closed the watch")?)?;
             if response.canceled {
                 self.events_stream = None;
                 ensure!(response.compact_revision > 0, "the source cancelled the watch: {}", response.cancel_reason);
-                say("The source cluster has compacted revisions that the module still needs.");
+                print_line("The source cluster has compacted revisions that the module still needs.");
                 return self.copy(source).await.map(|()| true);
             }
             changes.add(response.events);
@@ -221,22 +221,22 @@ impl Mirror {
     }
 
     async fn take(&mut self, source: &Source, changes: Vec<Change>) -> anyhow::Result<()> {
-        let mut piece = ImportBatch::default();
+        let mut chunk = ImportBatch::default();
         for change in changes {
             self.revision = self.revision.max(change.kv.mod_revision);
             let id = change.kv.lease;
-            let lease = if id != 0 && self.known.insert(id) { Some(source.lease(id).await?) } else { None };
-            if let Some(full) = piece.add(change) {
+            let lease = if id != 0 && self.sent_leases.insert(id) { Some(source.lease(id).await?) } else { None };
+            if let Some(full) = chunk.add(change) {
                 self.send(&full).await?;
             }
-            piece.import.leases.extend(lease);
+            chunk.import.leases.extend(lease);
         }
-        self.send(&piece.take()).await
+        self.send(&chunk.take()).await
     }
 
     pub(super) async fn send(&mut self, import: &Import) -> anyhow::Result<()> {
-        let taken = self.target.take(import).await?;
-        ensure!(taken.importing, Opened);
+        let progress = self.target.take(import).await?;
+        ensure!(progress.importing, Opened);
         Ok(())
     }
 }
@@ -259,7 +259,7 @@ impl Changes {
         }
     }
 
-    fn is_many(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.bytes > super::REQUEST_BYTES || self.all.len() >= super::REQUEST_CHANGES
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use prost::Message;
 use raftlet_client::Url;
-use raftlet_etcd::grpc::{Channel, Messages, Refused, tls};
+use raftlet_etcd::grpc::{Channel, Messages, Rejection, tls};
 use raftlet_etcd::messages::{
     AuthStatus, Header, Lease, LeaseId, LeaseTime, Leases, Login, Names, RangeRequest, RangeResponse, SnapshotPart,
     Status, Token, WatchCreate, WatchRequest, WatchResponse,
@@ -20,8 +20,8 @@ use tokio::time::timeout;
 use crate::backup::{TempFile, temp_dir, write_error};
 use crate::cli::progress::Progress;
 
-const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// gRPC status codes: for a compacted or future revision, and for an unknown method.
 const OUT_OF_RANGE: u16 = 11;
 const UNIMPLEMENTED: u16 = 12;
@@ -77,7 +77,7 @@ impl SourceArgs {
         let (cacert, cert, key) = (read(&self.cacert)?, read(&self.cert)?, read(&self.key)?);
         let tls = self.url.is_tls().then(|| tls(cacert.as_deref(), cert.as_deref().zip(key.as_deref()))).transpose()?;
         let address = self.url.authority();
-        let channel = Channel::connect(&self.url, tls.as_ref(), CONNECTED_WITHIN).await.map_err(|error| {
+        let channel = Channel::connect(&self.url, tls.as_ref(), CONNECT_TIMEOUT).await.map_err(|error| {
             // A server without TLS hangs up on a TLS handshake.
             let has_hung_up = error.downcast_ref::<io::Error>().is_some_and(|error| {
                 matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
@@ -91,7 +91,7 @@ impl SourceArgs {
         // Without TLS, only a call reveals that the server expects it. Any gRPC status shows that it doesn't.
         if tls.is_none()
             && let Err(error) = source.revision().await
-            && matches!(error.downcast_ref(), Some(Refused { code: None, .. }))
+            && matches!(error.downcast_ref(), Some(Rejection { code: None, .. }))
         {
             bail!(
                 "{}: {error}\nif the source cluster uses TLS, pass https://{address} and --cacert. The URL must \
@@ -109,9 +109,9 @@ impl SourceArgs {
 
 impl Source {
     async fn call<M: Message + Default>(&self, method: &'static str, message: &impl Message) -> anyhow::Result<M> {
-        let answer = timeout(ANSWER_WITHIN, self.channel.call(method, &message.encode_to_vec())).await;
-        let answer = answer.with_context(|| format!("no response to {method} within {ANSWER_WITHIN:?}"))?;
-        M::decode(answer.map_err(explain)?).with_context(|| format!("invalid response to {method}"))
+        let response = timeout(RESPONSE_TIMEOUT, self.channel.call(method, &message.encode_to_vec())).await;
+        let response = response.with_context(|| format!("no response to {method} within {RESPONSE_TIMEOUT:?}"))?;
+        M::decode(response.map_err(explain)?).with_context(|| format!("invalid response to {method}"))
     }
 
     pub async fn status(&self) -> anyhow::Result<Status> {
@@ -130,7 +130,7 @@ impl Source {
 
     /// Returns None if the revision is compacted.
     pub async fn range(&self, request: &RangeRequest) -> anyhow::Result<Option<RangeResponse>> {
-        unless(OUT_OF_RANGE, self.call(RANGE, request).await)
+        none_if_code(OUT_OF_RANGE, self.call(RANGE, request).await)
     }
 
     /// The compacted revision, if it is later than `known`, and otherwise that.
@@ -140,7 +140,7 @@ impl Source {
         }
         // Only the cancellation of a watch names it.
         let mut responses = self.watch(1, false).await?;
-        while let Some(response) = timeout(ANSWER_WITHIN, responses.next()).await?? {
+        while let Some(response) = timeout(RESPONSE_TIMEOUT, responses.next()).await?? {
             let WatchResponse { canceled, compact_revision, events, .. } = WatchResponse::decode(response)?;
             if canceled || !events.is_empty() {
                 return Ok(compact_revision.max(known));
@@ -153,7 +153,7 @@ impl Source {
     pub async fn watch(&self, start_revision: i64, prev_kv: bool) -> anyhow::Result<Messages> {
         let create = WatchCreate { key: ALL.into(), range_end: ALL.into(), start_revision, prev_kv };
         let message = WatchRequest { create: Some(create) }.encode_to_vec();
-        timeout(ANSWER_WITHIN, self.channel.stream("/etcdserverpb.Watch/Watch", &message)).await?.map_err(explain)
+        timeout(RESPONSE_TIMEOUT, self.channel.stream("/etcdserverpb.Watch/Watch", &message)).await?.map_err(explain)
     }
 
     pub async fn leases(&self) -> anyhow::Result<Vec<i64>> {
@@ -176,7 +176,7 @@ impl Source {
 
     /// Returns None for etcd 3.4, which lacks this call.
     pub async fn auth(&self) -> anyhow::Result<Option<AuthStatus>> {
-        unless(UNIMPLEMENTED, self.call(AUTH_STATUS, &()).await)
+        none_if_code(UNIMPLEMENTED, self.call(AUTH_STATUS, &()).await)
     }
 
     /// Whether there are users or roles. With authentication, this needs the root role, as a snapshot does.
@@ -187,18 +187,18 @@ impl Source {
 
     /// Downloads a snapshot to a temporary file, and validates it.
     pub async fn snapshot(&self) -> anyhow::Result<Snapshot> {
-        let made = TempFile::anonymous(&temp_dir()).map_err(write_error(&temp_dir()))?;
+        let temp_file = TempFile::anonymous(&temp_dir()).map_err(write_error(&temp_dir()))?;
         let download = async {
             let mut parts = self.channel.stream("/etcdserverpb.Maintenance/Snapshot", &[]).await.map_err(explain)?;
             let (progress, mut bytes) = (Progress::new(), 0);
-            while let Some(part) = timeout(ANSWER_WITHIN, parts.next()).await?.map_err(explain)? {
+            while let Some(part) = timeout(RESPONSE_TIMEOUT, parts.next()).await?.map_err(explain)? {
                 let SnapshotPart { blob, remaining_bytes } = SnapshotPart::decode(part)?;
                 bytes += blob.len() as u64;
                 progress.show("downloading the snapshot", Some((bytes, bytes + remaining_bytes)));
-                made.file().write_all(&blob).map_err(write_error(&made.directory))?;
+                temp_file.file().write_all(&blob).map_err(write_error(&temp_file.directory))?;
             }
             ensure!(bytes > 0, "the snapshot is empty");
-            super::open(&made.path()).await
+            super::open(&temp_file.path()).await
         };
         download.await.context("can't download the source's snapshot")
     }
@@ -209,23 +209,25 @@ fn one_key(revision: i64) -> RangeRequest {
 }
 
 /// Turns an error with this gRPC status code into None.
-fn unless<T>(code: u16, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+fn none_if_code<T>(code: u16, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
-        Err(error) if error.downcast_ref().is_some_and(|refused: &Refused| refused.code == Some(code)) => Ok(None),
+        Err(error) if error.downcast_ref().is_some_and(|status_error: &Rejection| status_error.code == Some(code)) => {
+            Ok(None)
+        }
         other => other.map(Some),
     }
 }
 
 /// Adds the remedy to etcd's errors about authentication.
-fn explain(refused: Refused) -> anyhow::Error {
-    let remedy = match &*refused.detail {
+fn explain(status_error: Rejection) -> anyhow::Error {
+    let remedy = match &*status_error.detail {
         "etcdserver: user name is empty" | "etcdserver: user name not found" | "etcdserver: permission denied" => {
             "; pass an etcd user with the root role, with --user and --password-file"
         }
         "etcdserver: authentication is not enabled" => "; leave out --user",
         _ => "",
     };
-    Refused { detail: format!("{}{remedy}", refused.detail), ..refused }.into()
+    Rejection { detail: format!("{}{remedy}", status_error.detail), ..status_error }.into()
 }
 
 #[cfg(test)]

@@ -17,15 +17,15 @@ use tokio::time::{sleep, timeout};
 
 use super::ModuleArgs;
 use crate::cli::hints::{Name, Rejected};
-use crate::cli::out::complain;
+use crate::cli::out::eprint_line;
 
-const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to retry. Longer than an election or the restart of a node.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Retries are reported after this time.
-const SILENT_FOR: Duration = Duration::from_secs(2);
-const RETRY: Duration = Duration::from_millis(500);
+const REPORT_RETRIES_AFTER: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The method that receives imported data.
 const IMPORT: &str = "/raftlet.Import/Take";
 /// Part of the module's error for an import into a store that is in use.
@@ -43,14 +43,14 @@ pub struct Target {
     module: ModuleArgs,
     connection: Option<Connection>,
     /// Whether a node has ever responded. If not, errors are returned without retrying.
-    is_known: bool,
+    has_responded: bool,
     /// Whether the module is closed to clients, as far as is known.
     is_importing: bool,
 }
 
 impl Target {
     pub fn new(module: ModuleArgs) -> Target {
-        Target { module, connection: None, is_known: false, is_importing: false }
+        Target { module, connection: None, has_responded: false, is_importing: false }
     }
 
     pub fn at(&self) -> &str {
@@ -63,7 +63,7 @@ impl Target {
     }
 
     /// Adds to an error that the module stays closed, if it does.
-    pub fn with_way_out<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+    pub fn with_recovery_hint<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
         let at = self.at();
         result.map_err(|error| match self.is_importing {
             true => anyhow!(
@@ -86,49 +86,52 @@ impl Target {
 
     pub async fn take(&mut self, import: &Import) -> anyhow::Result<Taken> {
         loop {
-            let taken: Taken = self.ask(IMPORT, import).await?;
-            self.is_importing = taken.importing;
-            if !taken.again {
-                return Ok(taken);
+            let progress: Taken = self.call(IMPORT, import).await?;
+            self.is_importing = progress.importing;
+            if !progress.again {
+                return Ok(progress);
             }
         }
     }
 
     /// Calls a gRPC method of the module, such as `/etcdserverpb.KV/Range`.
-    pub async fn ask<M: Message + Default>(&mut self, method: &str, message: &impl Message) -> anyhow::Result<M> {
+    pub async fn call<M: Message + Default>(&mut self, method: &str, message: &impl Message) -> anyhow::Result<M> {
         let (body, started) = (Bytes::from(message.encode_to_vec()), Instant::now());
-        let mut has_complained = false;
+        let mut has_warned = false;
         loop {
-            let why = match self.exchange(method, body.clone()).await {
-                Ok(answer) if answer.status == 200 => {
-                    return M::decode(answer.body).context("invalid response from the module");
+            let cause = match self.exchange(method, body.clone()).await {
+                Ok(response) if response.status == 200 => {
+                    return M::decode(response.body).context("invalid response from the module");
                 }
-                Ok(answer) if is_store_full(&answer) => {
+                Ok(response) if is_store_full(&response) => {
                     let at = &self.module.at;
                     return Err(StoreFull(at.clone()).into());
                 }
-                Ok(answer) if is_final(&answer) => return self.explain(&answer).await,
-                Ok(answer) => anyhow!("{}", reason(&answer)),
-                Err(why) => {
+                Ok(response) if is_final(&response) => return self.explain(&response).await,
+                Ok(response) => anyhow!("{}", reason(&response)),
+                Err(cause) => {
                     self.connection = None;
-                    why
+                    cause
                 }
             };
-            if !self.is_known || started.elapsed() > RETRY_TIMEOUT {
-                return Err(why);
+            if !self.has_responded || started.elapsed() > RETRY_TIMEOUT {
+                return Err(cause);
             }
-            if !has_complained && started.elapsed() > SILENT_FOR {
-                has_complained = true;
-                complain(format_args!("the module at {}: {why:#}; retrying for up to {RETRY_TIMEOUT:?}", self.at()));
+            if !has_warned && started.elapsed() > REPORT_RETRIES_AFTER {
+                has_warned = true;
+                eprint_line(format_args!(
+                    "the module at {}: {cause:#}; retrying for up to {RETRY_TIMEOUT:?}",
+                    self.at()
+                ));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Turns a final error response into an error with hints.
-    async fn explain<M>(&self, answer: &Response) -> anyhow::Result<M> {
+    async fn explain<M>(&self, response: &Response) -> anyhow::Result<M> {
         let ModuleArgs { at, node } = &self.module;
-        node.check_admin_port(answer.status).await?;
+        node.check_admin_port(response.status).await?;
         if let Some(module) = node.module_at(at).await
             && module.routes.iter().all(|route| route.path != IMPORT)
         {
@@ -138,11 +141,11 @@ impl Target {
                 one_line(&module.name)
             );
         }
-        let reason = reason(answer);
+        let reason = reason(response);
         if reason.contains(NOT_EMPTY) {
             return Err(self.not_empty());
         }
-        let error = Rejected { status: answer.status, message: format!("the module at {at}: {}", reason.trim_end()) };
+        let error = Rejected { status: response.status, message: format!("the module at {at}: {}", reason.trim_end()) };
         node.with_valid_names(Name::Module(at), Err(error.into())).await
     }
 
@@ -151,34 +154,34 @@ impl Target {
             Some(connection) => connection,
             none => {
                 let admin = self.module.node.url().await?;
-                let connected = Connection::connect(&admin, CONNECTED_WITHIN).await;
+                let connected = Connection::connect(&admin, CONNECT_TIMEOUT).await;
                 // A node in --dir has just responded, but --admin may be a wrong address.
-                self.is_known |= self.module.node.admin.is_none();
-                none.insert(connected.map_err(|why| self.module.node.unreachable(why))?)
+                self.has_responded |= self.module.node.admin.is_none();
+                none.insert(connected.map_err(|cause| self.module.node.unreachable(cause))?)
             }
         };
         let request = Request::post(format!("/_/modules/ask{method}?at={}", self.module.at)).body(body.into())?;
-        let answer = timeout(ANSWER_WITHIN, connection.exchange(request)).await;
-        let answer = answer.with_context(|| format!("no response within {ANSWER_WITHIN:?}"))?;
-        let answer = answer.map_err(|broken| self.module.node.unreachable(broken.detail))?;
-        self.is_known = true;
-        Ok(answer)
+        let response = timeout(RESPONSE_TIMEOUT, connection.exchange(request)).await;
+        let response = response.with_context(|| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
+        let response = response.map_err(|broken| self.module.node.unreachable(broken.detail))?;
+        self.has_responded = true;
+        Ok(response)
     }
 }
 
-fn is_store_full(answer: &Response) -> bool {
-    let problem = serde_json::from_slice::<Value>(&answer.body).unwrap_or_default();
+fn is_store_full(response: &Response) -> bool {
+    let problem = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
     problem["type"].as_str().is_some_and(|kind| kind.ends_with(ProblemType::StoreFull.name()))
 }
 
 /// Whether a retry would fail in the same way.
-fn is_final(answer: &Response) -> bool {
-    answer.status < 500 && answer.status != StatusCode::TOO_MANY_REQUESTS.as_u16()
+fn is_final(response: &Response) -> bool {
+    response.status < 500 && response.status != StatusCode::TOO_MANY_REQUESTS.as_u16()
 }
 
 /// The error text: plain from the module, or the `detail` of the host's problem document.
-fn reason(answer: &Response) -> String {
-    let problem = serde_json::from_slice::<Value>(&answer.body).ok();
+fn reason(response: &Response) -> String {
+    let problem = serde_json::from_slice::<Value>(&response.body).ok();
     let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str());
-    detail.map_or_else(|| String::from_utf8_lossy(&answer.body).into_owned(), Into::into)
+    detail.map_or_else(|| String::from_utf8_lossy(&response.body).into_owned(), Into::into)
 }

@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::source::Source;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const EVENTS_WITHIN: Duration = Duration::from_secs(10);
-const KEYS_SHOWN: usize = 5;
+const EVENTS_TIMEOUT: Duration = Duration::from_secs(10);
+const LISTED_KEYS_MAX: usize = 5;
 /// How many leases are checked for renewals.
 const LEASES_MAX: usize = 500;
 /// Remaining TTLs are whole seconds, and are read one after the other.
@@ -27,7 +27,7 @@ pub async fn written_keys(source: &Source, mut from: i64, to: i64) -> anyhow::Re
     }
     let mut responses = source.watch(from + 1, true).await?;
     while from < to && keys.is_empty() {
-        let response = timeout(EVENTS_WITHIN, responses.next()).await.unwrap_or(Ok(None))?;
+        let response = timeout(EVENTS_TIMEOUT, responses.next()).await.unwrap_or(Ok(None))?;
         let Some(response) = response.map(WatchResponse::decode).transpose()?.filter(|response| !response.canceled)
         else {
             bail!("{} has changed since revision {from}, and no longer has the history that shows how", source.url);
@@ -49,9 +49,9 @@ pub async fn written_keys(source: &Source, mut from: i64, to: i64) -> anyhow::Re
 }
 
 /// Keys, for a message.
-pub fn listed(keys: &[Vec<u8>]) -> String {
-    let shown = keys.iter().take(KEYS_SHOWN).map(|key| format!("\"{}\"", key.escape_ascii()));
-    shown.chain((keys.len() > KEYS_SHOWN).then(|| "...".into())).collect::<Vec<_>>().join(", ")
+pub fn format_keys(keys: &[Vec<u8>]) -> String {
+    let quoted = keys.iter().take(LISTED_KEYS_MAX).map(|key| format!("\"{}\"", key.escape_ascii()));
+    quoted.chain((keys.len() > LISTED_KEYS_MAX).then(|| "...".into())).collect::<Vec<_>>().join(", ")
 }
 
 /// Observes the source from some moment on.
@@ -81,12 +81,12 @@ impl Observer {
     /// Waits until no client has written a key or renewed a lease for this long. Clients that are just stopping get one such
     /// period to do so.
     pub async fn wait_until_quiet(&mut self, source: &Source, period: Duration) -> anyhow::Result<()> {
-        let began = self.since;
+        let first_started = self.since;
         loop {
             let is_over = self.since.elapsed() >= period;
             let keys = self.written_keys(source).await?;
             if !keys.is_empty() {
-                if began.elapsed() >= period {
+                if first_started.elapsed() >= period {
                     return Err(still_written(source, &keys));
                 }
                 *self = Observer::begin(source).await?;
@@ -116,6 +116,6 @@ pub fn still_written(source: &Source, keys: &[Vec<u8>]) -> anyhow::Error {
     anyhow::anyhow!(
         "{} is still receiving writes, to {}; stop all writers, and run --cutover again",
         source.url,
-        listed(keys)
+        format_keys(keys)
     )
 }

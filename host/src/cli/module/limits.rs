@@ -9,7 +9,7 @@ pub fn parse(text: &str) -> Result<(String, u64), String> {
         return Err(unknown_limit(name));
     }
     let value = if name.contains("_bytes_") {
-        raftlet_config::size(0..=usize::MAX)(value).map_err(|why| why.to_string())? as u64
+        raftlet_config::size(0..=usize::MAX)(value).map_err(|reason| reason.to_string())? as u64
     } else {
         value.replace('_', "").parse().map_err(|_| format!("{name} must be a whole number without a unit"))?
     };

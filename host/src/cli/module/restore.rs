@@ -12,15 +12,15 @@ use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
 use serde_json::Value;
 
-use super::{ask, revoking};
-use crate::backup::{self, BackupDir, Readable, readable};
+use super::{request, revoke_tokens_parameter};
+use crate::backup::{self, BackupDir, LocalBackup, fetch_local};
 use crate::cli::local::AdminArgs;
-use crate::cli::out::complain;
+use crate::cli::out::eprint_line;
 use crate::cli::outcome::Change;
 use crate::cli::progress::Progress;
 use crate::cli::snapshot::BackupArgs;
 use crate::cli::sources::ValueSources;
-use crate::restore::COUNTERS_GO_BACK;
+use crate::restore::COUNTERS_ROLLED_BACK;
 
 /// Replace one module's data with a backup of that module
 ///
@@ -52,8 +52,8 @@ impl RestoreArgs {
     pub async fn run(self) -> anyhow::Result<Value> {
         let RestoreArgs { sources, file, at, key, revoke_tokens, node } = self;
         raftlet_state::check_path(&at).map_err(anyhow::Error::msg)?;
-        let backup = readable(&key.of(place(file, &at).await?), &backup::temp_dir()).await?;
-        let content = mapped(&backup).with_context(|| format!("can't read {}", backup.named.display()))?;
+        let backup = fetch_local(&key.of(resolve_location(file, &at).await?), &backup::temp_dir()).await?;
+        let content = mapped(&backup).with_context(|| format!("can't read {}", backup.original_path.display()))?;
         // The node reports what is wrong with an unreadable backup.
         let saved = raftlet_state::snapshot::header(&backup.path).map(|header| header.mounts).unwrap_or_default();
         ensure!(
@@ -65,37 +65,43 @@ impl RestoreArgs {
             && let [saved] = &saved[..]
             && saved.activation.path != at
         {
-            let modules: Vec<ModuleStatus> = serde_json::from_value(ask(&node, Method::GET, "").await?)?;
+            let modules: Vec<ModuleStatus> = serde_json::from_value(request(&node, Method::GET, "").await?)?;
             let path = one_line(&saved.activation.path);
             ensure!(
                 modules.iter().all(|module| module.path != at),
                 "this is a backup of {path}; restore it there with --at {path}, or replace the data at / with --at /"
             );
         }
-        upload(&node, (Method::POST, &format!("/_/modules/restore?at={at}{}", revoking(revoke_tokens))), content).await
+        upload(
+            &node,
+            (Method::POST, &format!("/_/modules/restore?at={at}{}", revoke_tokens_parameter(revoke_tokens))),
+            content,
+        )
+        .await
     }
 }
 
 /// Resolves the directory that was given to `snapshot save --at` to the module's own. Any other place is used as it is.
-async fn place(given: PathBuf, at: &str) -> anyhow::Result<PathBuf> {
+async fn resolve_location(given: PathBuf, at: &str) -> anyhow::Result<PathBuf> {
     if !given.is_dir() && (!backup::is_remote(&given) || backup::is_file(&given)) {
         return Ok(given);
     }
-    let own = backup::module_place(&given, at)?;
-    if (backup::is_remote(&own) || own.is_dir()) && !BackupDir::at(&own)?.list().await?.is_empty() {
-        return Ok(own);
+    let module_dir = backup::module_location(&given, at)?;
+    if (backup::is_remote(&module_dir) || module_dir.is_dir()) && !BackupDir::at(&module_dir)?.list().await?.is_empty()
+    {
+        return Ok(module_dir);
     }
     // Another module's directory, from which a copy is restored.
-    let is_of_module = given.components().any(|part| part.as_os_str() == "modules");
+    let is_module_dir = given.components().any(|part| part.as_os_str() == "modules");
     ensure!(
-        is_of_module,
+        is_module_dir,
         "{} has no backup of the module at {at}; `raftlet snapshot save --at` saves one",
         given.display()
     );
     Ok(given)
 }
 
-fn mapped(backup: &Readable) -> std::io::Result<Bytes> {
+fn mapped(backup: &LocalBackup) -> std::io::Result<Bytes> {
     let file = File::open(&backup.path)?;
     if !file.metadata()?.is_file() {
         return std::fs::read(&backup.path).map(Into::into);
@@ -110,8 +116,8 @@ pub async fn upload(node: &AdminArgs, (method, target): (Method, &str), backup: 
     let change = Change::of(&method, target);
     let request =
         Request::builder().method(method).uri(target).header(ACCEPT, "application/x-ndjson").body(backup.into())?;
-    let take = |piece: &[u8]| {
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+    let take = |chunk: &[u8]| {
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             last_line.extend_from_slice(part);
             let line: Value = serde_json::from_slice(&last_line).unwrap_or_default();
             if let Some(phase) = line["phase"].as_str().filter(|_| part.ends_with(b"\n")) {
@@ -124,15 +130,15 @@ pub async fn upload(node: &AdminArgs, (method, target): (Method, &str), backup: 
     node.stream(request, take).await?;
     let mut last: Value =
         serde_json::from_slice(&last_line).map_err(|_| change.unknown("the response is incomplete"))?;
-    if let Some(why) = last["error"].as_str().map(one_line) {
-        return Err(if last["outcome"] == "unknown" { change.unknown(why) } else { anyhow!(why) });
+    if let Some(reason) = last["error"].as_str().map(one_line) {
+        return Err(if last["outcome"] == "unknown" { change.unknown(reason) } else { anyhow!(reason) });
     }
     if let Some(result) = last.get_mut("result") {
         return Ok(result.take());
     }
     // A node of 0.3.0 sends only the result.
-    complain(format_args!(
-        "warning: the module was not told about the restore, because the node is older than 0.4.0. {COUNTERS_GO_BACK}. To \
+    eprint_line(format_args!(
+        "warning: the module was not told about the restore, because the node is older than 0.4.0. {COUNTERS_ROLLED_BACK}. To \
          prevent that, upgrade the cluster and the module, and restore again"
     ));
     Ok(last)

@@ -11,9 +11,9 @@ use std::process::Stdio;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use raftlet_config::Founding;
+use raftlet_config::BootstrapOptions;
 
-use crate::cli::out::complain;
+use crate::cli::out::eprint_line;
 
 /// Size limit of the JSON-encoded settings of one deployment. The admin listener accepts 128 KiB of headers in total.
 const BYTES_MAX: usize = 120 << 10;
@@ -31,7 +31,7 @@ pub struct SettingsArgs {
 
 /// The equivalents of `module deploy`'s flags for the first module of a new cluster.
 #[derive(Args, Debug)]
-pub struct FoundingArgs {
+pub struct BootstrapArgs {
     /// Set a configuration variable of a new cluster's module. Can be repeated
     #[arg(long = "set", env = "RAFTLET_SET", hide_env_values = true, value_name = "NAME=VALUE")]
     texts: Vec<String>,
@@ -48,29 +48,29 @@ pub struct FoundingArgs {
     set_by_parent: bool,
 }
 
-/// Returns the flags and the standard input that pass `founding` to a child process.
-pub fn to_child(founding: &Founding) -> io::Result<(Vec<OsString>, Stdio)> {
+/// Returns the flags and the standard input that pass `bootstrap_options` to a child process.
+pub fn to_child(bootstrap_options: &BootstrapOptions) -> io::Result<(Vec<OsString>, Stdio)> {
     let mut flags: Vec<OsString> =
-        founding.is_public.map(|public| format!("--public={public}").into()).into_iter().collect();
-    if founding.settings.is_empty() {
+        bootstrap_options.is_public.map(|public| format!("--public={public}").into()).into_iter().collect();
+    if bootstrap_options.settings.is_empty() {
         return Ok((flags, Stdio::null()));
     }
     flags.push("--set-by-parent".into());
-    let text = serde_json::to_vec(&founding.settings)?;
+    let text = serde_json::to_vec(&bootstrap_options.settings)?;
     let (reader, mut writer) = io::pipe()?;
     // In a thread, because the pipe's buffer may be too small. An error means that the child has exited.
     std::thread::spawn(move || drop(writer.write_all(&text)));
     Ok((flags, reader.into()))
 }
 
-impl FoundingArgs {
-    pub fn read(self) -> anyhow::Result<Founding> {
-        let FoundingArgs { texts, files, public: is_public, set_by_parent } = self;
+impl BootstrapArgs {
+    pub fn read(self) -> anyhow::Result<BootstrapOptions> {
+        let BootstrapArgs { texts, files, public: is_public, set_by_parent } = self;
         let settings = match set_by_parent {
             true => serde_json::from_reader(io::stdin()).context("can't read the settings from the parent process")?,
             false => SettingsArgs { texts, files }.read()?,
         };
-        Ok(Founding { settings, is_public })
+        Ok(BootstrapOptions { settings, is_public })
     }
 }
 
@@ -122,7 +122,7 @@ fn content(name: &str, file: &str) -> anyhow::Result<String> {
     ensure!(!text.is_empty(), "{file} is empty; to remove the setting {name}, use --set {name}=");
     // Probably left by `echo`. Warn now, because settings can't be read back.
     if text.find('\n') == Some(text.len() - 1) {
-        complain(format_args!("warning: the setting {name} ends with a line break, because {file} does"));
+        eprint_line(format_args!("warning: the setting {name} ends with a line break, because {file} does"));
     }
     Ok(text)
 }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    fn given(texts: &[&str], files: &[String]) -> Result<BTreeMap<String, String>, String> {
+    fn parse_settings(texts: &[&str], files: &[String]) -> Result<BTreeMap<String, String>, String> {
         let texts = texts.iter().map(|text| (*text).to_owned()).collect();
         let args = SettingsArgs { texts, files: files.to_vec() };
         let header = args.read().and_then(|settings| header(&settings)).map_err(|e| format!("{e:#}"))?;
@@ -140,20 +140,21 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_taken_to_its_last_byte() {
+    fn setting_file_is_read_verbatim() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, content: &[u8]| {
             fs::write(dir.path().join(name), content).unwrap();
             format!("{name}={}", dir.path().join(name).display())
         };
         let key = "-----BEGIN KEY-----\nä=\u{7f}\"\r\n-----END KEY-----\n";
-        let taken = given(&["colour=a=b"], &[file("key", key.as_bytes()), file("token", b"s3cret\n")]).unwrap();
-        let taken: Vec<(&str, &str)> = taken.iter().map(|(name, value)| (&**name, &**value)).collect();
-        assert_eq!(taken, [("colour", "a=b"), ("key", key), ("token", "s3cret\n")]);
+        let settings =
+            parse_settings(&["colour=a=b"], &[file("key", key.as_bytes()), file("token", b"s3cret\n")]).unwrap();
+        let settings: Vec<(&str, &str)> = settings.iter().map(|(name, value)| (&**name, &**value)).collect();
+        assert_eq!(settings, [("colour", "a=b"), ("key", key), ("token", "s3cret\n")]);
     }
 
     #[test]
-    fn what_is_wrong_is_named_and_no_secret() {
+    fn errors_name_cause_without_leaking_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, content: &[u8]| {
             fs::write(dir.path().join(name), content).unwrap();
@@ -170,13 +171,13 @@ mod tests {
             (&[], vec!["token".into()], "NAME=FILE"),
             (&[], vec!["=token".into()], "NAME=FILE"),
         ] {
-            let refused = given(texts, &files).unwrap_err();
-            assert!(refused.contains(word) && !refused.contains("s3cret"), "{refused}");
+            let error = parse_settings(texts, &files).unwrap_err();
+            assert!(error.contains(word) && !error.contains("s3cret"), "{error}");
         }
         let half = format!("other={}", "a".repeat(BYTES_MAX / 2));
-        let refused = given(&[&half, &half.replace("other", "third")], &[one]).unwrap_err();
-        assert!(refused.contains("split them"), "{refused}");
+        let error = parse_settings(&[&half, &half.replace("other", "third")], &[one]).unwrap_err();
+        assert!(error.contains("split them"), "{error}");
         // As in earlier releases.
-        assert_eq!(given(&["a=1", "a=2"], &[]).unwrap()["a"], "2");
+        assert_eq!(parse_settings(&["a=1", "a=2"], &[]).unwrap()["a"], "2");
     }
 }

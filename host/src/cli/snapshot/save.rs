@@ -19,19 +19,19 @@ use crate::backup::exchange::{Failure, exchange};
 use crate::backup::{self, BackupDir, Name, Position, TempFile, encryption, write_error};
 use crate::cli::hints;
 use crate::cli::local::AdminArgs;
-use crate::cli::out::{complain, event, say};
+use crate::cli::out::{eprint_line, event, print_line};
 use crate::cli::progress::Progress;
-use crate::cli::signals::EndSignals;
+use crate::cli::signals::ShutdownSignals;
 use raftlet_client::Url;
 use raftlet_raft::identity::random;
 use raftlet_state::snapshot::{Summary, verify};
 
 /// Longer than a node may take to build a snapshot.
-const ANSWER_WITHIN: Duration = Duration::from_secs(660);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(660);
 /// The delay after a failed backup. It doubles with each failure, up to the backup interval.
-const RETRY_FIRST: Duration = Duration::from_secs(60);
+const BACKOFF_FIRST: Duration = Duration::from_secs(60);
 /// How often to check the wall clock while waiting.
-const LOOK: Duration = Duration::from_secs(10);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Save a backup of a running cluster to a file, a directory or S3
 ///
@@ -55,7 +55,7 @@ pub struct SaveArgs {
     #[arg(long)]
     pub force: bool,
     /// Save a backup now and then at this interval, until Ctrl-C. FILE must be a directory or S3 prefix
-    #[arg(long, value_name = "TIME", value_parser = often)]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     pub every: Option<Duration>,
     /// After saving, delete all but the newest N backups of this cluster. FILE must be a directory or S3 prefix
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -65,7 +65,7 @@ pub struct SaveArgs {
     pub recipients: Vec<Recipient>,
 }
 
-fn often(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     let every = humantime::parse_duration(text).map_err(|e| e.to_string())?;
     let allowed = Duration::from_secs(1)..=Duration::from_secs(366 * 86400);
     if allowed.contains(&every) { Ok(every) } else { Err("must be at least 1s and at most a year".into()) }
@@ -73,8 +73,8 @@ fn often(text: &str) -> Result<Duration, String> {
 
 /// The outcome of one backup round.
 enum Saved {
-    /// This process saved a backup. `says` is the line to print, and `of` the cluster ID.
-    Here { says: String, of: u64 },
+    /// This process saved a backup. `message` is the line to print, and `of` the cluster ID.
+    Here { message: String, of: u64 },
     /// Another machine has saved a recent backup. Check again at this time.
     ByAnother(SystemTime),
 }
@@ -92,20 +92,22 @@ impl SaveArgs {
 
     async fn to_file(&self) -> anyhow::Result<()> {
         let file = &self.file;
-        let shown = file.display();
+        let path_text = file.display();
         if file.is_dir() {
-            bail!("{shown} is a directory; give a file name, or add --keep or --every to name backups automatically");
+            bail!(
+                "{path_text} is a directory; give a file name, or add --keep or --every to name backups automatically"
+            );
         }
         if file.exists() && !self.force {
-            bail!("{shown} already exists; choose another name, or add --force to overwrite it");
+            bail!("{path_text} already exists; choose another name, or add --force to overwrite it");
         }
         let admin = self.node.url().await?;
-        let name = file.file_name().ok_or_else(|| anyhow!("{shown} has no file name"))?;
+        let name = file.file_name().ok_or_else(|| anyhow!("{path_text} has no file name"))?;
         let directory = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let made = TempFile::named(directory, name).map_err(write_error(directory))?;
-        let summary = self.make(&admin, &made).await?;
-        made.finish(file, self.force).with_context(|| format!("can't write {shown}"))?;
-        say(format_args!("saved {shown}: {}", describe(&summary)));
+        let temp_file = TempFile::named(directory, name).map_err(write_error(directory))?;
+        let summary = self.make(&admin, &temp_file).await?;
+        temp_file.finish(file, self.force).with_context(|| format!("can't write {path_text}"))?;
+        print_line(format_args!("saved {path_text}: {}", describe(&summary)));
         Ok(())
     }
 
@@ -117,14 +119,14 @@ impl SaveArgs {
                 self.file.display()
             );
         }
-        let mut signals = EndSignals::new()?;
+        let mut signals = ShutdownSignals::new()?;
         let mut directory = BackupDir::of(&self.file, self.at.as_deref())?;
         let mut due = SystemTime::now();
-        let mut pause = RETRY_FIRST;
+        let mut backoff = BACKOFF_FIRST;
         let mut cluster = None;
         loop {
             let saved = async {
-                until(due, self.every.unwrap_or_default()).await;
+                sleep_until(due, self.every.unwrap_or_default()).await;
                 if let Some((cluster, every)) = cluster.zip(self.every)
                     && let Some(later) = saved_by_another(&directory.list().await?, cluster, every, SystemTime::now())
                 {
@@ -132,7 +134,7 @@ impl SaveArgs {
                 }
                 self.save(&mut directory).await
             };
-            let began = due.max(SystemTime::now());
+            let started = due.max(SystemTime::now());
             let saved = tokio::select! {
                 saved = saved => saved,
                 signal = signals.next() => {
@@ -144,23 +146,26 @@ impl SaveArgs {
                 }
             };
             let Some(every) = self.every else {
-                if let Saved::Here { says, .. } = saved? {
-                    say(says);
+                if let Saved::Here { message, .. } = saved? {
+                    print_line(message);
                 }
                 return Ok(());
             };
             match saved {
-                Ok(Saved::Here { says, of }) => {
-                    event(says);
+                Ok(Saved::Here { message, of }) => {
+                    event(message);
                     cluster = Some(of);
-                    (due, pause) = (began + every, RETRY_FIRST);
+                    (due, backoff) = (started + every, BACKOFF_FIRST);
                 }
-                Ok(Saved::ByAnother(later)) => (due, pause) = (later, RETRY_FIRST),
-                Err(why) => {
-                    let (now, wait) = (SystemTime::now(), pause.min(every));
-                    let shown = humantime::format_duration(wait);
-                    complain(format_args!("{} {why:#}; retrying in {shown}", humantime::format_rfc3339_seconds(now)));
-                    (due, pause) = (now + wait, pause * 2);
+                Ok(Saved::ByAnother(later)) => (due, backoff) = (later, BACKOFF_FIRST),
+                Err(error) => {
+                    let (now, wait) = (SystemTime::now(), backoff.min(every));
+                    let delay = humantime::format_duration(wait);
+                    eprint_line(format_args!(
+                        "{} {error:#}; retrying in {delay}",
+                        humantime::format_rfc3339_seconds(now)
+                    ));
+                    (due, backoff) = (now + wait, backoff * 2);
                 }
             }
         }
@@ -170,50 +175,50 @@ impl SaveArgs {
     async fn save(&self, directory: &mut BackupDir) -> anyhow::Result<Saved> {
         // The given directory must exist, because a missing one may be a volume that isn't mounted.
         if let Some(at) = self.at.as_deref().filter(|_| self.file.is_dir()) {
-            let own = backup::module_place(&self.file, at)?;
-            raftlet_disk::create_durably(&own).map_err(write_error(&own))?;
+            let module_dir = backup::module_location(&self.file, at)?;
+            raftlet_disk::create_durably(&module_dir).map_err(write_error(&module_dir))?;
         }
         // Fail before the node does the work of building a snapshot.
         directory.check().await?;
-        let began = SystemTime::now();
+        let started = SystemTime::now();
         // Look the node up each time: the previous one may be down.
         let admin = self.node.url().await?;
-        let made = directory.begin()?;
-        let summary = self.make(&admin, &made).await?;
-        let bytes = made.file().metadata()?.len();
+        let temp_file = directory.begin()?;
+        let summary = self.make(&admin, &temp_file).await?;
+        let bytes = temp_file.file().metadata()?.len();
         let (header, of) = (&summary.header, summary.header.cluster);
-        let name = Name::new(began, Position::of(header), of, !self.recipients.is_empty());
-        let shown = ProgressBar::new_spinner().with_message(format!("storing {}", HumanBytes(bytes)));
-        shown.enable_steady_tick(Duration::from_millis(100));
-        let stored = directory.put(&name, made).await;
-        shown.finish_and_clear();
+        let name = Name::new(started, Position::of(header), of, !self.recipients.is_empty());
+        let spinner = ProgressBar::new_spinner().with_message(format!("storing {}", HumanBytes(bytes)));
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        let stored = directory.put(&name, temp_file).await;
+        spinner.finish_and_clear();
         stored?;
         let saved = format!("saved {}: {}", directory.path(&name).display(), describe(&summary));
-        let Some(keep) = self.keep else { return Ok(Saved::Here { says: saved, of }) };
+        let Some(keep) = self.keep else { return Ok(Saved::Here { message: saved, of }) };
         let deleted = directory
             .keep(keep as usize, &name, bytes)
             .await
             .with_context(|| format!("{saved}; but deleting older backups failed"))?;
-        let says = if deleted > 0 { format!("{saved}; {deleted} older deleted") } else { saved };
-        Ok(Saved::Here { says, of })
+        let message = if deleted > 0 { format!("{saved}; {deleted} older deleted") } else { saved };
+        Ok(Saved::Here { message, of })
     }
 
-    /// Writes a verified backup to `made`, encrypted if there are recipients.
-    async fn make(&self, admin: &Url, made: &TempFile) -> anyhow::Result<Summary> {
+    /// Writes a verified backup to `temp_file`, encrypted if there are recipients.
+    async fn make(&self, admin: &Url, temp_file: &TempFile) -> anyhow::Result<Summary> {
         if self.recipients.is_empty() {
-            return self.fetch(admin, made).await;
+            return self.fetch(admin, temp_file).await;
         }
         // The plaintext must not be written to the backup directory.
-        let whole = TempFile::anonymous(&backup::temp_dir()).map_err(write_error(&backup::temp_dir()))?;
-        let summary = self.fetch(admin, &whole).await?;
-        let done = encryption::encrypt(&whole.path(), made.file(), &self.recipients);
-        done.with_context(|| format!("can't write into {}", made.directory.display()))?;
+        let plaintext = TempFile::anonymous(&backup::temp_dir()).map_err(write_error(&backup::temp_dir()))?;
+        let summary = self.fetch(admin, &plaintext).await?;
+        let done = encryption::encrypt(&plaintext.path(), temp_file.file(), &self.recipients);
+        done.with_context(|| format!("can't write into {}", temp_file.directory.display()))?;
         Ok(summary)
     }
 
-    async fn fetch(&self, admin: &Url, made: &TempFile) -> anyhow::Result<Summary> {
-        let Some(at) = &self.at else { return fetch(&self.node, admin, "/_/snapshot", made).await };
-        let fetched = fetch(&self.node, admin, &format!("/_/snapshot?at={at}"), made).await;
+    async fn fetch(&self, admin: &Url, temp_file: &TempFile) -> anyhow::Result<Summary> {
+        let Some(at) = &self.at else { return fetch(&self.node, admin, "/_/snapshot", temp_file).await };
+        let fetched = fetch(&self.node, admin, &format!("/_/snapshot?at={at}"), temp_file).await;
         self.node.with_valid_names(hints::Name::Module(at), fetched).await
     }
 }
@@ -233,32 +238,32 @@ fn saved_by_another(all: &[(Name, u64)], cluster: u64, every: Duration, now: Sys
 
 /// Sleeps until `due`, but at most for `longest`. Uses the wall clock, because the monotonic clock stops while the
 /// machine is suspended.
-async fn until(due: SystemTime, longest: Duration) {
+async fn sleep_until(due: SystemTime, longest: Duration) {
     let latest = SystemTime::now() + longest;
     while let Ok(left) = due.min(latest).duration_since(SystemTime::now())
         && !left.is_zero()
     {
-        tokio::time::sleep(left.min(LOOK)).await;
+        tokio::time::sleep(left.min(CLOCK_POLL_INTERVAL)).await;
     }
 }
 
-/// Downloads a snapshot into `made` and verifies it.
-async fn fetch(node: &AdminArgs, admin: &Url, target: &str, made: &TempFile) -> anyhow::Result<Summary> {
-    let (mut out, directory) = (made.file(), made.directory.display());
+/// Downloads a snapshot into `temp_file` and verifies it.
+async fn fetch(node: &AdminArgs, admin: &Url, target: &str, temp_file: &TempFile) -> anyhow::Result<Summary> {
+    let (mut out, directory) = (temp_file.file(), temp_file.directory.display());
     let (progress, total, mut bytes) = (Progress::new(), std::cell::Cell::new(0), 0);
-    let head = |response: &Response<Incoming>| total.set(response.body().size_hint().exact().unwrap_or(0));
-    let take = |piece: &[u8]| {
-        bytes += piece.len() as u64;
+    let on_head = |response: &Response<Incoming>| total.set(response.body().size_hint().exact().unwrap_or(0));
+    let on_chunk = |chunk: &[u8]| {
+        bytes += chunk.len() as u64;
         progress.show("saving", Some((bytes, total.get())));
-        out.write_all(piece).map_err(|e| format!("can't write into {directory}: {e}"))
+        out.write_all(chunk).map_err(|e| format!("can't write into {directory}: {e}"))
     };
     let request = hyper::Request::get(target).body(Full::default())?;
-    let fetched = exchange(admin, request, ANSWER_WITHIN, head, take).await;
+    let fetched = exchange(admin, request, RESPONSE_TIMEOUT, on_head, on_chunk).await;
     drop(progress);
     let error = match fetched {
-        Ok(()) => return verify(&made.path()).context("the downloaded snapshot is invalid"),
-        Err(Failure::Refused { status, body, .. }) => node.rejection(status.as_u16(), &body).await.context(status),
-        Err(Failure::Broken(why)) => node.unreachable(why),
+        Ok(()) => return verify(&temp_file.path()).context("the downloaded snapshot is invalid"),
+        Err(Failure::Rejected { status, body, .. }) => node.rejection(status.as_u16(), &body).await.context(status),
+        Err(Failure::Broken(reason)) => node.unreachable(reason),
     };
     Err(error.context(format!("{admin} returned no snapshot")))
 }
@@ -268,16 +273,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_save_one_cluster_by_turns() {
+    fn recent_backup_by_another_machine_postpones_save() {
         let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000 + seconds);
         let every = Duration::from_secs(3600);
         let all = [(5000, 1), (3000, 2), (1000, 1), (0, 1)]
             .map(|(at_s, cluster)| (Name::new(at(at_s), Position::default(), cluster, false), 1));
-        let look = |cluster, now| saved_by_another(&all, cluster, every, at(now));
-        let later = look(1, 2000).expect("another machine has saved it at 1000");
+        let next_check = |cluster, now| saved_by_another(&all, cluster, every, at(now));
+        let later = next_check(1, 2000).expect("another machine has saved it at 1000");
         assert!((at(4600 + 180)..=at(4600 + 360)).contains(&later), "{later:?}");
-        assert_eq!(look(1, 4600), None, "it is time");
-        assert!(look(1, 5001).is_some());
-        assert_eq!(look(3, 2000), None, "other clusters' don't count");
+        assert_eq!(next_check(1, 4600), None, "it is time");
+        assert!(next_check(1, 5001).is_some());
+        assert_eq!(next_check(3, 2000), None, "other clusters' don't count");
     }
 }

@@ -12,7 +12,7 @@ use raftlet_program::database::MAGIC;
 
 use super::{Target, first_row};
 use crate::cli::module::upload;
-use crate::cli::out::{complain, say};
+use crate::cli::out::{eprint_line, print_line};
 
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
@@ -46,7 +46,7 @@ pub struct ImportArgs {
     target: Target,
 }
 
-fn beside(file: &Path, suffix: &str) -> PathBuf {
+fn sidecar_path(file: &Path, suffix: &str) -> PathBuf {
     let mut name = fs::canonicalize(file).unwrap_or_else(|_| file.into()).into_os_string();
     name.push(suffix);
     name.into()
@@ -54,34 +54,30 @@ fn beside(file: &Path, suffix: &str) -> PathBuf {
 
 impl ExportArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let (file, cannot) = (&self.file, || format!("can't write {}", self.file.display()));
+        let (file, write_error) = (&self.file, || format!("can't write {}", self.file.display()));
         if file == Path::new("-") {
             return self.write_to(&mut io::stdout()).await;
         }
         // Renaming would replace a device or a pipe.
         if fs::metadata(file).is_ok_and(|existing| !existing.is_file()) {
-            return self.write_to(&mut fs::File::create(file).with_context(cannot)?).await;
+            return self.write_to(&mut fs::File::create(file).with_context(write_error)?).await;
         }
-        for stale in ["-wal", "-journal"].map(|suffix| beside(file, suffix)) {
-            let is_there = fs::metadata(&stale).is_ok_and(|stale| stale.len() > 0);
-            ensure!(
-                !is_there,
-                "SQLite would apply {} to the export; delete it, or choose another name",
-                stale.display()
-            );
+        for stale in ["-wal", "-journal"].map(|suffix| sidecar_path(file, suffix)) {
+            let exists = fs::metadata(&stale).is_ok_and(|stale| stale.len() > 0);
+            ensure!(!exists, "SQLite would apply {} to the export; delete it, or choose another name", stale.display());
         }
         let mut partial =
-            tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(""))).with_context(cannot)?;
+            tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(""))).with_context(write_error)?;
         self.write_to(&mut partial).await?;
-        partial.flush().and_then(|()| partial.as_file().sync_all()).with_context(cannot)?;
-        let bytes = partial.persist(file).with_context(cannot)?.metadata()?.len();
-        say(format_args!("exported {bytes} bytes to {}", file.display()));
+        partial.flush().and_then(|()| partial.as_file().sync_all()).with_context(write_error)?;
+        let bytes = partial.persist(file).with_context(write_error)?.metadata()?.len();
+        print_line(format_args!("exported {bytes} bytes to {}", file.display()));
         Ok(())
     }
 
     async fn write_to(&self, out: &mut impl io::Write) -> anyhow::Result<()> {
-        let write = |piece: &[u8]| out.write_all(piece).context("can't write the export");
-        self.target.explained(self.target.node.download(&self.target.uri("/database"), write).await).await
+        let write = |chunk: &[u8]| out.write_all(chunk).context("can't write the export");
+        self.target.with_hints(self.target.node.download(&self.target.uri("/database"), write).await).await
     }
 }
 
@@ -90,17 +86,17 @@ impl ImportArgs {
         let database = read(&self.file).with_context(|| format!("can't import {}", self.file.display()))?;
         let baseline = self.baseline.map(|number| format!("&baseline={number}")).unwrap_or_default();
         let uri = self.target.uri("/database") + &baseline;
-        let done = upload(&self.target.node, (Method::PUT, &uri), database).await?;
-        say(done["change"].as_str().unwrap_or_default());
+        let response = upload(&self.target.node, (Method::PUT, &uri), database).await?;
+        print_line(response["change"].as_str().unwrap_or_default());
         // No reason to reject the file: SQLite doesn't enforce foreign keys by default, so many files have such rows.
         match first_row(&self.target.node, &self.target.at, "SELECT * FROM pragma_foreign_key_check LIMIT 1").await {
             Ok(row) if row.is_null() => {}
-            Ok(row) => complain(format_args!(
+            Ok(row) => eprint_line(format_args!(
                 "warning: the table {} has rows whose foreign key has no match in {}. Migrations that rebuild a table fail until \
                  they are fixed; `PRAGMA foreign_key_check` lists them",
                 row[0], row[2]
             )),
-            Err(why) => complain(format_args!("warning: the foreign keys were not checked: {why:#}")),
+            Err(error) => eprint_line(format_args!("warning: the foreign keys were not checked: {error:#}")),
         }
         Ok(())
     }
@@ -112,7 +108,7 @@ fn read(file: &Path) -> anyhow::Result<Bytes> {
         database.starts_with(MAGIC),
         "it is not a SQLite database, or it is encrypted; to run a file of statements, use `raftlet sql --write < FILE`"
     );
-    let optional = |suffix| match fs::read(beside(file, suffix)) {
+    let optional = |suffix| match fs::read(sidecar_path(file, suffix)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         result => result.with_context(|| format!("can't read its file {suffix}")),
     };

@@ -14,10 +14,10 @@ use raftlet_http::text::counted;
 
 use self::output::{Format, Rows};
 use self::statements::Splitter;
+use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::on_this_thread;
-use super::out::{complain, complain_lines};
+use super::out::{eprint_line, eprint_lines};
 use super::outcome::partial;
 
 const HELP: &str = "\
@@ -76,7 +76,7 @@ fn uri(route: &str, at: &str) -> String {
 
 /// Returns the first row of a query, or null.
 async fn first_row(node: &AdminArgs, at: &str, sql: &str) -> anyhow::Result<serde_json::Value> {
-    Ok(node.ask(Method::POST, &uri("", at), Default::default(), sql.into()).await?["rows"][0].clone())
+    Ok(node.request(Method::POST, &uri("", at), Default::default(), sql.into()).await?["rows"][0].clone())
 }
 
 /// Whether the module is known to have SQL tables.
@@ -89,14 +89,14 @@ impl Target {
         uri(route, &self.at)
     }
 
-    async fn explained<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+    async fn with_hints<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
         self.node.with_valid_names(Name::Module(&self.at), result).await
     }
 }
 
 impl SqlArgs {
     pub fn run(mut self) -> anyhow::Result<()> {
-        on_this_thread(async {
+        block_on(async {
             match (self.command.take(), self.sql.take()) {
                 (Some(Command::Export(args)), _) => args.run().await,
                 (Some(Command::Import(args)), _) => args.run().await,
@@ -107,26 +107,26 @@ impl SqlArgs {
         })
     }
 
-    async fn ask(&self, sql: String) -> anyhow::Result<Rows> {
+    async fn request(&self, sql: String) -> anyhow::Result<Rows> {
         let (node, uri) = (&self.target.node, format!("{}&write={}", self.target.uri(""), self.write));
         let (status, body) = node.exchange(Method::POST, &uri, Default::default(), sql.into()).await?;
         if status != 200 {
-            return self.target.explained(Err(node.rejection(status, &body).await)).await;
+            return self.target.with_hints(Err(node.rejection(status, &body).await)).await;
         }
         Ok(serde_json::from_slice(&body)?)
     }
 
     async fn execute(&self, sql: String) -> anyhow::Result<()> {
-        self.ask(sql).await?.print(self.format)
+        self.request(sql).await?.print(self.format)
     }
 
     /// A terminal gets a prompt, and continues after errors. A script stops at its first error.
     async fn shell(&mut self) -> anyhow::Result<()> {
         let is_interactive = io::stdin().is_terminal();
         if is_interactive {
-            self.ask("SELECT 1".into()).await?;
+            self.request("SELECT 1".into()).await?;
             let access = if self.write { "writable" } else { "read-only; --write allows writes" };
-            complain(format_args!("connected to {} ({access}); enter .help for help", self.target.at));
+            eprint_line(format_args!("connected to {} ({access}); enter .help for help", self.target.at));
         }
         let mut splitter = Splitter::default();
         for number in 1.. {
@@ -138,7 +138,7 @@ impl SqlArgs {
             match self.take_line(&mut splitter, line.trim_start_matches('\u{feff}'), is_end).await {
                 Ok(true) if !is_end => {}
                 Ok(_) => break,
-                Err(error) if is_interactive && !is_end => complain(format_args!("error: {error:#}")),
+                Err(error) if is_interactive && !is_end => eprint_line(format_args!("error: {error:#}")),
                 Err(error) => {
                     let error = error.context(format!("line {}", number - u64::from(is_end)));
                     let done = format_args!("{} before this one succeeded", counted(self.completed, "transaction"));
@@ -165,15 +165,16 @@ impl SqlArgs {
         let schema = "FROM sqlite_schema WHERE sql NOTNULL AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '_raftlet_*'";
         match line.trim().trim_end_matches(';').split_whitespace().collect::<Vec<_>>()[..] {
             [".quit" | ".exit"] => return Ok(false),
-            [".help"] => complain_lines(HELP),
+            [".help"] => eprint_lines(HELP),
             [".mode", name] if let Ok(format) = Format::from_str(name, true) => self.format = format,
-            [".tables"] => {
-                self.ask(format!("SELECT name {schema} AND type IN ('table', 'view') ORDER BY 1")).await?.print_lines()
-            }
-            [".schema"] => self.ask(format!("SELECT sql || ';' {schema}")).await?.print_lines(),
+            [".tables"] => self
+                .request(format!("SELECT name {schema} AND type IN ('table', 'view') ORDER BY 1"))
+                .await?
+                .print_lines(),
+            [".schema"] => self.request(format!("SELECT sql || ';' {schema}")).await?.print_lines(),
             [".schema", table] => {
                 let table = table.replace('\'', "''");
-                self.ask(format!("SELECT sql || ';' {schema} AND tbl_name = '{table}' COLLATE NOCASE"))
+                self.request(format!("SELECT sql || ';' {schema} AND tbl_name = '{table}' COLLATE NOCASE"))
                     .await?
                     .print_lines();
             }

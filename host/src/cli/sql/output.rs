@@ -6,7 +6,7 @@ use raftlet_http::text::one_line;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::out::{complain, counted, say_lines, table_of};
+use crate::cli::out::{counted, eprint_line, print_lines, table_of};
 
 #[derive(clap::ValueEnum, Debug, Clone, Copy)]
 pub enum Format {
@@ -43,7 +43,7 @@ fn csv_field(text: String) -> String {
 impl Rows {
     pub fn print(&self, format: Format) -> anyhow::Result<()> {
         if self.changes > 0 {
-            complain(format_args!("changed {}", counted(self.changes, "row")));
+            eprint_line(format_args!("changed {}", counted(self.changes, "row")));
         }
         if self.columns.is_empty() {
             return Ok(());
@@ -51,7 +51,7 @@ impl Rows {
         let text = self.formatted(format);
         // A terminal would interpret control characters in the data. A file gets them unchanged.
         if io::stdout().is_terminal() {
-            say_lines(text);
+            print_lines(text);
             return Ok(());
         }
         match writeln!(io::stdout(), "{text}") {
@@ -62,7 +62,7 @@ impl Rows {
 
     /// Prints the values as they are, for `.tables` and `.schema`.
     pub fn print_lines(&self) {
-        self.rows.iter().flatten().for_each(|value| say_lines(plain(value)));
+        self.rows.iter().flatten().for_each(|value| print_lines(plain(value)));
     }
 
     fn formatted(&self, format: Format) -> String {

@@ -24,19 +24,19 @@ pub(super) struct Fault {
 /// `apply.stuck=return` stops it forever.
 pub(super) fn before(task: &Task, index: u64) -> Fault {
     failpoint!("apply.before");
-    let names = |fault: &[u8]| matches!(task, Task::Run(Some(batch), _) if batch.get().bytes().windows(fault.len()).any(|part| part == fault));
-    if failpoint_hit!("apply.slow") && names(b"failpoint:slow") {
+    let batch_contains = |fault: &[u8]| matches!(task, Task::Run(Some(batch), _) if batch.get().bytes().windows(fault.len()).any(|part| part == fault));
+    if failpoint_hit!("apply.slow") && batch_contains(b"failpoint:slow") {
         std::thread::sleep(SLOW);
     }
-    while failpoint_hit!("apply.stuck") && names(b"failpoint:stuck") {
+    while failpoint_hit!("apply.stuck") && batch_contains(b"failpoint:stuck") {
         std::thread::sleep(SLOW);
     }
-    if failpoint_hit!("apply.poison") && names(b"failpoint:poison") {
+    if failpoint_hit!("apply.poison") && batch_contains(b"failpoint:poison") {
         failpoint::die();
     }
     let fault = Fault {
-        corrupt_map: failpoint_hit!("apply.corrupt-map") && names(b"failpoint:corrupt-map"),
-        corrupt_write: failpoint_hit!("apply.corrupt-write") && names(b"failpoint:corrupt-write"),
+        corrupt_map: failpoint_hit!("apply.corrupt-map") && batch_contains(b"failpoint:corrupt-map"),
+        corrupt_write: failpoint_hit!("apply.corrupt-write") && batch_contains(b"failpoint:corrupt-write"),
     };
     if fault.corrupt_map || fault.corrupt_write {
         tracing::warn!(index, "failpoint: this node's state is changed");
@@ -66,7 +66,7 @@ impl Fault {
 
 /// This node's clock in nanoseconds since the Unix epoch, if the failpoint is set. Passing it to a module causes
 /// divergence.
-pub(crate) fn own_clock() -> Option<u64> {
+pub(crate) fn local_clock() -> Option<u64> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     // Two nodes may apply an entry in the same microsecond.
     failpoint_hit!("apply.own-clock").then(|| now.as_nanos() as u64)

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use raftlet_entry::Entry;
-use raftlet_program::KeptBatch;
+use raftlet_program::OwnedBatch;
 use tokio::sync::oneshot;
 
 use super::scheduler::OnBarrier;
@@ -46,13 +46,13 @@ pub(super) enum Work {
 }
 
 /// Reads the batch in this entry.
-pub(super) fn read_batch(backlog: &dyn Backlog, index: u64) -> io::Result<KeptBatch> {
+pub(super) fn read_batch(backlog: &dyn Backlog, index: u64) -> io::Result<OwnedBatch> {
     let entries = backlog.read(index, index + 1)?;
     let entry = entries.first().filter(|entry| entry.log_id.index == index);
     let Some(EntryPayload::Normal(proposal)) = entry.map(|entry| &entry.payload) else {
         return Err(io::Error::other(format!("the log has no batch at {index}")));
     };
-    KeptBatch::new(proposal.bytes.clone()).map_err(io::Error::other)
+    OwnedBatch::new(proposal.bytes.clone()).map_err(io::Error::other)
 }
 
 pub(super) struct Feed {

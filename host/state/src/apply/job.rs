@@ -10,7 +10,7 @@ use raftlet_program::LocalFault;
 use super::feed::read_batch;
 use crate::digest::Link;
 use crate::module::task::{Effects, Outcome, Task};
-use crate::{Backlog, EntryContext, Feature, ModuleDigest, Mount, Tools};
+use crate::{Backlog, EntryContext, Feature, ModuleDigest, Mount, TaskContext};
 
 pub(super) struct Job {
     /// Identifies the module's queue. Ids are never reused.
@@ -57,7 +57,7 @@ impl Job {
     ///
     /// # Errors
     /// This machine failed; the node must stop.
-    pub fn step(&mut self, tools: &Tools, backlog: &dyn Backlog) -> Result<bool, LocalFault> {
+    pub fn step(&mut self, task_context: &TaskContext, backlog: &dyn Backlog) -> Result<bool, LocalFault> {
         let QueuedTask { task, now, position, id, .. } = self.tasks.front_mut().expect("a task is left");
         let index = now.log_id.index;
         if let Task::Run(batch @ None, _) = task {
@@ -72,7 +72,7 @@ impl Job {
         let _span = id.map(|id| id.span().entered());
         #[cfg(debug_assertions)]
         let fault = super::faults::before(task, index);
-        let outcome = self.mount.execute(now, task, tools, &mut self.effects)?;
+        let outcome = self.mount.execute(now, task, task_context, &mut self.effects)?;
         #[cfg(debug_assertions)]
         fault.after(&mut self.mount, &mut self.effects);
         tracing::debug!(index, "applied");

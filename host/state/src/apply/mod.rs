@@ -30,14 +30,14 @@ mod tests;
 use raftlet_entry::{BatchId, LogId};
 use raftlet_program::BatchReplies;
 
-use crate::Deployed;
+use crate::ChangeResult;
 
 /// Receives the results of apply. The calls never overlap, and the state that they refer to is already readable.
-pub trait Applied: Send + Sync + 'static {
+pub trait ApplyObserver: Send + Sync + 'static {
     /// A batch was applied. `replies` are in the order of its commands.
     fn applied(&self, id: BatchId, log_id: LogId, replies: BatchReplies);
     /// An operator's change was applied.
-    fn changed(&self, result: Deployed);
+    fn changed(&self, result: ChangeResult);
     /// An entry of this term was committed. A proposal for an earlier term will never be applied, unless it has been
     /// reported already or is in `unfinished`: those are committed and wait for their modules.
     fn term_began(&self, term: u64, unfinished: &[BatchId]);
@@ -48,7 +48,7 @@ pub trait Applied: Send + Sync + 'static {
 }
 
 /// The responses to one batch.
-pub struct Response {
+pub struct AppliedBatch {
     pub id: BatchId,
     pub log_id: LogId,
     pub replies: BatchReplies,

@@ -16,14 +16,14 @@ use raftlet_entry::Entry;
 use raftlet_program::LocalFault;
 use tokio::sync::watch;
 
-use super::Response;
+use super::AppliedBatch;
 use super::feed::{Feed, Work};
 use super::job::Job;
 use super::scheduler::{Action, Budgets, Scheduler};
 use super::state_machine::THREAD_STACK_BYTES;
 use crate::crash_marker::MARKERS;
-use crate::divergence::gate::{APPLY_THREAD, Pass};
-use crate::{Applied, Backlog, Deployed, Gate, Mount, State, Subscribers, Tools};
+use crate::divergence::gate::{APPLY_THREAD, GateDecision};
+use crate::{ApplyObserver, Backlog, ChangeResult, Gate, Mount, State, Subscribers, TaskContext};
 
 /// A job starts no further task after this long, so that its responses go out and another module gets its turn.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -45,7 +45,7 @@ const PANICKED: &str = "an apply thread panicked";
 /// Where the actions go, and where entries come from that weren't kept in memory.
 pub(super) struct Ports {
     pub view: watch::Sender<Arc<State>>,
-    pub sink: Arc<dyn Applied>,
+    pub sink: Arc<dyn ApplyObserver>,
     pub subscribers: Arc<Subscribers>,
     pub gate: Arc<Gate>,
     pub backlog: Arc<dyn Backlog>,
@@ -55,7 +55,7 @@ pub(super) struct Ports {
 
 pub(super) struct Pool {
     ports: Ports,
-    tools: Tools,
+    task_context: TaskContext,
     cpus: usize,
     workers_max: usize,
     shared: Mutex<Shared>,
@@ -85,18 +85,18 @@ impl Shared {
 
 impl Pool {
     /// Starts the thread `apply`. All threads end after their current job once `incoming` is closed.
-    pub fn start(ports: Ports, tools: Tools, incoming: Receiver<Work>) -> std::io::Result<()> {
-        let workers_max = tools.compiler.runs_max().saturating_sub(OTHER_INSTANCES).clamp(2, MARKERS - 1);
+    pub fn start(ports: Ports, task_context: TaskContext, incoming: Receiver<Work>) -> std::io::Result<()> {
+        let workers_max = task_context.compiler.runs_max().saturating_sub(OTHER_INSTANCES).clamp(2, MARKERS - 1);
         let cpus = thread::available_parallelism().map_or(2, usize::from).clamp(2, workers_max);
         let shared = Mutex::new(Shared {
-            scheduler: Scheduler::new(tools.clone(), Budgets::default()),
+            scheduler: Scheduler::new(task_context.clone(), Budgets::default()),
             is_draining: false,
             is_stopped: false,
             workers: 0,
             running: Vec::new(),
             has_standby: false,
         });
-        let pool = Arc::new(Pool { ports, tools, cpus, workers_max, shared, work_arrived: Condvar::new() });
+        let pool = Arc::new(Pool { ports, task_context, cpus, workers_max, shared, work_arrived: Condvar::new() });
         pool.spawn("apply".into(), move |pool| pool.receive(&incoming))
     }
 
@@ -124,9 +124,9 @@ impl Pool {
     fn stop(&self, fault: Option<String>) {
         self.lock().is_stopped = true;
         self.work_arrived.notify_all();
-        if let Some(why) = fault {
-            tracing::error!("{why}");
-            self.ports.fault.send_replace(Some(why));
+        if let Some(reason) = fault {
+            tracing::error!("{reason}");
+            self.ports.fault.send_replace(Some(reason));
         }
     }
 
@@ -161,7 +161,7 @@ impl Pool {
             while !shared.scheduler.has_several_modules()
                 && !shared.scheduler.has_batches_in_log()
                 && began.elapsed() < INLINE_MAX
-                && let Some(job) = shared.scheduler.start_job(true, self.ports.subscribers.are_there())
+                && let Some(job) = shared.scheduler.start_job(true, self.ports.subscribers.has_subscribers())
             {
                 shared = self.run(shared, job, APPLY_THREAD)?;
             }
@@ -186,13 +186,13 @@ impl Pool {
                 break;
             }
             shared.is_draining = runs_alone;
-            let pass = gate.admit(entry);
-            if pass == Pass::Hold {
+            let decision = gate.admit(entry);
+            if decision == GateDecision::Hold {
                 break;
             }
-            self.counting_failure(|| shared.scheduler.commit(entry, pass, routed_at))?;
+            self.counting_failure(|| shared.scheduler.commit(entry, decision, routed_at))?;
             gate.end(APPLY_THREAD);
-            if pass == Pass::Checkpoint {
+            if decision == GateDecision::Checkpoint {
                 let gate = gate.clone();
                 shared.scheduler.request_barrier(Box::new(move |state| gate.checkpoint(state)));
             }
@@ -206,7 +206,7 @@ impl Pool {
         let began = Instant::now();
         let took = loop {
             self.ports.gate.begin(thread, job.next_entry().expect("a task is left"));
-            let has_run = self.counting_failure(|| job.step(&self.tools, &*self.ports.backlog))?;
+            let has_run = self.counting_failure(|| job.step(&self.task_context, &*self.ports.backlog))?;
             self.ports.gate.end(thread);
             if !has_run {
                 thread::sleep(POLL_INTERVAL);
@@ -216,7 +216,7 @@ impl Pool {
                 break took;
             }
         };
-        self.tools.metrics.apply_seconds.observe(took.as_secs_f64());
+        self.task_context.metrics.apply_seconds.observe(took.as_secs_f64());
         let mut shared = self.lock();
         shared.scheduler.job_done(job, took >= SLOW);
         self.perform(&mut shared);
@@ -239,16 +239,16 @@ impl Pool {
                 Action::Publish(state, written) => {
                     view.send_replace(state);
                     match written {
-                        Some(written) => subscribers.tell(written),
-                        None => subscribers.tell_all(),
+                        Some(written) => subscribers.notify(written),
+                        None => subscribers.notify_all(),
                     }
                 }
-                Action::Respond(Response { id, .. }) | Action::Changed(Deployed { id, .. })
+                Action::Respond(AppliedBatch { id, .. }) | Action::Changed(ChangeResult { id, .. })
                     if gate.may_serve().is_err() =>
                 {
                     sink.withheld(id);
                 }
-                Action::Respond(Response { id, log_id, replies }) => {
+                Action::Respond(AppliedBatch { id, log_id, replies }) => {
                     id.span().in_scope(|| sink.applied(id, log_id, replies));
                 }
                 Action::Changed(result) => sink.changed(result),
@@ -295,7 +295,7 @@ impl Pool {
             let has_job = shared.scheduler.has_job(may_be_slow);
             let delay = self.until_cpu_is_free(&shared);
             if has_job && delay.is_zero() {
-                let job = shared.scheduler.start_job(may_be_slow, self.ports.subscribers.are_there());
+                let job = shared.scheduler.start_job(may_be_slow, self.ports.subscribers.has_subscribers());
                 shared.running.push((thread, Instant::now()));
                 self.wake_worker(&mut shared);
                 shared = self.run(shared, job.expect("it has one"), thread)?;

@@ -10,31 +10,31 @@ use raftlet_entry::Entry;
 use raftlet_machine::record_keys::RECORD;
 use raftlet_metrics::Metrics;
 use raftlet_program::schedule::{DATABASE, MAINTENANCE, TRACKING};
-use raftlet_program::{Compiler, LocalFault, Notice};
+use raftlet_program::{Compiler, LifecycleEvent, LocalFault};
 
-use super::Response;
+use super::AppliedBatch;
 use super::router::{Routed, route};
-use crate::divergence::gate::Pass;
+use crate::divergence::gate::GateDecision;
 use crate::map::Map;
 use crate::module::deploy::Deployment;
 use crate::module::task::{Effects, Outcome, Task};
 use crate::{
-    Activation, Change, ConsistentState, DataOrder, Deployed, EntryContext, MODULE_IMPORTS, Mount, ROOT, Rejection,
-    RestoreOrder, State, Tools,
+    Activation, Change, ChangeResult, ConsistentState, DataChangePayload, EntryContext, MODULE_IMPORTS, Mount, ROOT,
+    Rejection, RestorePayload, State, TaskContext,
 };
 
 pub struct Replica {
-    pub tools: Tools,
+    pub task_context: TaskContext,
     pub state: State,
     pub digest: [u8; 32],
     /// The last cursor of maintenance that has run without an entry.
     pub maintenance_cursor: Vec<u8>,
     /// The result of the last entry, if that was an operator's change.
-    pub change: Option<Deployed>,
+    pub change: Option<ChangeResult>,
 }
 
 /// The effect of the first migration step of a deployment.
-pub struct TakenOver {
+pub struct MigrationResult {
     /// The keys whose values have changed.
     pub keys: Vec<Vec<u8>>,
     pub took: Duration,
@@ -49,8 +49,8 @@ impl Replica {
 
     /// Continues from an existing state.
     pub fn of(state: ConsistentState, compiler: Arc<dyn Compiler>, metrics: Arc<Metrics>) -> Self {
-        let tools = Tools { compiler, metrics, last_before: 0 };
-        Replica { tools, state: state.state, digest: state.digest, maintenance_cursor: Vec::new(), change: None }
+        let task_context = TaskContext { compiler, metrics, last_index_at_start: 0 };
+        Replica { task_context, state: state.state, digest: state.digest, maintenance_cursor: Vec::new(), change: None }
     }
 
     pub fn state(&self) -> ConsistentState {
@@ -61,14 +61,18 @@ impl Replica {
     ///
     /// # Errors
     /// This machine failed. The entry is never the cause.
-    pub fn apply(&mut self, entry: &Entry) -> Result<Option<Response>, LocalFault> {
-        self.apply_or_skip(entry, Pass::Apply)
+    pub fn apply(&mut self, entry: &Entry) -> Result<Option<AppliedBatch>, LocalFault> {
+        self.apply_or_skip(entry, GateDecision::Apply)
     }
 
-    pub(super) fn apply_or_skip(&mut self, entry: &Entry, pass: Pass) -> Result<Option<Response>, LocalFault> {
+    pub(super) fn apply_or_skip(
+        &mut self,
+        entry: &Entry,
+        decision: GateDecision,
+    ) -> Result<Option<AppliedBatch>, LocalFault> {
         let State { cluster, mounts, .. } = &mut self.state;
         let Routed { now, id, links, mut outcome, created, mut tasks, is_tick } =
-            route(cluster, mounts, &*self.tools.compiler, entry, pass)?;
+            route(cluster, mounts, &*self.task_context.compiler, entry, decision)?;
         if let Some((at, mount)) = created {
             mounts.insert(at, Arc::new(mount));
         }
@@ -78,7 +82,7 @@ impl Replica {
         let mut effects = Effects { links, ..Effects::new(false) };
         for (at, task) in tasks {
             let mount = Arc::make_mut(&mut mounts[at]);
-            Outcome::merge(&mut outcome, mount.execute(&now, &task, &self.tools, &mut effects)?);
+            Outcome::merge(&mut outcome, mount.execute(&now, &task, &self.task_context, &mut effects)?);
             if let Task::Remove { reports_number } = task {
                 let number = mounts.remove(at).first_command;
                 if reports_number {
@@ -90,9 +94,11 @@ impl Replica {
         let log_id = entry.log_id;
         self.change = None;
         match id.zip(outcome) {
-            Some((id, Outcome::Responses(replies))) => return Ok(Some(Response { id, log_id, replies })),
+            Some((id, Outcome::Responses(replies))) => return Ok(Some(AppliedBatch { id, log_id, replies })),
             Some((id, Outcome::Change(result))) => {
-                self.change = Some(Deployed { id, index: log_id.index, result }.logged(self.tools.last_before));
+                self.change = Some(
+                    ChangeResult { id, index: log_id.index, result }.logged(self.task_context.last_index_at_start),
+                );
             }
             _ => {}
         }
@@ -107,7 +113,7 @@ impl Replica {
     /// Changes the module at this path without an entry.
     fn with_mount<T>(&mut self, path: &str, change: impl FnOnce(&mut Mount, &EntryContext, &mut Effects) -> T) -> T {
         let (at, now, mut effects) =
-            (self.state.find(path).expect("there is a module"), self.state.context(), rehearsed());
+            (self.state.find(path).expect("there is a module"), self.state.context(), rehearsal_effects());
         let mount = Arc::make_mut(&mut self.state.mounts[at]);
         let result = mount.span().in_scope(|| change(mount, &now, &mut effects));
         self.keep(effects);
@@ -122,20 +128,24 @@ impl Replica {
     }
 
     /// Restores a backup at an existing module without an entry. The inner error is a rejection.
-    pub fn try_restore(&mut self, order: &RestoreOrder, backup: &Bytes) -> Result<Result<Change, String>, LocalFault> {
-        self.with_mount(&order.path, |mount, now, effects| {
-            mount.restore(now, order, std::slice::from_ref(backup), effects)
+    pub fn try_restore(
+        &mut self,
+        payload: &RestorePayload,
+        backup: &Bytes,
+    ) -> Result<Result<Change, String>, LocalFault> {
+        self.with_mount(&payload.path, |mount, now, effects| {
+            mount.restore(now, payload, std::slice::from_ref(backup), effects)
         })
     }
 
     /// Tells the module at this path, without an entry, that its cluster was restored. The inner error is the module's.
     pub fn notify_restored(&mut self, path: &str) -> Result<Result<(), String>, LocalFault> {
-        self.with_mount(path, |mount, now, effects| mount.notify(now, Notice::Restored { live: &[] }, effects))
+        self.with_mount(path, |mount, now, effects| mount.notify(now, LifecycleEvent::Restored { live: &[] }, effects))
     }
 
     /// Changes the data of an existing module without an entry.
-    pub fn try_change_data(&mut self, order: &DataOrder) -> Result<Vec<Rejection>, LocalFault> {
-        self.with_mount(&order.path, |mount, now, effects| mount.change_data(now, order, effects))
+    pub fn try_change_data(&mut self, payload: &DataChangePayload) -> Result<Vec<Rejection>, LocalFault> {
+        self.with_mount(&payload.path, |mount, now, effects| mount.change_data(now, payload, effects))
     }
 
     /// Deploys a module without an entry, and runs the first step of its migration.
@@ -146,12 +156,13 @@ impl Replica {
             Ok(at) => Mount::clone(&self.state.mounts[at]),
             Err(_) => Mount::uncompiled(&deployment, &self.state),
         };
-        let (task, mut effects) = (Task::Deploy(Box::new(deployment)), rehearsed());
-        let Some(Outcome::Change(result)) = mount.execute(&self.state.context(), &task, &self.tools, &mut effects)?
+        let (task, mut effects) = (Task::Deploy(Box::new(deployment)), rehearsal_effects());
+        let Some(Outcome::Change(result)) =
+            mount.execute(&self.state.context(), &task, &self.task_context, &mut effects)?
         else {
             unreachable!("a deployment has a result")
         };
-        let result = self.state.check_level(mount.module.program.level_min(), MODULE_IMPORTS).and(result);
+        let result = self.state.check_level(mount.module.compiled.level_min(), MODULE_IMPORTS).and(result);
         if result.is_ok() {
             self.keep(effects);
             match position {
@@ -163,33 +174,37 @@ impl Replica {
     }
 
     /// Deploys a module without an entry, to see what that would do. The inner error is a rejection.
-    pub fn try_out(&mut self, activation: Activation, module: Bytes) -> Result<Result<TakenOver, String>, LocalFault> {
+    pub fn try_deploy(
+        &mut self,
+        activation: Activation,
+        module: Bytes,
+    ) -> Result<Result<MigrationResult, String>, LocalFault> {
         let path = activation.path.clone();
         let before = self.state.mount(&path).map(|mount| mount.map.clone()).unwrap_or_default();
         let started = Instant::now();
         let change = match self.deploy(activation, module)? {
             Ok(change) => change,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(Err(reason)),
         };
         let took = started.elapsed();
         let mount = self.state.mount(&path).expect("it was just deployed");
         let mut keys = if change.keys_migrated == 0 { Vec::new() } else { changed(&before, &mount.map) };
         keys.retain(|key| *key != MAINTENANCE && !key.starts_with(&TRACKING) && !key.starts_with(&DATABASE));
         keys.retain(|key| mount.table_of(key).is_none_or(|(_, kind, _)| kind == RECORD));
-        Ok(Ok(TakenOver { keys, took, migrations: change.rows }))
+        Ok(Ok(MigrationResult { keys, took, migrations: change.rows }))
     }
 
     /// Replaces the module at `/` without an entry, and migrates all its data. This is for a cluster that is being
     /// restored from a backup. The inner error is a rejection.
     pub fn upgrade(mut self, module: Bytes) -> Result<Result<ConsistentState, String>, LocalFault> {
-        let present = self.state.mount(ROOT).map(|mount| &mount.module.active.activation);
-        let (limits, settings) = present.map(|present| (present.limits, present.settings.clone())).unwrap_or_default();
-        let engine = self.tools.compiler.identity(self.state.level);
-        let idempotency = present.map(|present| present.idempotency).unwrap_or_default();
+        let current = self.state.mount(ROOT).map(|mount| &mount.module.active.activation);
+        let (limits, settings) = current.map(|current| (current.limits, current.settings.clone())).unwrap_or_default();
+        let engine = self.task_context.compiler.identity(self.state.level);
+        let idempotency = current.map(|current| current.idempotency).unwrap_or_default();
         let activation =
             Activation { settings, idempotency, ..Activation::of(&module, self.state.cluster_id, limits, engine) };
-        if let Err(why) = self.deploy(activation, module)? {
-            return Ok(Err(why));
+        if let Err(reason) = self.deploy(activation, module)? {
+            return Ok(Err(reason));
         }
         Ok(self.migrate_all(ROOT, None)?.map(|()| self.state()))
     }
@@ -204,18 +219,18 @@ impl Replica {
                 if mount.migration.is_some() {
                     match mount.migrate(now)? {
                         Ok(writes) => effects.wrote(now, path, writes),
-                        Err(why) => return Ok(Err(format!("its migration failed: {why}"))),
+                        Err(reason) => return Ok(Err(format!("its migration failed: {reason}"))),
                     }
                 }
                 mount.continue_maintenance(now, effects)?;
             }
             let failed = mount.maintenance().and_then(|maintenance| maintenance.failed);
-            Ok(failed.map_or(Ok(()), |why| Err(format!("its index maintenance failed: {why}"))))
+            Ok(failed.map_or(Ok(()), |reason| Err(format!("its index maintenance failed: {reason}"))))
         })
     }
 }
 
-fn rehearsed() -> Effects {
+fn rehearsal_effects() -> Effects {
     Effects { is_rehearsal: true, ..Effects::new(false) }
 }
 
@@ -230,11 +245,11 @@ fn changed(before: &Map, after: &Map) -> Vec<Vec<u8>> {
             (None, Some(_)) => Ordering::Greater,
             (Some(old), Some(new)) => old.key().cmp(new.key()),
         };
-        let gone = if order.is_le() { old.next() } else { None };
-        let come = if order.is_ge() { new.next() } else { None };
-        match (gone, come) {
-            (Some(gone), Some(come)) if gone.value() == come.value() => {}
-            (gone, come) => keys.extend(gone.or(come).map(|entry| entry.key().to_vec())),
+        let old_entry = if order.is_le() { old.next() } else { None };
+        let new_entry = if order.is_ge() { new.next() } else { None };
+        match (old_entry, new_entry) {
+            (Some(old_entry), Some(new_entry)) if old_entry.value() == new_entry.value() => {}
+            (old_entry, new_entry) => keys.extend(old_entry.or(new_entry).map(|entry| entry.key().to_vec())),
         }
     }
 }

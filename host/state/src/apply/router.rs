@@ -6,17 +6,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_entry::{BatchId, Entry, Kind, LEVEL, Proposal, Upgrade};
 use raftlet_machine::Batch;
-use raftlet_program::{BatchReplies, CommandReply, Compiler, Failure, Feature, KeptBatch, LocalFault};
+use raftlet_program::{BatchReplies, CommandReply, Compiler, Failure, Feature, LocalFault, OwnedBatch};
 
 use crate::digest::Link;
-use crate::divergence::gate::Pass;
+use crate::divergence::gate::GateDecision;
 use crate::module::deploy::{Deployment, warn_of_other_engine};
 use crate::module::shared_bytes::shared;
 use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::{
-    Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, Creation, DataOrder, EntryContext, Mount,
-    Mounts, Reach, Removal, RestoreOrder, ScheduleChange, Step, TokenChange, TrackOrder,
+    Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, Creation, DataChangePayload, EntryContext,
+    Mount, Mounts, Reach, Removal, RestorePayload, ScheduleChange, Step, TokenChange, TrackWritesPayload,
 };
 
 /// What remains to be done for an entry.
@@ -52,14 +52,14 @@ pub(super) fn route(
     mounts: &Mounts,
     compiler: &dyn Compiler,
     entry: &Entry,
-    pass: Pass,
+    decision: GateDecision,
 ) -> Result<Routed, LocalFault> {
     let proposal = cluster.advance(entry);
     let (now, id) = (cluster.context(), proposal.map(|proposal| proposal.header.id));
     let routed = Routed { now, id, links: Vec::new(), outcome: None, created: None, tasks: Vec::new(), is_tick: false };
     let mut router = Router { cluster, mounts, compiler, routed };
     match proposal {
-        Some(proposal) if pass == Pass::Skip => router.skip(proposal),
+        Some(proposal) if decision == GateDecision::Skip => router.skip(proposal),
         Some(proposal) => router.dispatch(proposal)?,
         None => {}
     }
@@ -69,7 +69,7 @@ pub(super) fn route(
 impl Router<'_> {
     fn dispatch(&mut self, Proposal { header, bytes }: &Proposal) -> Result<(), LocalFault> {
         let EntryContext { log_id, time_ms, level, .. } = self.routed.now;
-        self.cluster.changes.note(header.kind, bytes, log_id.index, time_ms);
+        self.cluster.changes.record(header.kind, bytes, log_id.index, time_ms);
         match header.kind {
             Kind::Batch => self.batch(bytes),
             Kind::Tick if self.cluster.is_paused => {}
@@ -92,7 +92,7 @@ impl Router<'_> {
     }
 
     fn batch(&mut self, bytes: &Bytes) {
-        let Ok(batch) = KeptBatch::new(bytes.clone()) else {
+        let Ok(batch) = OwnedBatch::new(bytes.clone()) else {
             // The leader validates batches before it logs them. All replicas see the same bytes and drop them alike.
             tracing::error!(index = self.routed.now.log_id.index, "ignoring a batch that is not a valid archive");
             self.routed.outcome = Some(Outcome::Responses(BatchReplies::Each(Vec::new())));
@@ -123,31 +123,31 @@ impl Router<'_> {
 
     fn deploy(&mut self, id: BatchId, bytes: &[u8]) {
         let module = self.cluster.uploads.take(id).concat();
-        let deployment = Activation::read_order(bytes)
+        let deployment = Activation::read_payload(bytes)
             .and_then(|(activation, reach, rehearsal)| self.deployment(activation, reach, &module, rehearsal));
         match deployment {
             Ok(deployment) => {
-                let at = self.place(&deployment);
+                let at = self.ensure_mount(&deployment);
                 self.routed.tasks.push((at, Task::Deploy(Box::new(deployment))));
             }
-            Err(why) => self.reject(why),
+            Err(reason) => self.reject(reason),
         }
     }
 
     fn create_from_backup(&mut self, id: BatchId, bytes: &[u8]) {
         let module = self.cluster.uploads.take(id).concat();
         let creation = Creation::read(bytes).filter(|_| self.routed.now.has(Feature::LargeRestores));
-        let Some(Creation { activation, reach, backup, order }) = creation else {
+        let Some(Creation { activation, reach, backup, payload }) = creation else {
             return self.reject("the log entry is not a valid restore request".into());
         };
-        let (backup, path) = (self.cluster.uploads.take(backup), &order.path);
+        let (backup, path) = (self.cluster.uploads.take(backup), &payload.path);
         match self.deployment(activation, Some(reach), &module, &[]) {
             Ok(_) if self.mounts.find(path).is_ok() => {
                 self.reject(format!("a module was deployed at {path} during the restore; nothing has changed"));
             }
             Ok(deployment) if !backup.is_empty() => {
-                let at = self.place(&deployment);
-                self.routed.tasks.push((at, Task::Create(Box::new((deployment, order)), backup)));
+                let at = self.ensure_mount(&deployment);
+                self.routed.tasks.push((at, Task::Create(Box::new((deployment, payload)), backup)));
             }
             _ => self.reject("the upload is incomplete; nothing has changed, so restore again".into()),
         }
@@ -169,14 +169,14 @@ impl Router<'_> {
     }
 
     /// Returns the module's position. A new path belongs to its module from this entry on, and its first task compiles it.
-    fn place(&mut self, deployment: &Deployment) -> usize {
+    fn ensure_mount(&mut self, deployment: &Deployment) -> usize {
         let path = &deployment.activation.path;
         let found = self.mounts.find(path);
         if let Some(reach) = deployment.reach.as_ref().filter(|_| found.is_ok()) {
-            self.cluster.changes.note_hosts(path, reach, self.routed.now.log_id.index);
+            self.cluster.changes.record_hosts(path, reach, self.routed.now.log_id.index);
         }
         found.unwrap_or_else(|at| {
-            if !self.cluster.is_founded() {
+            if !self.cluster.is_bootstrapped() {
                 self.cluster.cluster_id = deployment.activation.cluster;
             }
             Arc::make_mut(&mut self.cluster.retained).remove(path);
@@ -208,8 +208,8 @@ impl Router<'_> {
 
     fn restore(&mut self, id: BatchId, bytes: &[u8]) {
         let backup = self.cluster.uploads.take(id);
-        match RestoreOrder::read(bytes) {
-            Some(order) => _ = self.assign(&order.path.clone(), Task::Restore(Box::new(order), backup)),
+        match RestorePayload::read(bytes) {
+            Some(payload) => _ = self.assign(&payload.path.clone(), Task::Restore(Box::new(payload), backup)),
             None => self.reject("the log entry is not a valid restore request".into()),
         }
     }
@@ -222,15 +222,15 @@ impl Router<'_> {
     }
 
     fn change_data(&mut self, bytes: &[u8]) {
-        match DataOrder::read(bytes).filter(|_| self.routed.now.has(Feature::DataChanges)) {
-            Some(order) => _ = self.assign(&order.path.clone(), Task::ChangeData(Box::new(order))),
+        match DataChangePayload::read(bytes).filter(|_| self.routed.now.has(Feature::DataChanges)) {
+            Some(payload) => _ = self.assign(&payload.path.clone(), Task::ChangeData(Box::new(payload))),
             None => self.reject("the log entry is not a valid change of data".into()),
         }
     }
 
     fn track_writes(&mut self, bytes: &[u8]) {
-        match TrackOrder::read(bytes).filter(|_| self.routed.now.has(Feature::Maintenance)) {
-            Some(TrackOrder { path, for_ms }) => _ = self.assign(&path, Task::TrackWrites { for_ms }),
+        match TrackWritesPayload::read(bytes).filter(|_| self.routed.now.has(Feature::Maintenance)) {
+            Some(TrackWritesPayload { path, for_ms }) => _ = self.assign(&path, Task::TrackWrites { for_ms }),
             None => self.reject("the log entry is not a valid request to track writes".into()),
         }
     }
@@ -253,8 +253,8 @@ impl Router<'_> {
                 self.cluster.is_paused = false;
                 self.confirm("scheduled requests are resumed".into());
             }
-            Some(ScheduleChange::Run(path, place)) => _ = self.assign(&path, Task::Reschedule(place)),
-            Some(ScheduleChange::Drop(path, place)) => _ = self.assign(&path, Task::DropFailed(place)),
+            Some(ScheduleChange::Run(path, schedule_key)) => _ = self.assign(&path, Task::Reschedule(schedule_key)),
+            Some(ScheduleChange::Drop(path, schedule_key)) => _ = self.assign(&path, Task::DropFailed(schedule_key)),
             None => self.reject("the log entry is not a valid schedule change".into()),
         }
     }
@@ -294,11 +294,11 @@ impl Router<'_> {
         !self.routed.tasks.is_empty()
     }
 
-    fn confirm(&mut self, what: String) {
-        self.routed.outcome = Some(Outcome::Change(Ok(Change { what, ..Change::default() })));
+    fn confirm(&mut self, message: String) {
+        self.routed.outcome = Some(Outcome::Change(Ok(Change { message, ..Change::default() })));
     }
 
-    fn reject(&mut self, why: String) {
-        self.routed.outcome = Some(Outcome::Change(Err(why)));
+    fn reject(&mut self, reason: String) {
+        self.routed.outcome = Some(Outcome::Change(Err(reason)));
     }
 }

@@ -11,14 +11,14 @@ use std::time::Instant;
 use raftlet_entry::{BatchId, Entry, LogId};
 use raftlet_program::LocalFault;
 
-use super::Response;
+use super::AppliedBatch;
 use super::job::{Completed, Job, QueuedTask};
 use super::reorder::{Finished, ReorderBuffer};
 use super::router::{Routed, route};
-use crate::divergence::gate::Pass;
+use crate::divergence::gate::GateDecision;
 use crate::module::task::{Effects, Outcome, Task};
 use crate::query::subscribers::Written;
-use crate::{ConsistentState, Deployed, Lag, ModuleDigest, Mount, State, TaskId, Tools};
+use crate::{ChangeResult, ConsistentState, Lag, ModuleDigest, Mount, State, TaskContext, TaskId};
 
 /// The maximum number of tasks in a job.
 const JOB_TASKS_MAX: usize = 64;
@@ -33,9 +33,9 @@ pub(super) enum Action {
     TasksFinished(Vec<(TaskId, ModuleDigest)>),
     /// Make this state readable, and wake the subscribers of these writes; of all keys if there is no list.
     Publish(Arc<State>, Option<Vec<Written>>),
-    Respond(Response),
-    Changed(Deployed),
-    /// See [`crate::Applied::term_began`].
+    Respond(AppliedBatch),
+    Changed(ChangeResult),
+    /// See [`crate::ApplyObserver::term_began`].
     TermBegan(u64, Vec<BatchId>),
     BarrierReached(OnBarrier, Box<ConsistentState>),
     /// Free these modules' data, which may take long.
@@ -63,7 +63,7 @@ impl Default for Budgets {
 }
 
 pub(super) struct Scheduler {
-    tools: Tools,
+    task_context: TaskContext,
     budgets: Budgets,
     /// The cluster's state after the last routed entry. Its modules are updated from `queues` when it is published.
     state: State,
@@ -133,8 +133,8 @@ struct Output {
     /// More may have changed than `written` lists.
     wakes_all: bool,
     digests: Vec<(TaskId, ModuleDigest)>,
-    responses: Vec<Response>,
-    changes: Vec<Deployed>,
+    responses: Vec<AppliedBatch>,
+    changes: Vec<ChangeResult>,
     discarded: Vec<Arc<Mount>>,
 }
 
@@ -156,9 +156,9 @@ impl Queue {
 
 impl Scheduler {
     /// Starts with an empty state.
-    pub fn new(tools: Tools, budgets: Budgets) -> Scheduler {
+    pub fn new(task_context: TaskContext, budgets: Budgets) -> Scheduler {
         Scheduler {
-            tools,
+            task_context,
             budgets,
             state: State::default(),
             queues: Vec::new(),
@@ -180,10 +180,10 @@ impl Scheduler {
     ///
     /// # Errors
     /// This node can't apply the entry, and must stop.
-    pub fn commit(&mut self, entry: &Entry, pass: Pass, routed_at: Instant) -> Result<(), LocalFault> {
+    pub fn commit(&mut self, entry: &Entry, decision: GateDecision, routed_at: Instant) -> Result<(), LocalFault> {
         let before = self.state.context();
         let Routed { now, id, links, outcome, created, mut tasks, is_tick } =
-            route(&mut self.state.cluster, &self.state.mounts, &*self.tools.compiler, entry, pass)?;
+            route(&mut self.state.cluster, &self.state.mounts, &*self.task_context.compiler, entry, decision)?;
         self.output.is_changed = true;
         self.output.wakes_all |= created.is_some() || matches!(outcome, Some(Outcome::Change(_)));
         if let Some((at, mount)) = created {
@@ -229,9 +229,9 @@ impl Scheduler {
 
     fn enqueue(&mut self, mut queued: QueuedTask) {
         let (at, index, turn) = (queued.position, queued.now.log_id.index, self.next_ticket());
-        let own_bytes = self.queues[at].bytes;
-        let is_over_budget = own_bytes > 0
-            && (own_bytes >= self.budgets.module_batches || self.queued_bytes() >= self.budgets.all_batches);
+        let module_bytes = self.queues[at].bytes;
+        let is_over_budget = module_bytes > 0
+            && (module_bytes >= self.budgets.module_batches || self.queued_bytes() >= self.budgets.all_batches);
         let removal = match &mut queued.task {
             Task::Run(batch, _) if is_over_budget => {
                 *batch = None;
@@ -367,10 +367,12 @@ impl Scheduler {
     fn report(&mut self, finished: Option<Finished>) {
         match finished {
             Some((id, log_id, Outcome::Responses(replies))) => {
-                self.output.responses.push(Response { id, log_id, replies });
+                self.output.responses.push(AppliedBatch { id, log_id, replies });
             }
             Some((id, log_id, Outcome::Change(result))) => {
-                self.output.changes.push(Deployed { id, index: log_id.index, result }.logged(self.tools.last_before));
+                self.output.changes.push(
+                    ChangeResult { id, index: log_id.index, result }.logged(self.task_context.last_index_at_start),
+                );
                 self.output.wakes_all = true;
             }
             Some((.., Outcome::SomeResponses(..))) => unreachable!("they are merged into the batch's responses"),

@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 use super::feed::{ENTRIES_MAX, Work};
 use super::pool::{Pool, Ports};
 use crate::snapshot::{Snapshots, restore};
-use crate::{Applied, Backlog, ConsistentState, Gate, Mounts, Subscribers, Tools, View};
+use crate::{ApplyObserver, Backlog, ConsistentState, Gate, Mounts, Subscribers, TaskContext, View};
 
 /// The stack size of threads that run or compile modules: the guest's limit, plus the host's own use.
 pub(crate) const THREAD_STACK_BYTES: usize = STACK_BYTES + (4 << 20);
@@ -27,7 +27,7 @@ pub struct ApplyControl {
     pub gate: Arc<Gate>,
     pub backlog: Box<dyn Backlog>,
     /// The last entry that was in the log when the node started.
-    pub last_before: u64,
+    pub last_index_at_start: u64,
 }
 
 /// The node's read access to the state machine.
@@ -58,10 +58,10 @@ pub struct ApplyFault(watch::Receiver<Option<String>>);
 
 impl ApplyFault {
     /// Resolves with the reason. Never resolves after a clean shutdown.
-    pub async fn met(mut self) -> String {
-        let met = self.0.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        match met {
-            Some(why) => why,
+    pub async fn wait(mut self) -> String {
+        let wait = self.0.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        match wait {
+            Some(reason) => reason,
             None => std::future::pending().await,
         }
     }
@@ -72,17 +72,17 @@ impl StateMachine {
     pub fn start(
         compiler: Arc<dyn Compiler>,
         snapshots: Arc<Snapshots>,
-        sink: Arc<dyn Applied>,
+        sink: Arc<dyn ApplyObserver>,
         metrics: Arc<Metrics>,
         control: ApplyControl,
     ) -> io::Result<(StateMachine, StateHandles)> {
         let (publish, view) = watch::channel(Arc::default());
         let (work, incoming) = mpsc::channel();
         let (fail, fault) = watch::channel(None);
-        let ApplyControl { gate, backlog, last_before } = control;
+        let ApplyControl { gate, backlog, last_index_at_start } = control;
         let (subscribers, backlog) = (Arc::<Subscribers>::default(), backlog.into());
         let ports = Ports { view: publish, sink, subscribers: subscribers.clone(), gate, backlog, fault: fail };
-        Pool::start(ports, Tools { compiler: compiler.clone(), metrics, last_before }, incoming)?;
+        Pool::start(ports, TaskContext { compiler: compiler.clone(), metrics, last_index_at_start }, incoming)?;
         let work = Arc::new(work);
         let loader = Loader { compiler, view: view.clone(), snapshots, work: Arc::downgrade(&work) };
         let machine = StateMachine { loader, _work: work };
@@ -98,7 +98,7 @@ impl StateMachine {
     fn newest(&self) -> Option<SnapshotOf<TypeConfig, SnapshotFile>> {
         let applied = self.loader.view.borrow().applied;
         let known = |file: &SnapshotFile| applied.is_none() || file.meta.last_log_id <= applied;
-        let snapshot = self.loader.snapshots.kept().into_iter().find(known)?;
+        let snapshot = self.loader.snapshots.retained().into_iter().find(known)?;
         Some(SnapshotOf::<TypeConfig, SnapshotFile> { meta: snapshot.meta.clone(), snapshot })
     }
 }
@@ -147,7 +147,7 @@ fn stopped() -> io::Error {
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = Newest;
+    type SnapshotBuilder = NewestSnapshot;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let state = self.loader.view.borrow();
@@ -180,13 +180,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     /// Snapshots are made elsewhere (`raft/src/snapshots/compaction.rs`), because an error here would stop the node, and a full disk is
     /// no reason to. openraft is given the newest one, and asks only after there is one.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Newest> {
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<NewestSnapshot> {
         let newest = self.newest();
-        (newest.is_some() || force).then_some(Newest(newest))
+        (newest.is_some() || force).then_some(NewestSnapshot(newest))
     }
 
-    async fn get_snapshot_builder(&mut self) -> Newest {
-        Newest(self.newest())
+    async fn get_snapshot_builder(&mut self) -> NewestSnapshot {
+        NewestSnapshot(self.newest())
     }
 
     async fn install_snapshot(
@@ -223,9 +223,9 @@ fn load(
 }
 
 /// Gives openraft the newest snapshot there is.
-pub struct Newest(Option<SnapshotOf<TypeConfig, SnapshotFile>>);
+pub struct NewestSnapshot(Option<SnapshotOf<TypeConfig, SnapshotFile>>);
 
-impl RaftSnapshotBuilder<TypeConfig> for Newest {
+impl RaftSnapshotBuilder<TypeConfig> for NewestSnapshot {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotFile>, io::Error> {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raftlet_entry::Kind;
 use raftlet_machine::Batch;
 
-use crate::{Activation, DataOrder, ROOT, Reach, Removal, RestoreOrder, State, TokenChange};
+use crate::{Activation, DataChangePayload, ROOT, Reach, Removal, RestorePayload, State, TokenChange};
 
 /// The last change at each path, the newest last. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
 #[derive(Debug, Clone, Default)]
@@ -34,9 +34,11 @@ pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
     match kind {
         Kind::ActivateModule | Kind::CreateFromBackup => Activation::read(bytes).ok().map(|activation| activation.path),
         Kind::RemoveModule => Some(Removal::read(bytes).path),
-        Kind::RestoreModule => RestoreOrder::read(bytes).map(|order| order.path),
+        Kind::RestoreModule => RestorePayload::read(bytes).map(|payload| payload.path),
         // A higher command number outdates the bound in a removal, as that of a restore does.
-        Kind::ChangeData => DataOrder::head(bytes).filter(|(_, next_command)| *next_command > 0).map(|(path, _)| path),
+        Kind::ChangeData => {
+            DataChangePayload::head(bytes).filter(|(_, next_command)| *next_command > 0).map(|(path, _)| path)
+        }
         Kind::Upgrade | Kind::Recovery => Some(ROOT.into()),
         Kind::ChangeTokens => matches!(TokenChange::read(bytes)?, TokenChange::Revoke(_)).then(|| ROOT.into()),
         Kind::Batch
@@ -57,7 +59,7 @@ pub fn is_affected(changed: &[&str], kind: Kind, bytes: &[u8]) -> bool {
         Kind::Batch => {
             Batch::access(bytes).is_ok_and(|batch| batch.commands.iter().any(|command| affects(&command.path)))
         }
-        Kind::ChangeData => DataOrder::head(bytes).is_some_and(|(path, _)| affects(&path)),
+        Kind::ChangeData => DataChangePayload::head(bytes).is_some_and(|(path, _)| affects(&path)),
         _ => changed_path(kind, bytes).is_some_and(|path| affects(&path)),
     }
 }
@@ -72,7 +74,7 @@ impl Changes {
     }
 
     /// Notes an entry that is being applied, whether or not its change succeeds.
-    pub(crate) fn note(&mut self, kind: Kind, bytes: &[u8], index: u64, now_ms: u64) {
+    pub(crate) fn record(&mut self, kind: Kind, bytes: &[u8], index: u64, now_ms: u64) {
         let Some(path) = changed_path(kind, bytes) else { return };
         let all = Arc::make_mut(&mut self.paths);
         let before = all.iter().position(|change| change.path == path).map(|at| all.remove(at));
@@ -81,7 +83,7 @@ impl Changes {
     }
 
     /// Notes the host names in a deployment to an existing module.
-    pub(crate) fn note_hosts(&mut self, path: &str, reach: &Reach, index: u64) {
+    pub(crate) fn record_hosts(&mut self, path: &str, reach: &Reach, index: u64) {
         let hosts = Arc::make_mut(&mut self.hosts);
         hosts.retain(|_, (other, _)| other != path);
         hosts.extend(reach.names().map(|name| (name.clone(), (path.to_owned(), index))));
@@ -132,9 +134,9 @@ mod tests {
     #[test]
     fn a_change_outdates_earlier_requests_at_and_below_its_path() {
         let mut state = with_modules(&["/", "/a", "/ab"]);
-        state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Revoke("t".into()).to_bytes(), 5, 50);
-        state.cluster.changes.note(Kind::RemoveModule, b"/a", 7, 70);
-        state.cluster.changes.note(Kind::ChangeTokens, &TokenChange::Used(Vec::new()).to_bytes(), 9, 90);
+        state.cluster.changes.record(Kind::ChangeTokens, &TokenChange::Revoke("t".into()).to_bytes(), 5, 50);
+        state.cluster.changes.record(Kind::RemoveModule, b"/a", 7, 70);
+        state.cluster.changes.record(Kind::ChangeTokens, &TokenChange::Used(Vec::new()).to_bytes(), 9, 90);
         for (path, last, last_ms) in [("/a", 7, 70), ("/a/x", 7, 70), ("/ab", 5, 0), ("/", 5, 0)] {
             let request = |path: &str| Request {
                 method: Method::Put,

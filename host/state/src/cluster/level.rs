@@ -5,7 +5,7 @@ use raftlet_program::Feature;
 
 use crate::{ClusterState, EntryContext};
 
-/// The `what` of [`ClusterState::check_level`] for a module that needs a higher level.
+/// The `subject` of [`ClusterState::check_level`] for a module that needs a higher level.
 pub const MODULE_IMPORTS: &str = "some functions that the module imports are";
 
 impl EntryContext {
@@ -19,23 +19,23 @@ impl ClusterState {
         feature.is_enabled_at(self.level)
     }
 
-    /// Checks that the cluster is at the `needed` feature level. `what` begins the error message, for example "store
+    /// Checks that the cluster is at the `needed` feature level. `subject` begins the error message, for example "store
     /// quotas are".
     ///
     /// # Errors
     /// The cluster has to be upgraded first.
-    pub fn check_level(&self, needed: u32, what: &str) -> Result<(), String> {
-        check_level(self.level, needed, what)
+    pub fn check_level(&self, needed: u32, subject: &str) -> Result<(), String> {
+        check_level(self.level, needed, subject)
     }
 }
 
 /// See [`ClusterState::check_level`].
-pub(crate) fn check_level(level: u32, needed: u32, what: &str) -> Result<(), String> {
+pub(crate) fn check_level(level: u32, needed: u32, subject: &str) -> Result<(), String> {
     if needed <= level {
         return Ok(());
     }
     Err(format!(
-        "{what} only available at feature level {needed} or later, but this cluster is at level {level}; run \
+        "{subject} only available at feature level {needed} or later, but this cluster is at level {level}; run \
          `raftlet cluster upgrade` first"
     ))
 }

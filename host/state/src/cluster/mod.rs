@@ -29,7 +29,7 @@ pub struct ClusterState {
     pub highest_node: NodeId,
     /// The replicated clock, milliseconds since the Unix epoch.
     pub time_ms: u64,
-    pub leading: Leading,
+    pub leadership: Leadership,
     /// The first command number of a new module: above the number of client commands so far, and above every number
     /// that a removed module has issued.
     pub first_command: u64,
@@ -53,7 +53,7 @@ pub struct ClusterState {
 /// The term of the newest entry with a timestamp, and the time of that term's first one, in milliseconds since the
 /// Unix epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leading {
+pub struct Leadership {
     pub term: u64,
     pub since_ms: u64,
 }
@@ -63,7 +63,7 @@ pub struct Leading {
 pub struct EntryContext {
     pub log_id: LogId,
     pub time_ms: u64,
-    pub leading: Leading,
+    pub leadership: Leadership,
     pub cluster_id: u64,
     pub level: u32,
     /// The cluster's secret.
@@ -79,7 +79,7 @@ impl Default for ClusterState {
             membership: Arc::default(),
             highest_node: 0,
             time_ms: 0,
-            leading: Leading::default(),
+            leadership: Leadership::default(),
             first_command: 1,
             cluster_id: 0,
             level: FIRST_LEVEL,
@@ -97,7 +97,7 @@ impl Default for ClusterState {
 
 impl ClusterState {
     /// Whether a module was ever deployed.
-    pub fn is_founded(&self) -> bool {
+    pub fn is_bootstrapped(&self) -> bool {
         self.cluster_id != 0
     }
 
@@ -138,15 +138,15 @@ impl ClusterState {
     /// The clock never runs backwards, whichever node is the leader.
     fn set_clock(&mut self, term: u64, time_ms: u64) {
         self.time_ms = self.time_ms.max(time_ms);
-        if self.leading.term != term {
-            self.leading = Leading { term, since_ms: self.time_ms };
+        if self.leadership.term != term {
+            self.leadership = Leadership { term, since_ms: self.time_ms };
         }
     }
 
     /// The context of the last entry.
     pub(crate) fn context(&self) -> EntryContext {
-        let ClusterState { time_ms, leading, cluster_id, level, first_command, .. } = *self;
+        let ClusterState { time_ms, leadership, cluster_id, level, first_command, .. } = *self;
         let log_id = self.applied.unwrap_or_else(|| log_id(0, 0));
-        EntryContext { log_id, time_ms, leading, cluster_id, level, secret: self.secret.open, first_command }
+        EntryContext { log_id, time_ms, leadership, cluster_id, level, secret: self.secret.open, first_command }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::State;
 use crate::idempotency::IdempotencyLimits;
-use crate::module::schedule::AT_ONCE;
+use crate::module::schedule::REQUESTS_PER_TICK_MAX;
 
 /// The restrictions of removed modules, by path, until a module is deployed there again. Replicated (`Feature::RetainedLimits`).
 pub type RetainedLimits = Arc<BTreeMap<String, Retained>>;
@@ -65,7 +65,7 @@ impl NumberBound {
     /// How far the module's number can be above the cluster's when the entry `removal` is applied.
     pub(crate) fn excess_at(self, removal: u64) -> u64 {
         let entries_between = removal.saturating_sub(self.index).saturating_sub(1);
-        entries_between.saturating_mul(AT_ONCE as u64).saturating_add_signed(self.excess)
+        entries_between.saturating_mul(REQUESTS_PER_TICK_MAX as u64).saturating_add_signed(self.excess)
     }
 }
 

@@ -18,8 +18,8 @@ pub struct ClusterSecret {
 }
 
 /// Generates a secret, in the form of settings that are ready to be encrypted.
-pub fn draw_secret() -> Settings {
-    let text = Secret::draw().0.iter().map(|byte| format!("{byte:02x}")).collect();
+pub fn generate_secret() -> Settings {
+    let text = Secret::generate().0.iter().map(|byte| format!("{byte:02x}")).collect();
     Settings::from([(NAME.into(), text)])
 }
 
@@ -30,7 +30,8 @@ impl ClusterSecret {
         if sealed.is_empty() {
             return Ok(ClusterSecret::default());
         }
-        let unreadable = |why: String| LocalFault(format!("the cluster's secret can't be read on this node: {why}"));
+        let unreadable =
+            |reason: String| LocalFault(format!("the cluster's secret can't be read on this node: {reason}"));
         let text = compiler.open(&sealed).map_err(unreadable)?.remove(NAME).unwrap_or_default();
         let byte = |at: usize| text.get(2 * at..2 * at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
         let bytes: Option<Vec<u8>> = (0..32).map(byte).collect();
@@ -45,7 +46,7 @@ impl ClusterSecret {
 
     /// Derives all further randomness from this seed instead of the cluster secret: see [`Randomness::Seeded`].
     pub fn replace_randomness(&mut self, randomness: Secret) {
-        self.open = self.open.map(|own| Secrets { randomness: Randomness::Seeded(randomness), ..own });
+        self.open = self.open.map(|secrets| Secrets { randomness: Randomness::Seeded(randomness), ..secrets });
     }
 
     /// For `raftlet module test`: fixed keys, and randomness as on a cluster without a secret.
@@ -67,7 +68,7 @@ impl State {
     pub fn signer(&self, first: usize, name: &str, signature: u128) -> Option<usize> {
         let cluster = self.secret.open?;
         let has_signed = |at: &usize| {
-            let secret = of_module(cluster, self.mounts[*at].path(), self.mounts[*at].taken).named(name);
+            let secret = of_module(cluster, self.mounts[*at].path(), self.mounts[*at].key_epoch).named(name);
             secret.0.first_chunk().copied().map(u128::from_be_bytes) == Some(signature)
         };
         // A signature doesn't name its module, so all must be tried. A client sends the same cookies again and again.
@@ -78,8 +79,8 @@ impl State {
     }
 }
 
-/// Derives a module's secrets from the cluster's. They depend on the entry `taken`, so a later module at the same path
+/// Derives a module's secrets from the cluster's. They depend on the entry `key_epoch`, so a later module at the same path
 /// gets different ones.
-pub(crate) fn of_module(cluster: Secrets, path: &str, taken: u64) -> Secrets {
-    Secrets { key: cluster.key.derive(&[b"module", path.as_bytes(), &taken.to_le_bytes()]), ..cluster }
+pub(crate) fn of_module(cluster: Secrets, path: &str, key_epoch: u64) -> Secrets {
+    Secrets { key: cluster.key.derive(&[b"module", path.as_bytes(), &key_epoch.to_le_bytes()]), ..cluster }
 }

@@ -12,7 +12,7 @@ use crate::{Change, ClusterState};
 
 const TOKENS_MAX: usize = 10_000;
 /// How long a revoked token is remembered: ten years, which few certificates outlive.
-const REVOKED_KEPT_MS: u64 = 3_653 * 24 * 3_600_000;
+const REVOKED_RETENTION_MS: u64 = 3_653 * 24 * 3_600_000;
 
 /// All tokens, by the hash of their credential. Cloning is cheap.
 pub type Tokens = Arc<BTreeMap<Credential, Token>>;
@@ -65,7 +65,7 @@ impl TokenChange {
         revoked: &mut Arc<BTreeMap<u64, u64>>,
         (now_ms, level): (u64, u32),
     ) -> Result<Change, String> {
-        let what = match self {
+        let message = match self {
             TokenChange::Create(credential, caller) => {
                 let name = caller.name.clone();
                 if tokens.values().any(|token| token.caller.name == name) {
@@ -90,7 +90,12 @@ impl TokenChange {
                     *credential.ok_or_else(|| format!("there is no token {name:?}; see `raftlet token list`"))?.0;
                 Arc::make_mut(tokens).remove(&credential);
                 if Feature::CertificateIssuers.is_enabled_at(level) {
-                    remember(revoked, revocation_id(&credential), now_ms.saturating_add(REVOKED_KEPT_MS), now_ms);
+                    record_revocation(
+                        revoked,
+                        revocation_id(&credential),
+                        now_ms.saturating_add(REVOKED_RETENTION_MS),
+                        now_ms,
+                    );
                 }
                 format!("the token {name:?} is revoked")
             }
@@ -103,7 +108,7 @@ impl TokenChange {
                 "tokens were used".into()
             }
             TokenChange::RevokeInvitation(id, expires_ms) => {
-                remember(revoked, id, expires_ms, now_ms);
+                record_revocation(revoked, id, expires_ms, now_ms);
                 "the invitation is revoked".into()
             }
             TokenChange::CreateInGroups(credential, caller, groups) => {
@@ -114,11 +119,11 @@ impl TokenChange {
                 );
             }
         };
-        Ok(Change { what, ..Change::default() })
+        Ok(Change { message, ..Change::default() })
     }
 }
 
-fn remember(revoked: &mut Arc<BTreeMap<u64, u64>>, id: u64, expires_ms: u64, now_ms: u64) {
+fn record_revocation(revoked: &mut Arc<BTreeMap<u64, u64>>, id: u64, expires_ms: u64, now_ms: u64) {
     let revoked = Arc::make_mut(revoked);
     revoked.retain(|_, expires_ms| *expires_ms >= now_ms);
     revoked.insert(id, expires_ms);
@@ -142,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_made_used_and_revoked() {
+    fn token_is_created_used_and_revoked() {
         let (mut tokens, mut revoked) = (Tokens::default(), Arc::default());
         let caller = |name: &str| Caller::new(name, Access::Read, "/").unwrap();
         let create = |name: &str, credential| TokenChange::Create([credential; 32], caller(name));
@@ -164,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_is_in_the_groups_of_its_token() {
+    fn token_groups_survive_replication() {
         let (mut tokens, mut revoked) = (Tokens::default(), Arc::default());
         let caller = Caller::new("ann", Access::Write, "/").unwrap();
         let in_groups = caller.clone().in_groups(["staff".into()].into()).unwrap();

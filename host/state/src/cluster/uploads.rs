@@ -13,9 +13,9 @@ use crate::snapshot::BACKUP_BYTES_MAX;
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 /// An upload expires when it has received no chunk for this long.
-const KEPT_MS: u64 = 3_600_000;
+const TTL_MS: u64 = 3_600_000;
 /// The same for a large backup (`Feature::LargeRestores`), which is used as soon as it is complete.
-const LARGE_KEPT_MS: u64 = 120_000;
+const LARGE_TTL_MS: u64 = 120_000;
 /// A new upload evicts the oldest ones while the others have more bytes than this, from `Feature::ManyUploads`. Large
 /// backups don't count.
 const BYTES_MAX: usize = 512 << 20;
@@ -61,7 +61,7 @@ impl Uploads {
 
     /// Appends a chunk to its upload, or starts a new upload.
     pub(crate) fn add(&mut self, id: BatchId, chunk: &Bytes, now_ms: u64, level: u32) {
-        self.0.retain(|upload| upload.time_ms.saturating_add(KEPT_MS) > now_ms);
+        self.0.retain(|upload| upload.time_ms.saturating_add(TTL_MS) > now_ms);
         if let Some(at) = self.next(id) {
             let upload = Arc::make_mut(&mut self.0[at]);
             upload.chunks.push(chunk.clone());
@@ -84,8 +84,8 @@ impl Uploads {
 
     /// Frees the memory of abandoned uploads, even if no further one begins.
     pub(crate) fn expire(&mut self, now_ms: u64) {
-        let is_younger = |upload: &Upload, kept_ms| upload.time_ms.saturating_add(kept_ms) > now_ms;
-        self.0.retain(|upload| is_younger(upload, LARGE_KEPT_MS) || is_younger(upload, KEPT_MS) && !upload.is_large());
+        let is_younger = |upload: &Upload, ttl_ms| upload.time_ms.saturating_add(ttl_ms) > now_ms;
+        self.0.retain(|upload| is_younger(upload, LARGE_TTL_MS) || is_younger(upload, TTL_MS) && !upload.is_large());
     }
 
     /// How many chunks have arrived of the upload that began with the entry `first`.
@@ -95,7 +95,7 @@ impl Uploads {
     }
 
     /// Returns the chunks, if the entry `id` directly follows an upload's last chunk.
-    pub fn whole(&self, id: BatchId) -> Option<&[Bytes]> {
+    pub fn completed(&self, id: BatchId) -> Option<&[Bytes]> {
         Some(&self.0[self.next(id)?].chunks)
     }
 
@@ -123,8 +123,8 @@ mod tests {
         for (boot, sequence, chunk) in [(7, 0, "a"), (8, 0, "x"), (8, 1, "y"), (7, 1, "b"), (7, 2, "c")] {
             add(&mut uploads, id(boot, sequence), chunk, 0);
         }
-        assert_eq!(uploads.whole(id(7, 3)).unwrap().concat(), b"abc");
-        assert_eq!(uploads.whole(id(7, 2)), None);
+        assert_eq!(uploads.completed(id(7, 3)).unwrap().concat(), b"abc");
+        assert_eq!(uploads.completed(id(7, 2)), None);
         assert_eq!((uploads.take(id(7, 3)).concat(), uploads.take(id(8, 2)).concat()), (b"abc".into(), b"xy".into()));
         assert_eq!(uploads, Uploads::default());
     }
@@ -135,30 +135,30 @@ mod tests {
         add(&mut uploads, id(1, 0), "a", 1_000);
         add(&mut uploads, id(1, 2), "c", 1_000);
         assert_eq!(uploads.0.len(), 2, "a chunk is missing");
-        add(&mut uploads, id(2, 0), "a", KEPT_MS + 1_000);
-        assert!(uploads.whole(id(1, 1)).is_none() && uploads.whole(id(2, 1)).is_some());
+        add(&mut uploads, id(2, 0), "a", TTL_MS + 1_000);
+        assert!(uploads.completed(id(1, 1)).is_none() && uploads.completed(id(2, 1)).is_some());
     }
 
     #[test]
-    fn a_large_backup_is_kept_as_long_as_it_grows() {
+    fn large_upload_survives_eviction_but_expires_early() {
         let (mut uploads, chunk) = (Uploads::default(), Bytes::from(vec![0; 1 << 20]));
         (0..1_000).for_each(|sequence| uploads.add(id(0, sequence), &chunk, 0, 4));
         (1..100).for_each(|boot| uploads.add(id(boot, 0), &chunk, 0, 4));
-        uploads.expire(LARGE_KEPT_MS - 1);
+        uploads.expire(LARGE_TTL_MS - 1);
         assert_eq!(uploads.arrived(id(0, 0)), 1_000);
-        uploads.expire(LARGE_KEPT_MS);
+        uploads.expire(LARGE_TTL_MS);
         assert_eq!([0, 99].map(|boot| uploads.arrived(id(boot, 0))), [0, 1]);
-        uploads.expire(KEPT_MS);
+        uploads.expire(TTL_MS);
         assert_eq!(uploads, Uploads::default());
     }
 
     #[test]
     fn the_oldest_uploads_are_evicted() {
         let large = Bytes::from(vec![0; BYTES_MAX / 16]);
-        for (level, chunk, kept) in [(3, large.clone(), 8), (4, "a".into(), 64), (4, large, 17)] {
+        for (level, chunk, retained) in [(3, large.clone(), 8), (4, "a".into(), 64), (4, large, 17)] {
             let mut uploads = Uploads::default();
             (0..100).for_each(|boot| uploads.add(id(boot, 0), &chunk, 0, level));
-            assert!(uploads.0.iter().map(|upload| upload.first.boot).eq(100 - kept..100), "level {level}");
+            assert!(uploads.0.iter().map(|upload| upload.first.boot).eq(100 - retained..100), "level {level}");
         }
     }
 }

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::ConsistentState;
 use crate::digest;
-use crate::divergence::ring::{Short, short};
+use crate::divergence::ring::{ShortDigest, short};
 
 /// Digests that are kept.
-const KEPT: usize = 8;
+const RETAINED_DIGESTS: usize = 8;
 
 #[derive(Default)]
 pub struct Checkpoints {
@@ -18,7 +18,7 @@ pub struct Checkpoints {
 
 #[derive(Default)]
 struct Inner {
-    known: VecDeque<(u64, Short)>,
+    known: VecDeque<(u64, ShortDigest)>,
     last: Option<u64>,
     /// Whether the background thread is running.
     busy: bool,
@@ -60,7 +60,7 @@ impl Checkpoints {
             raftlet_disk::failpoint!("checkpoint.before-digest");
             let digest = short(&digest::content(&state));
             let mut inner = self.lock();
-            if inner.known.len() == KEPT {
+            if inner.known.len() == RETAINED_DIGESTS {
                 inner.known.pop_front();
             }
             inner.known.push_back((state.applied_index(), digest));
@@ -68,7 +68,7 @@ impl Checkpoints {
     }
 
     /// Oldest first.
-    pub fn known(&self) -> Vec<(u64, Short)> {
+    pub fn known(&self) -> Vec<(u64, ShortDigest)> {
         self.lock().known.iter().copied().collect()
     }
 

@@ -24,7 +24,7 @@ impl Link {
         if !Feature::ResultDigests.is_enabled_at(level) {
             return Link::Whole(writes.clone(), replies.clone());
         }
-        Link::Digest(done(Chain::new(), writes, replies))
+        Link::Digest(hash_results(Chain::new(), writes, replies))
     }
 
     /// Extends the chain `previous` with this link.
@@ -56,11 +56,11 @@ pub fn link(previous: &[u8; 32], index: u64, writes: &Writes, replies: &BatchRep
     let mut chain = Chain::new();
     chain.raw(previous);
     chain.number(index);
-    done(chain, writes, replies)
+    hash_results(chain, writes, replies)
 }
 
 /// Adds a module's writes and responses to the hash, and finishes it.
-fn done(mut chain: Chain, writes: &Writes, replies: &BatchReplies) -> [u8; 32] {
+fn hash_results(mut chain: Chain, writes: &Writes, replies: &BatchReplies) -> [u8; 32] {
     chain.number(writes.count());
     chain.raw(writes.as_bytes());
     chain.number(replies.len() as u64);
@@ -72,7 +72,7 @@ fn done(mut chain: Chain, writes: &Writes, replies: &BatchReplies) -> [u8; 32] {
 
 /// The metadata that a content digest covers in addition to store entries and idempotency records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Facts {
+pub struct DigestMetadata {
     /// The index of the last applied entry.
     pub index: u64,
     pub time_ms: u64,
@@ -90,13 +90,13 @@ pub struct Facts {
 pub struct Content(Chain);
 
 impl Content {
-    pub fn new(facts: &Facts) -> Self {
+    pub fn new(metadata: &DigestMetadata) -> Self {
         let mut chain = Chain::new();
-        for number in [facts.index, facts.time_ms, facts.first_command, facts.cluster] {
+        for number in [metadata.index, metadata.time_ms, metadata.first_command, metadata.cluster] {
             chain.number(number);
         }
-        chain.bytes(&facts.chain);
-        chain.bytes(&facts.modules);
+        chain.bytes(&metadata.chain);
+        chain.bytes(&metadata.modules);
         Content(chain)
     }
 
@@ -119,7 +119,7 @@ impl Content {
 
 /// The content digest of a state. Reads all of it: about a second for a gigabyte.
 pub fn content(state: &ConsistentState) -> [u8; 32] {
-    let mut content = Content::new(&Facts::of(state));
+    let mut content = Content::new(&DigestMetadata::of(state));
     for (at, mount) in state.mounts.iter().enumerate() {
         mount.map.iter().for_each(|entry| content.entry(at, entry.key(), entry.value()));
     }
@@ -141,9 +141,9 @@ pub fn modules<'a>(active: impl Iterator<Item = &'a Activation>) -> [u8; 32] {
     })
 }
 
-impl Facts {
+impl DigestMetadata {
     pub fn of(state: &ConsistentState) -> Self {
-        Facts {
+        DigestMetadata {
             index: state.applied_index(),
             time_ms: state.time_ms,
             first_command: state.first_command,
@@ -157,34 +157,34 @@ impl Facts {
 /// A buffered hasher. BLAKE3 is several times faster on a few KiB at once than field by field.
 struct Chain {
     hasher: blake3::Hasher,
-    gathered: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 /// BLAKE3 hashes up to 16 complete 1 KiB chunks in parallel.
-const PIECES_BYTES: usize = 16 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 
 impl Chain {
     fn new() -> Self {
-        Chain { hasher: blake3::Hasher::new(), gathered: Vec::with_capacity(PIECES_BYTES) }
+        Chain { hasher: blake3::Hasher::new(), buffer: Vec::with_capacity(BUFFER_BYTES) }
     }
 
     fn raw(&mut self, mut bytes: &[u8]) {
-        let missing = PIECES_BYTES - self.gathered.len();
+        let missing = BUFFER_BYTES - self.buffer.len();
         if bytes.len() >= missing {
             // Chunks are aligned to the start of the input, so each update must be a multiple of the buffer size.
-            let (filling, behind) = bytes.split_at(missing);
-            self.gathered.extend_from_slice(filling);
-            self.hasher.update(&self.gathered);
-            self.gathered.clear();
-            let (whole, rest) = behind.split_at(behind.len() / PIECES_BYTES * PIECES_BYTES);
-            self.hasher.update(whole);
+            let (filling, remainder) = bytes.split_at(missing);
+            self.buffer.extend_from_slice(filling);
+            self.hasher.update(&self.buffer);
+            self.buffer.clear();
+            let (aligned, rest) = remainder.split_at(remainder.len() / BUFFER_BYTES * BUFFER_BYTES);
+            self.hasher.update(aligned);
             bytes = rest;
         }
-        self.gathered.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
     }
 
     fn finish(mut self) -> [u8; 32] {
-        self.hasher.update(&self.gathered);
+        self.hasher.update(&self.buffer);
         *self.hasher.finalize().as_bytes()
     }
 
@@ -243,8 +243,8 @@ mod tests {
 
     /// Buffering must not change the hash, which is defined as that of the fields in order.
     #[test]
-    fn gathering_changes_no_hash() {
-        let sizes = [0, 1, 300, 5_000, PIECES_BYTES - 8, PIECES_BYTES, PIECES_BYTES + 1, 70_000, 3];
+    fn buffering_does_not_change_hash() {
+        let sizes = [0, 1, 300, 5_000, BUFFER_BYTES - 8, BUFFER_BYTES, BUFFER_BYTES + 1, 70_000, 3];
         let (mut chain, mut plain) = (Chain::new(), blake3::Hasher::new());
         for (turn, size) in sizes.into_iter().cycle().take(40).enumerate() {
             let bytes = vec![turn as u8; size];
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_covers_the_link_before_it_the_index_and_the_replies() {
+    fn link_covers_previous_digest_index_and_replies() {
         let (_, writes) = Overlay::new(Map::default()).finish();
         let failed = |failure| BatchReplies::Each(vec![CommandReply::Failed(failure)]);
         let link = |previous: u8, index, replies: &BatchReplies| super::link(&[previous; 32], index, &writes, replies);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_failures_are_the_same_to_the_chain() {
+    fn each_failure_kind_has_distinct_digest() {
         use Failure::*;
         let all = [
             Trap(String::new()),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_the_same_whether_the_replies_are_an_archive_or_taken_apart() {
+    fn link_is_equal_for_archived_and_split_replies() {
         let (_, writes) = Overlay::new(Map::default()).finish();
         let header = Header { name: "etag".into(), value: b"1".to_vec() };
         let reply = |body: &[u8]| Reply {
@@ -300,8 +300,8 @@ mod tests {
             body: body.to_vec(),
         };
         let archive = Replies { replies: vec![reply(b"a"), reply(b"")] }.to_bytes();
-        let whole = BatchReplies::whole(archive.into()).unwrap();
-        let each = BatchReplies::Each(whole.clone().into_each());
-        assert_eq!(link(&[1; 32], 7, &writes, &whole), link(&[1; 32], 7, &writes, &each));
+        let from_archive = BatchReplies::from_archive(archive.into()).unwrap();
+        let each = BatchReplies::Each(from_archive.clone().into_each());
+        assert_eq!(link(&[1; 32], 7, &writes, &from_archive), link(&[1; 32], 7, &writes, &each));
     }
 }

@@ -12,26 +12,26 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use tokio::sync::watch;
 
-use crate::crash_marker::{CrashMarker, DEATHS_MAX, Deaths};
+use crate::crash_marker::{CRASHES_MAX, CrashCount, CrashMarker};
 use crate::divergence::checkpoints::Checkpoints;
-use crate::divergence::ring::{Ring, Short, short};
-use crate::health::{Checksum, Doubt, Health, Poison, Quarantine, What, Why, hex};
+use crate::divergence::ring::{Ring, ShortDigest, short};
+use crate::health::{Checksum, DigestKind, DigestMismatch, Health, MismatchCause, Poison, Quarantine, hex};
 use crate::{ConsistentState, ModuleHistory, skips};
 use raftlet_config::SkipEntry;
 use raftlet_entry::codec;
 use raftlet_entry::{Entry, Kind, LogId};
 
-/// [`DEATHS_MAX`] for an entry that activates a module. Compiling takes so long that a process which is killed during
+/// [`CRASHES_MAX`] for an entry that activates a module. Compiling takes so long that a process which is killed during
 /// startup is most likely at such an entry.
-const ACTIVATION_DEATHS_MAX: u32 = 5;
+const ACTIVATION_CRASHES_MAX: u32 = 5;
 /// The crash marker of the thread `apply`.
 pub(crate) const APPLY_THREAD: usize = 0;
 /// How many stamps are kept until this node reaches their index. Further ones are ignored.
-const UNREAD_MAX: usize = 1024;
+const PENDING_STAMPS_MAX: usize = 1024;
 
 /// What becomes of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pass {
+pub enum GateDecision {
     Apply,
     /// Apply it, and digest the whole content afterwards.
     Checkpoint,
@@ -49,17 +49,17 @@ pub struct Gate {
     modules: Mutex<ModuleHistory>,
     checkpoints: Arc<Checkpoints>,
     markers: CrashMarker,
-    deaths: Vec<Deaths>,
+    crashes: Vec<CrashCount>,
     skips: Mutex<BTreeMap<u64, Skip>>,
     /// Stamps about entries that this node hasn't applied yet.
-    unread: Mutex<VecDeque<Stamp>>,
+    pending_stamps: Mutex<VecDeque<Stamp>>,
     /// The term whose leader this node follows; 0: none. Stamps of other terms prove nothing about it.
     leader_term: AtomicU64,
     /// A term whose leader's stamps are known to be wrong.
     distrusted_term: AtomicU64,
     /// The last term whose wrong stamps were logged, so that there is one warning per term.
-    complained_term: AtomicU64,
-    is_ending: AtomicBool,
+    warned_term: AtomicU64,
+    is_shutting_down: AtomicBool,
     /// An entry could not be applied, so the exit counts as a crash.
     has_failed: AtomicBool,
 }
@@ -69,7 +69,7 @@ pub struct Gate {
 struct Stamp {
     term: u64,
     index: u64,
-    theirs: Short,
+    theirs: ShortDigest,
 }
 
 struct Skip {
@@ -78,13 +78,13 @@ struct Skip {
     durable: bool,
 }
 
-/// Calls [`Gate::ending`] when it is dropped. So no exit that unwinds the node counts as a crash, whatever its reason: a
+/// Calls [`Gate::begin_shutdown`] when it is dropped. So no exit that unwinds the node counts as a crash, whatever its reason: a
 /// signal, the node's removal, or an error that no entry has caused.
 pub struct ExitGuard(pub Arc<Gate>);
 
 impl Drop for ExitGuard {
     fn drop(&mut self) {
-        self.0.ending();
+        self.0.begin_shutdown();
     }
 }
 
@@ -107,8 +107,8 @@ impl Gate {
                 None => drop(skips.insert(*index, Skip { checksum, durable: false })),
             }
         }
-        let (markers, deaths) = CrashMarker::open(dir)?;
-        for Deaths { index, count, .. } in &deaths {
+        let (markers, crashes) = CrashMarker::open(dir)?;
+        for CrashCount { index, count, .. } in &crashes {
             tracing::warn!(index, count, "the process died while applying this entry (count: consecutive crashes)");
         }
         if let Some(quarantine) = &quarantine {
@@ -121,13 +121,13 @@ impl Gate {
             modules: Mutex::default(),
             checkpoints: Arc::default(),
             markers,
-            deaths,
+            crashes,
             skips: Mutex::new(skips),
-            unread: Mutex::default(),
+            pending_stamps: Mutex::default(),
             leader_term: AtomicU64::new(0),
             distrusted_term: AtomicU64::new(0),
-            complained_term: AtomicU64::new(0),
-            is_ending: AtomicBool::new(false),
+            warned_term: AtomicU64::new(0),
+            is_shutting_down: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
         }))
     }
@@ -142,15 +142,15 @@ impl Gate {
     }
 
     pub fn is_open(&self) -> bool {
-        self.health.borrow().is_open() && !self.is_ending.load(Relaxed)
+        self.health.borrow().is_open() && !self.is_shutting_down.load(Relaxed)
     }
 
     /// Checks that this node may serve its state, in responses, reads or snapshots.
     pub fn may_serve(&self) -> Result<(), String> {
         let health = self.health.borrow();
-        match (&health.quarantine, &health.doubt) {
+        match (&health.quarantine, &health.mismatch) {
             (Some(quarantine), _) => Err(format!("this node is in quarantine: {quarantine}")),
-            (None, Some(doubt)) => Err(format!("this node's state is in doubt: {doubt}")),
+            (None, Some(mismatch)) => Err(format!("this node's state is in doubt: {mismatch}")),
             (None, None) => Ok(()),
         }
     }
@@ -158,33 +158,33 @@ impl Gate {
     /// Whether this entry must be applied while no other is, because it was running in several crashes. After one more
     /// crash it is then certain that the entry was the cause.
     pub(crate) fn must_run_alone(&self, entry: &Entry) -> bool {
-        self.deaths.iter().any(|deaths| deaths.index == entry.log_id().index && deaths.count + 1 >= DEATHS_MAX)
+        self.crashes.iter().any(|crashes| crashes.index == entry.log_id().index && crashes.count + 1 >= CRASHES_MAX)
     }
 
     /// Called before each entry, in log order; again if the entry was held. Unless it is held, a crash counts against
     /// the entry until [`Gate::end`] is called for [`APPLY_THREAD`].
-    pub(crate) fn admit(&self, entry: &Entry) -> Pass {
+    pub(crate) fn admit(&self, entry: &Entry) -> GateDecision {
         if !self.is_open() {
-            return Pass::Hold;
+            return GateDecision::Hold;
         }
-        let EntryPayload::Normal(proposal) = &entry.payload else { return Pass::Apply };
+        let EntryPayload::Normal(proposal) = &entry.payload else { return GateDecision::Apply };
         let log_id = entry.log_id();
         let term = log_id.leader_id.term;
         let (index, theirs) = (proposal.header.digest_index, proposal.header.digest);
-        if self.is_suspect(Stamp { term, index, theirs }) {
-            return Pass::Hold;
+        if self.detect_mismatch(Stamp { term, index, theirs }) {
+            return GateDecision::Hold;
         }
-        if let Some(pass) = self.skip_or_hold(entry, term, proposal.header.kind) {
-            return pass;
+        if let Some(decision) = self.skip_or_hold(entry, term, proposal.header.kind) {
+            return decision;
         }
         self.markers.begin(APPLY_THREAD, term, log_id.index);
-        if proposal.header.kind == Kind::Checkpoint { Pass::Checkpoint } else { Pass::Apply }
+        if proposal.header.kind == Kind::Checkpoint { GateDecision::Checkpoint } else { GateDecision::Apply }
     }
 
     /// The process is about to exit on purpose, perhaps in the middle of a long entry, which must not count as a crash. No
     /// further entry is admitted. One that was just admitted may count as a single crash, which is harmless.
-    pub fn ending(&self) {
-        self.is_ending.store(true, Relaxed);
+    pub fn begin_shutdown(&self) {
+        self.is_shutting_down.store(true, Relaxed);
         if !self.has_failed.load(Relaxed) {
             self.markers.clear();
         }
@@ -195,7 +195,7 @@ impl Gate {
         self.has_failed.store(true, Relaxed);
     }
 
-    /// Digests the state after an entry that was admitted as [`Pass::Checkpoint`].
+    /// Digests the state after an entry that was admitted as [`GateDecision::Checkpoint`].
     pub(crate) fn checkpoint(&self, state: ConsistentState) {
         self.checkpoints.take(state);
     }
@@ -203,7 +203,7 @@ impl Gate {
     /// A thread begins a task of this entry. A crash counts against the entry until [`Gate::end`].
     pub(crate) fn begin(&self, thread: usize, log_id: LogId) {
         // Modules may keep running until the process has exited.
-        if !self.is_ending.load(Relaxed) {
+        if !self.is_shutting_down.load(Relaxed) {
             self.markers.begin(thread, log_id.leader_id.term, log_id.index);
         }
     }
@@ -215,11 +215,11 @@ impl Gate {
     /// This entry and all earlier ones are finished, or were replaced by a snapshot, and this is the digest chain.
     pub(crate) fn settled(&self, log_id: LogId, digest: &[u8; 32]) {
         let index = log_id.index;
-        self.markers.survived(log_id.leader_id.term, index);
+        self.markers.reset_count(log_id.leader_id.term, index);
         lock(&self.ring).push(index, short(digest));
-        let unread = || lock(&self.unread).pop_front_if(|stamp| stamp.index <= index);
-        while let Some(stamp) = unread() {
-            self.is_suspect(stamp);
+        let pending_stamps = || lock(&self.pending_stamps).pop_front_if(|stamp| stamp.index <= index);
+        while let Some(stamp) = pending_stamps() {
+            self.detect_mismatch(stamp);
         }
         // A state from elsewhere may have the entry in it.
         if self.health.borrow().poison.is_some() {
@@ -228,7 +228,7 @@ impl Gate {
     }
 
     /// Compares a stamp with this node's digest chain. If they differ, one of the two nodes has diverged.
-    fn is_suspect(&self, stamp: Stamp) -> bool {
+    fn detect_mismatch(&self, stamp: Stamp) -> bool {
         let Stamp { term, index, theirs } = stamp;
         if index == 0 {
             return false;
@@ -236,9 +236,11 @@ impl Gate {
         let ours = {
             let ring = lock(&self.ring);
             if ring.newest().is_none_or(|(newest, _)| newest < index) {
-                let mut unread = lock(&self.unread);
-                if unread.len() < UNREAD_MAX && unread.back().is_none_or(|last| last.index < index) {
-                    unread.push_back(stamp);
+                let mut pending_stamps = lock(&self.pending_stamps);
+                if pending_stamps.len() < PENDING_STAMPS_MAX
+                    && pending_stamps.back().is_none_or(|last| last.index < index)
+                {
+                    pending_stamps.push_back(stamp);
                 }
                 return false;
             }
@@ -249,7 +251,7 @@ impl Gate {
             return false;
         }
         if term != self.leader_term.load(Relaxed) {
-            if self.complained_term.swap(term, Relaxed) != term {
+            if self.warned_term.swap(term, Relaxed) != term {
                 tracing::warn!(
                     index,
                     "the leader of term {term} had the digest {}, but this node has {}; the next divergence check \
@@ -260,28 +262,32 @@ impl Gate {
             }
             return false;
         }
-        self.doubt(Doubt { what: What::Chain, index, why: Why::Stamp { term, ours, theirs } });
+        self.mismatch(DigestMismatch {
+            what: DigestKind::Chain,
+            index,
+            reason: MismatchCause::Stamp { term, ours, theirs },
+        });
         true
     }
 
-    fn skip_or_hold(&self, entry: &Entry, term: u64, kind: Kind) -> Option<Pass> {
+    fn skip_or_hold(&self, entry: &Entry, term: u64, kind: Kind) -> Option<GateDecision> {
         let index = entry.log_id().index;
-        let deaths = self.deaths.iter().find(|d| (d.term, d.index) == (term, index)).map_or(0, |d| d.count);
+        let crashes = self.crashes.iter().find(|d| (d.term, d.index) == (term, index)).map_or(0, |d| d.count);
         let compiles = matches!(kind, Kind::ActivateModule | Kind::CreateFromBackup);
-        let is_poison = deaths >= if compiles { ACTIVATION_DEATHS_MAX } else { DEATHS_MAX };
+        let is_poison = crashes >= if compiles { ACTIVATION_CRASHES_MAX } else { CRASHES_MAX };
         let mut skips = lock(&self.skips);
         if !is_poison && !skips.contains_key(&index) {
             return None;
         }
         let checksum = checksum(entry);
-        let refused_skip = match skips.get_mut(&index) {
+        let rejected_skip = match skips.get_mut(&index) {
             Some(skip) if skip.checksum == checksum => {
                 skip.durable = true;
                 let durable = skips.iter().filter(|(_, s)| s.durable).map(|(i, s)| (*i, s.checksum)).collect();
                 match skips::write(&self.dir, durable) {
                     Ok(()) => {
                         tracing::warn!("skipping entry {index}:{checksum} because of --skip-entry");
-                        return Some(Pass::Skip);
+                        return Some(GateDecision::Skip);
                     }
                     Err(e) => tracing::error!("can't skip entry {index}:{checksum}: can't write skip.json: {e}"),
                 }
@@ -297,39 +303,42 @@ impl Gate {
             None => None,
         };
         // A mistyped flag must not hold a harmless entry. A skip that can't be recorded must not happen.
-        let is_innocent = !is_poison && refused_skip.is_some();
-        (!is_innocent).then(|| self.hold(Poison { index, checksum, deaths, refused_skip }))
+        let is_harmless = !is_poison && rejected_skip.is_some();
+        (!is_harmless).then(|| self.hold(Poison { index, checksum, crashes, rejected_skip }))
     }
 
-    fn hold(&self, poison: Poison) -> Pass {
+    fn hold(&self, poison: Poison) -> GateDecision {
         tracing::error!("held: {poison}");
         self.health.send_modify(|health| health.poison = Some(poison));
-        Pass::Hold
+        GateDecision::Hold
     }
 
     /// Closes the gate until a comparison at the doubt's index or later.
-    pub fn doubt(&self, doubt: Doubt) {
+    pub fn mismatch(&self, mismatch: DigestMismatch) {
         self.health.send_if_modified(|health| {
             // The first index at which they differ is enough: chains that have parted never meet again.
-            let is_known = health.doubt.as_ref().is_some_and(|d| {
-                let splits = matches!((&d.why, &doubt.why), (Why::NoMajority { .. }, Why::NoMajority { .. }));
+            let is_known = health.mismatch.as_ref().is_some_and(|d| {
+                let splits = matches!(
+                    (&d.reason, &mismatch.reason),
+                    (MismatchCause::NoMajority { .. }, MismatchCause::NoMajority { .. })
+                );
                 // One that can't be decided is enough, and the chain says more.
-                *d == doubt || splits && (d.what == doubt.what || d.what == What::Chain)
+                *d == mismatch || splits && (d.what == mismatch.what || d.what == DigestKind::Chain)
             });
             let is_new = health.quarantine.is_none() && !is_known;
             if is_new {
-                tracing::error!("this node has suspended applying log entries: {doubt}");
-                health.doubt = Some(doubt);
+                tracing::error!("this node has suspended applying log entries: {mismatch}");
+                health.mismatch = Some(mismatch);
             }
             is_new
         });
     }
 
     /// This node's digest was found to be the majority's.
-    pub fn cleared(&self, what: What, index: u64) {
+    pub fn clear_mismatch(&self, what: DigestKind, index: u64) {
         self.health.send_if_modified(|health| {
-            let Some(doubt) = health.doubt.take_if(|d| d.what == what && d.index <= index) else { return false };
-            if let Why::Stamp { term, .. } = doubt.why {
+            let Some(mismatch) = health.mismatch.take_if(|d| d.what == what && d.index <= index) else { return false };
+            if let MismatchCause::Stamp { term, .. } = mismatch.reason {
                 self.distrusted_term.store(term, Relaxed);
             }
             tracing::warn!(index, "this node's {what} matches the majority's; resuming");
@@ -345,7 +354,7 @@ impl Gate {
             }
             tracing::error!("this node is entering quarantine: {quarantine}");
             health.quarantine = Some(quarantine);
-            health.doubt = None;
+            health.mismatch = None;
             true
         });
     }
@@ -356,7 +365,7 @@ impl Gate {
     }
 
     /// This node's settled index and digest chain, for entry headers. Zeros while the gate is closed.
-    pub fn stamp(&self) -> (u64, Short) {
+    pub fn stamp(&self) -> (u64, ShortDigest) {
         if !self.is_open() {
             return (0, [0; 16]);
         }
@@ -368,7 +377,7 @@ impl Gate {
     }
 
     /// The chain at an index. None: not applied yet, or too long ago.
-    pub fn chain(&self, index: u64) -> Option<Short> {
+    pub fn chain(&self, index: u64) -> Option<ShortDigest> {
         lock(&self.ring).get(index)
     }
 
@@ -377,7 +386,7 @@ impl Gate {
     }
 
     /// The content digests of the last checkpoints, oldest first.
-    pub fn contents(&self) -> Vec<(u64, Short)> {
+    pub fn contents(&self) -> Vec<(u64, ShortDigest)> {
         self.checkpoints.known()
     }
 

@@ -19,7 +19,7 @@ fn gate(dir: &Path, skips: &[SkipEntry]) -> Arc<Gate> {
     gate
 }
 
-fn stamped(kind: Kind, term: u64, index: u64, stamp: (u64, Short)) -> Entry {
+fn stamped(kind: Kind, term: u64, index: u64, stamp: (u64, ShortDigest)) -> Entry {
     let id = BatchId { node: 1, boot: 2, sequence: index };
     let header = EntryHeader { kind, id, time_ms: 5, digest_index: stamp.0, digest: stamp.1 };
     let bytes = Bytes::from(format!("command {index}"));
@@ -40,9 +40,9 @@ fn settle(gate: &Gate, index: u64) {
 }
 
 /// Lets the process die while it applies the entry, so often.
-fn die(dir: &Path, entry: &Entry, times: u32) {
+fn crash(dir: &Path, entry: &Entry, times: u32) {
     for _ in 0..times {
-        assert_eq!(gate(dir, &[]).admit(entry), Pass::Apply);
+        assert_eq!(gate(dir, &[]).admit(entry), GateDecision::Apply);
     }
 }
 
@@ -51,14 +51,14 @@ fn skip(entry: &Entry) -> SkipEntry {
 }
 
 #[test]
-fn an_entry_that_killed_the_process_again_and_again_is_held_and_named() {
+fn poison_entry_is_held_and_reported() {
     let dir = tempfile::tempdir().unwrap();
-    die(dir.path(), &entry(9), DEATHS_MAX);
+    crash(dir.path(), &entry(9), CRASHES_MAX);
     let gate = gate(dir.path(), &[]);
-    assert_eq!(gate.admit(&entry(8)), Pass::Apply);
+    assert_eq!(gate.admit(&entry(8)), GateDecision::Apply);
     settle(&gate, 8);
-    assert_eq!(gate.admit(&entry(9)), Pass::Hold);
-    assert_eq!(gate.admit(&entry(10)), Pass::Hold);
+    assert_eq!(gate.admit(&entry(9)), GateDecision::Hold);
+    assert_eq!(gate.admit(&entry(10)), GateDecision::Hold);
     let poison = gate.health().poison.expect("it is held");
     let named = format!("--skip-entry 9:{}", checksum(&entry(9)));
     assert!(poison.to_string().contains(&named) && poison.to_string().contains("3 times"), "{poison}");
@@ -67,68 +67,68 @@ fn an_entry_that_killed_the_process_again_and_again_is_held_and_named() {
 }
 
 #[test]
-fn the_entry_of_another_term_at_that_index_is_innocent_and_so_is_one_that_was_survived() {
+fn entry_of_other_term_or_once_applied_is_not_poison() {
     let dir = tempfile::tempdir().unwrap();
-    die(dir.path(), &entry(9), DEATHS_MAX);
-    assert_eq!(gate(dir.path(), &[]).admit(&stamped(Kind::Batch, TERM + 1, 9, (0, [0; 16]))), Pass::Apply);
+    crash(dir.path(), &entry(9), CRASHES_MAX);
+    assert_eq!(gate(dir.path(), &[]).admit(&stamped(Kind::Batch, TERM + 1, 9, (0, [0; 16]))), GateDecision::Apply);
 
     let dir = tempfile::tempdir().unwrap();
-    die(dir.path(), &entry(9), DEATHS_MAX - 1);
+    crash(dir.path(), &entry(9), CRASHES_MAX - 1);
     let survivor = gate(dir.path(), &[]);
-    assert_eq!(survivor.admit(&entry(9)), Pass::Apply);
+    assert_eq!(survivor.admit(&entry(9)), GateDecision::Apply);
     settle(&survivor, 9);
     drop(survivor);
-    die(dir.path(), &entry(9), DEATHS_MAX);
+    crash(dir.path(), &entry(9), CRASHES_MAX);
 }
 
 #[test]
-fn an_activation_may_take_the_process_with_it_more_often() {
+fn activation_has_higher_crash_limit() {
     let dir = tempfile::tempdir().unwrap();
     let activation = stamped(Kind::ActivateModule, TERM, 3, (0, [0; 16]));
-    die(dir.path(), &activation, ACTIVATION_DEATHS_MAX);
-    assert_eq!(gate(dir.path(), &[]).admit(&activation), Pass::Hold);
+    crash(dir.path(), &activation, ACTIVATION_CRASHES_MAX);
+    assert_eq!(gate(dir.path(), &[]).admit(&activation), GateDecision::Hold);
 }
 
 #[test]
-fn the_right_skip_is_done_and_remembered() {
+fn matching_skip_is_applied_and_persisted() {
     let dir = tempfile::tempdir().unwrap();
-    die(dir.path(), &entry(9), DEATHS_MAX);
-    assert_eq!(gate(dir.path(), &[skip(&entry(9))]).admit(&entry(9)), Pass::Skip);
+    crash(dir.path(), &entry(9), CRASHES_MAX);
+    assert_eq!(gate(dir.path(), &[skip(&entry(9))]).admit(&entry(9)), GateDecision::Skip);
     // The log is applied again, without the flag.
     let again = gate(dir.path(), &[]);
-    assert_eq!(again.admit(&entry(9)), Pass::Skip);
+    assert_eq!(again.admit(&entry(9)), GateDecision::Skip);
     settle(&again, 9);
     assert!(again.is_open());
-    assert_eq!(again.admit(&entry(10)), Pass::Apply);
+    assert_eq!(again.admit(&entry(10)), GateDecision::Apply);
     // Another one for the same index doesn't undo it.
     assert_eq!(
         gate(dir.path(), &[skip(&stamped(Kind::Batch, TERM + 7, 9, (0, [0; 16])))]).admit(&entry(9)),
-        Pass::Skip
+        GateDecision::Skip
     );
 }
 
 #[test]
-fn a_skip_with_a_wrong_checksum_is_refused_and_named() {
+fn skip_with_wrong_checksum_is_rejected_and_reported() {
     let dir = tempfile::tempdir().unwrap();
-    die(dir.path(), &entry(9), DEATHS_MAX);
+    crash(dir.path(), &entry(9), CRASHES_MAX);
     let wrong = SkipEntry { index: 9, checksum: [1; 8] };
     let held = gate(dir.path(), &[wrong]);
-    assert_eq!(held.admit(&entry(9)), Pass::Hold);
+    assert_eq!(held.admit(&entry(9)), GateDecision::Hold);
     let text = held.health().poison.expect("it is held").to_string();
     assert!(text.contains("--skip-entry 9:0101010101010101 has the wrong checksum"), "{text}");
     assert!(!dir.path().join(skips::FILE).exists());
     // An innocent entry is not hurt by a typing error.
-    assert_eq!(gate(dir.path(), &[SkipEntry { index: 5, ..wrong }]).admit(&entry(5)), Pass::Apply);
+    assert_eq!(gate(dir.path(), &[SkipEntry { index: 5, ..wrong }]).admit(&entry(5)), GateDecision::Apply);
 }
 
 #[test]
-fn a_skip_works_on_a_node_that_the_entry_did_not_kill() {
+fn skip_works_on_node_that_did_not_crash() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(gate(dir.path(), &[skip(&entry(9))]).admit(&entry(9)), Pass::Skip);
+    assert_eq!(gate(dir.path(), &[skip(&entry(9))]).admit(&entry(9)), GateDecision::Skip);
 }
 
 #[test]
-fn a_damaged_skip_file_refuses_the_start() {
+fn damaged_skip_file_prevents_startup() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(skips::FILE), "[\"nine\"]").unwrap();
     let error = Gate::open(dir.path(), &[], None).err().expect("an error").to_string();
@@ -136,77 +136,81 @@ fn a_damaged_skip_file_refuses_the_start() {
 }
 
 #[test]
-fn a_state_that_has_the_held_entry_in_it_opens_the_gate() {
+fn snapshot_past_held_entry_opens_gate() {
     let dir = tempfile::tempdir().unwrap();
-    die(dir.path(), &entry(9), DEATHS_MAX);
+    crash(dir.path(), &entry(9), CRASHES_MAX);
     let gate = gate(dir.path(), &[]);
-    assert_eq!(gate.admit(&entry(9)), Pass::Hold);
+    assert_eq!(gate.admit(&entry(9)), GateDecision::Hold);
     settle(&gate, 20);
     assert!(gate.is_open());
 }
 
 #[test]
-fn a_stamp_that_differs_closes_the_gate_until_the_majority_agrees_with_this_node() {
+fn digest_mismatch_closes_gate_until_majority_agrees() {
     let dir = tempfile::tempdir().unwrap();
     let gate = gate(dir.path(), &[]);
     for index in 1..=6 {
-        assert_eq!(gate.admit(&entry(index)), Pass::Apply);
+        assert_eq!(gate.admit(&entry(index)), GateDecision::Apply);
         settle(&gate, index);
     }
     let right = stamped(Kind::Batch, TERM, 7, (6, [6; 16]));
     let unknown = stamped(Kind::Batch, TERM, 7, (99, [1; 16]));
-    assert_eq!((gate.admit(&right), gate.admit(&unknown)), (Pass::Apply, Pass::Apply));
+    assert_eq!((gate.admit(&right), gate.admit(&unknown)), (GateDecision::Apply, GateDecision::Apply));
     // A leader of the past proves nothing about now.
-    assert_eq!(gate.admit(&stamped(Kind::Batch, TERM - 1, 7, (6, [1; 16]))), Pass::Apply);
+    assert_eq!(gate.admit(&stamped(Kind::Batch, TERM - 1, 7, (6, [1; 16]))), GateDecision::Apply);
 
     let wrong = stamped(Kind::Batch, TERM, 7, (5, [1; 16]));
-    assert_eq!(gate.admit(&wrong), Pass::Hold);
+    assert_eq!(gate.admit(&wrong), GateDecision::Hold);
     assert!(gate.may_serve().unwrap_err().contains(&hex(&[5; 16])));
     // Too early to tell, and about something else.
-    gate.cleared(What::Chain, 4);
-    gate.cleared(What::Content, 6);
+    gate.clear_mismatch(DigestKind::Chain, 4);
+    gate.clear_mismatch(DigestKind::Content, 6);
     assert!(!gate.is_open());
-    gate.cleared(What::Chain, 5);
+    gate.clear_mismatch(DigestKind::Chain, 5);
     assert!(gate.is_open());
     // It was the leader that is wrong; its other stamps are not listened to.
-    assert_eq!(gate.admit(&wrong), Pass::Apply);
+    assert_eq!(gate.admit(&wrong), GateDecision::Apply);
 }
 
 #[test]
-fn the_first_split_counts_and_a_quarantine_ends_all_doubts() {
+fn first_mismatch_is_retained_until_quarantine_replaces_it() {
     let dir = tempfile::tempdir().unwrap();
     let gate = gate(dir.path(), &[]);
-    let split = |index| Doubt { what: What::Chain, index, why: Why::NoMajority { digests: String::new() } };
-    gate.doubt(split(5));
-    gate.doubt(split(8));
-    assert_eq!(gate.health().doubt.map(|d| d.index), Some(5));
+    let split = |index| DigestMismatch {
+        what: DigestKind::Chain,
+        index,
+        reason: MismatchCause::NoMajority { digests: String::new() },
+    };
+    gate.mismatch(split(5));
+    gate.mismatch(split(8));
+    assert_eq!(gate.health().mismatch.map(|d| d.index), Some(5));
     let text = |n: u8| hex(&[n; 16]);
-    let quarantine = Quarantine { what: What::Chain, index: 6, ours: text(1), theirs: text(2), time_ms: 0 };
+    let quarantine = Quarantine { what: DigestKind::Chain, index: 6, ours: text(1), theirs: text(2), time_ms: 0 };
     gate.quarantine(quarantine.clone());
-    gate.doubt(split(9));
-    gate.cleared(What::Chain, 100);
+    gate.mismatch(split(9));
+    gate.clear_mismatch(DigestKind::Chain, 100);
     assert_eq!(gate.health(), Health { quarantine: Some(quarantine), ..Health::default() });
-    assert_eq!(gate.admit(&entry(1)), Pass::Hold);
-    let said = gate.may_serve().unwrap_err();
-    assert!(said.contains(&text(1)) && said.contains(&text(2)) && said.contains("index 6"), "{said}");
+    assert_eq!(gate.admit(&entry(1)), GateDecision::Hold);
+    let error = gate.may_serve().unwrap_err();
+    assert!(error.contains(&text(1)) && error.contains(&text(2)) && error.contains("index 6"), "{error}");
 }
 
 #[test]
-fn a_quarantine_of_an_earlier_run_holds_from_the_start() {
+fn persisted_quarantine_closes_gate_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (hex(&[1; 16]), hex(&[2; 16]));
-    let quarantine = Quarantine { what: What::Content, index: 6, ours, theirs, time_ms: 0 };
+    let quarantine = Quarantine { what: DigestKind::Content, index: 6, ours, theirs, time_ms: 0 };
     let gate = Gate::open(dir.path(), &[], Some(quarantine)).unwrap();
-    assert_eq!((gate.admit(&entry(7)), gate.stamp()), (Pass::Hold, (0, [0; 16])));
+    assert_eq!((gate.admit(&entry(7)), gate.stamp()), (GateDecision::Hold, (0, [0; 16])));
     assert!(gate.may_serve().unwrap_err().contains("quarantine"));
 }
 
 #[test]
-fn a_checkpoint_is_digested_beside_the_applies() {
+fn checkpoint_is_hashed_in_background() {
     let dir = tempfile::tempdir().unwrap();
     let gate = gate(dir.path(), &[]);
     let checkpoint = stamped(Kind::Checkpoint, TERM, 7, (0, [0; 16]));
-    assert_eq!(gate.admit(&checkpoint), Pass::Checkpoint);
+    assert_eq!(gate.admit(&checkpoint), GateDecision::Checkpoint);
     let mut state = ConsistentState { digest: digest(7), ..Default::default() };
     state.state.cluster.applied = Some(log_id(TERM, 7));
     gate.checkpoint(state.clone());

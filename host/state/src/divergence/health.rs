@@ -5,12 +5,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::divergence::ring::Short;
+use crate::divergence::ring::ShortDigest;
 
 /// Which digest was compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum What {
+pub enum DigestKind {
     /// The chain: all writes and replies so far.
     Chain,
     /// The whole content, at a checkpoint.
@@ -20,7 +20,7 @@ pub enum What {
 /// This node's state has diverged from the majority's. Only a snapshot from a peer ends the quarantine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantine {
-    pub what: What,
+    pub what: DigestKind,
     /// Log index at which the digests were compared.
     pub index: u64,
     /// Hexadecimal, this node's.
@@ -33,17 +33,17 @@ pub struct Quarantine {
 
 /// Digests differ, and it isn't known yet which node is correct. The audit resolves it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Doubt {
-    pub what: What,
+pub struct DigestMismatch {
+    pub what: DigestKind,
     /// Only a comparison at this index or a later one can resolve it.
     pub index: u64,
-    pub why: Why,
+    pub reason: MismatchCause,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Why {
+pub enum MismatchCause {
     /// The leader of `term` had a different digest at that index.
-    Stamp { term: u64, ours: Short, theirs: Short },
+    Stamp { term: u64, ours: ShortDigest, theirs: ShortDigest },
     /// The voters differ, and no digest has a majority.
     NoMajority { digests: String },
     /// This node is the leader and has diverged. It serves nothing while it transfers leadership.
@@ -55,9 +55,9 @@ pub enum Why {
 pub struct Poison {
     pub index: u64,
     pub checksum: Checksum,
-    pub deaths: u32,
+    pub crashes: u32,
     /// The checksum of a `--skip-entry` for this index that didn't match.
-    pub refused_skip: Option<Checksum>,
+    pub rejected_skip: Option<Checksum>,
 }
 
 /// The first bytes of an entry's BLAKE3 hash, the same on all nodes. It guards against skipping the wrong entry.
@@ -68,7 +68,7 @@ pub struct Checksum(pub [u8; 8]);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Health {
     pub quarantine: Option<Quarantine>,
-    pub doubt: Option<Doubt>,
+    pub mismatch: Option<DigestMismatch>,
     pub poison: Option<Poison>,
 }
 
@@ -81,7 +81,7 @@ impl Health {
     /// Whether the node may serve its state in responses, reads and snapshots. The state of a node that is blocked by a
     /// poison entry is old but correct.
     pub fn is_trusted(&self) -> bool {
-        self.quarantine.is_none() && self.doubt.is_none()
+        self.quarantine.is_none() && self.mismatch.is_none()
     }
 }
 
@@ -101,11 +101,11 @@ impl fmt::Debug for Checksum {
     }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for DigestKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            What::Chain => "digest chain",
-            What::Content => "content digest",
+            DigestKind::Chain => "digest chain",
+            DigestKind::Content => "content digest",
         })
     }
 }
@@ -121,22 +121,22 @@ impl fmt::Display for Quarantine {
     }
 }
 
-impl fmt::Display for Doubt {
+impl fmt::Display for DigestMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Doubt { what, index, why } = self;
-        match why {
-            Why::Stamp { term, ours, theirs } => write!(
+        let DigestMismatch { what, index, reason } = self;
+        match reason {
+            MismatchCause::Stamp { term, ours, theirs } => write!(
                 f,
                 "its {what} at index {index} is {}, but the leader of term {term} has {}; waiting for the divergence \
                  check to decide which is correct",
                 hex(ours),
                 hex(theirs)
             ),
-            Why::NoMajority { digests } => {
+            MismatchCause::NoMajority { digests } => {
                 write!(f, "the voters' {what}s at index {index} differ ({digests}) and no majority agrees; ")?;
                 f.write_str("start the missing voters")
             }
-            Why::Outvoted => {
+            MismatchCause::Outvoted => {
                 write!(f, "its {what} at index {index} differs from the majority's; it is transferring leadership")
             }
         }
@@ -145,12 +145,12 @@ impl fmt::Display for Doubt {
 
 impl fmt::Display for Poison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Poison { index, checksum, deaths, refused_skip } = self;
+        let Poison { index, checksum, crashes, rejected_skip } = self;
         write!(
             f,
-            "this node crashed {deaths} times while applying entry {index}:{checksum} and will not apply it again; "
+            "this node crashed {crashes} times while applying entry {index}:{checksum} and will not apply it again; "
         )?;
-        if let Some(given) = refused_skip {
+        if let Some(given) = rejected_skip {
             write!(f, "--skip-entry {index}:{given} has the wrong checksum; ")?;
         }
         write!(

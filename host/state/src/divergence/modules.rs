@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Link;
-use crate::divergence::ring::{INDICES_MAX, Short, short};
+use crate::divergence::ring::{INDICES_MAX, ShortDigest, short};
 
 /// A running hash of one module's writes and responses. It is zero until `Feature::ModuleDigests` is enabled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModuleDigest(pub Short);
+pub struct ModuleDigest(pub ShortDigest);
 
 impl ModuleDigest {
     /// Extends the chain with the links of one task. They are BLAKE3 hashes already, so a polynomial suffices to combine
@@ -42,7 +42,7 @@ impl TaskId {
 /// The modules' digests after their most recent tasks.
 #[derive(Default)]
 pub struct ModuleHistory {
-    digests: BTreeMap<TaskId, Short>,
+    digests: BTreeMap<TaskId, ShortDigest>,
     /// The number of tasks that were recorded since the node started.
     pub recorded: u64,
 }
@@ -57,7 +57,7 @@ impl ModuleHistory {
     }
 
     /// Returns None if the task hasn't finished yet, or is too old.
-    pub fn get(&self, task: TaskId) -> Option<Short> {
+    pub fn get(&self, task: TaskId) -> Option<ShortDigest> {
         self.digests.get(&task).copied()
     }
 
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_has_the_newest_tasks_and_each_modules_last_one() {
+    fn history_retains_newest_tasks_and_finds_last_per_module() {
         let (mut history, last) = (ModuleHistory::default(), INDICES_MAX as u64 + 10);
         history.record(TaskId::new(last + 1, "/early"), ModuleDigest([1; 16]));
         (1..=last).for_each(|index| history.record(TaskId::new(index, "/busy"), ModuleDigest([2; 16])));

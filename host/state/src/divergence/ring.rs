@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 pub const INDICES_MAX: usize = 65_536;
 
 /// The first half of a digest, as it is sent in entry headers and between nodes.
-pub type Short = [u8; 16];
+pub type ShortDigest = [u8; 16];
 
-pub fn short(digest: &[u8; 32]) -> Short {
+pub fn short(digest: &[u8; 32]) -> ShortDigest {
     digest[..16].try_into().expect("32 bytes have 16")
 }
 
@@ -17,13 +17,13 @@ pub fn short(digest: &[u8; 32]) -> Short {
 #[derive(Default)]
 pub struct Ring {
     first: u64,
-    digests: VecDeque<Short>,
+    digests: VecDeque<ShortDigest>,
 }
 
 impl Ring {
     /// Appends the digest at the next applied index. A gap means that a snapshot has replaced the state, and clears the
     /// ring.
-    pub fn push(&mut self, index: u64, digest: Short) {
+    pub fn push(&mut self, index: u64, digest: ShortDigest) {
         if self.digests.is_empty() || index != self.first + self.digests.len() as u64 {
             self.digests.clear();
             self.first = index;
@@ -36,12 +36,12 @@ impl Ring {
     }
 
     /// Returns None if the index has not been applied yet, or is too old.
-    pub fn get(&self, index: u64) -> Option<Short> {
+    pub fn get(&self, index: u64) -> Option<ShortDigest> {
         let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
         self.digests.get(at).copied()
     }
 
-    pub fn newest(&self) -> Option<(u64, Short)> {
+    pub fn newest(&self) -> Option<(u64, ShortDigest)> {
         let digest = self.digests.back()?;
         Some((self.first + self.digests.len() as u64 - 1, *digest))
     }
@@ -51,12 +51,12 @@ impl Ring {
 mod tests {
     use super::*;
 
-    fn digest(n: u64) -> Short {
+    fn digest(n: u64) -> ShortDigest {
         u128::from(n).to_le_bytes()
     }
 
     #[test]
-    fn the_newest_indices_are_known_and_no_others() {
+    fn ring_retains_only_newest_indices() {
         let mut ring = Ring::default();
         assert_eq!((ring.get(0), ring.newest()), (None, None));
         let count = INDICES_MAX as u64 + 10;
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_forgets_what_was_before() {
+    fn index_gap_clears_ring() {
         let mut ring = Ring::default();
         (5..10).for_each(|n| ring.push(n, digest(n)));
         ring.push(100, digest(1));

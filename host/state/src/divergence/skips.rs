@@ -16,7 +16,7 @@ pub const FILE: &str = "skip.json";
 /// The file is unreadable or damaged. Ignoring it could make this node apply an entry that all others have skipped.
 pub fn read(dir: &Path) -> io::Result<BTreeMap<u64, Checksum>> {
     let wrong =
-        |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", dir.join(FILE).display()));
+        |reason: String| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", dir.join(FILE).display()));
     let entries: Vec<String> = read_checked(dir, FILE)?.unwrap_or_default();
     let read = |text: String| text.parse().map(|SkipEntry { index, checksum }| (index, Checksum(checksum)));
     entries.into_iter().map(|text| read(text).map_err(|e| wrong(e.to_string()))).collect()

@@ -45,12 +45,12 @@ impl IdempotencyLimits {
 
     /// The defaults for a new module with this store quota. 0 means that it has no quota.
     pub fn for_quota(store_bytes_max: u64) -> Self {
-        let most = Self::default();
+        let defaults = Self::default();
         if store_bytes_max == 0 {
-            return most;
+            return defaults;
         }
-        let bytes_max = (store_bytes_max / QUOTA_DIVISOR).clamp(DEFAULT_BYTES_MIN, most.bytes_max);
-        IdempotencyLimits { keys_max: most.keys_max * bytes_max / most.bytes_max, bytes_max, ..most }
+        let bytes_max = (store_bytes_max / QUOTA_DIVISOR).clamp(DEFAULT_BYTES_MIN, defaults.bytes_max);
+        IdempotencyLimits { keys_max: defaults.keys_max * bytes_max / defaults.bytes_max, bytes_max, ..defaults }
     }
 
     /// The limits for a command that its client session is waiting for. A session holds at most one such response, so

@@ -18,7 +18,7 @@ pub struct Plan<'a> {
     /// Positions of the commands that are run, in order.
     run: Vec<u32>,
     /// One for each command.
-    fates: Vec<Fate<'a>>,
+    dispositions: Vec<Disposition<'a>>,
     sessions: BTreeMap<SessionId, Session<'a>>,
     replays: Replays,
     rules: RecordRules,
@@ -51,20 +51,20 @@ impl Replays {
     }
 }
 
-enum Fate<'a> {
+enum Disposition<'a> {
     /// The command runs. It has no key, or its session records the response.
-    Plain,
+    Run,
     /// The command has a new key. It runs, and its response is recorded.
-    First { key: &'a [u8], fingerprint: Fingerprint, share: Share },
+    RunAndRecord { key: &'a [u8], fingerprint: Fingerprint, share: Share },
     /// The command doesn't run, and gets this response.
-    Answered(CommandReply),
+    Respond(CommandReply),
     /// The command doesn't run, because it is a retry of the command at this position in the same batch.
-    As(usize),
+    DuplicateOf(usize),
 }
 
 /// The keys that planning has seen so far in this batch.
 #[derive(Default)]
-struct New<'a> {
+struct PlanState<'a> {
     first: HashMap<&'a [u8], (usize, Fingerprint)>,
     /// Caches lookups, so that each response is copied out of its record only once.
     known: HashMap<&'a [u8], (Fingerprint, CommandReply)>,
@@ -84,24 +84,24 @@ impl IdempotencyTable {
         limits: &IdempotencyLimits,
         rules: RecordRules,
     ) -> Option<Plan<'a>> {
-        self.forget_expired(now_ms, limits, batch.commands.len());
+        self.evict_expired(now_ms, limits, batch.commands.len());
         batch.commands.iter().find_map(key_of)?;
-        let mut new = New { rules, ..New::default() };
-        let (mut run, mut fates) = (Vec::new(), Vec::with_capacity(batch.commands.len()));
+        let mut new = PlanState { rules, ..PlanState::default() };
+        let (mut run, mut dispositions) = (Vec::new(), Vec::with_capacity(batch.commands.len()));
         for (position, command) in batch.commands.iter().enumerate() {
-            let fate = match key_of(command) {
-                None => Fate::Plain,
+            let disposition = match key_of(command) {
+                None => Disposition::Run,
                 Some(key) => match session_key(key, rules) {
-                    Some(key) => self.fate_in_session(key, command, position, &mut new, now_ms, limits),
-                    None => self.fate(key, command, position, &mut new, now_ms, limits),
+                    Some(key) => self.disposition_in_session(key, command, position, &mut new, now_ms, limits),
+                    None => self.disposition(key, command, position, &mut new, now_ms, limits),
                 },
             };
-            if matches!(fate, Fate::Plain | Fate::First { .. }) {
+            if matches!(disposition, Disposition::Run | Disposition::RunAndRecord { .. }) {
                 run.push(position as u32);
             }
-            fates.push(fate);
+            dispositions.push(disposition);
         }
-        Some(Plan { run, fates, sessions: new.sessions, replays: new.replays, rules, batch })
+        Some(Plan { run, dispositions, sessions: new.sessions, replays: new.replays, rules, batch })
     }
 
     /// The response that [`IdempotencyTable::plan`] would give this command, if its key is known. Changes nothing.
@@ -115,37 +115,38 @@ impl IdempotencyTable {
         let key = key_of(command)?;
         if let Some((key, sessions)) = session_key(key, rules) {
             let session = self.session(&key, caller(command, rules), now_ms, limits);
-            let Some(mut session) = session.filter(|own| key.is_valid(sessions) && !own.is_acknowledged(key.sequence))
+            let Some(mut session) =
+                session.filter(|session| key.is_valid(sessions) && !session.is_acknowledged(key.sequence))
             else {
                 return Some(CommandReply::Failed(Failure::SessionExpired));
             };
             let record = self.response(&mut session, key.sequence)?;
-            let first = first_response(&record, &fingerprint(command, rules.has_marks), rules);
+            let first = first_response(&record, &fingerprint(command, rules.has_host_headers), rules);
             return Some(first.map_or_else(CommandReply::Failed, |reply| CommandReply::Replayed(Box::new(reply))));
         }
         let record = self.record(key).filter(|record| !limits.is_expired(record.time_ms, now_ms))?;
         Some(match record.reply(rules.key.as_ref()) {
             unverifiable @ CommandReply::Failed(Failure::KeyUnverifiable) => unverifiable,
-            reply if record.fingerprint == fingerprint(command, rules.has_marks) => {
+            reply if record.fingerprint == fingerprint(command, rules.has_host_headers) => {
                 CommandReply::Replayed(Box::new(reply))
             }
             _ => CommandReply::Failed(Failure::KeyReused),
         })
     }
 
-    fn fate<'a>(
+    fn disposition<'a>(
         &mut self,
         key: &'a [u8],
         command: &ArchivedRequest,
         position: usize,
-        new: &mut New<'a>,
+        new: &mut PlanState<'a>,
         now_ms: u64,
         limits: &IdempotencyLimits,
-    ) -> Fate<'a> {
-        let refused = |failure| Fate::Answered(CommandReply::Failed(failure));
-        let fingerprint = fingerprint(command, new.rules.has_marks);
+    ) -> Disposition<'a> {
+        let reject = |failure| Disposition::Respond(CommandReply::Failed(failure));
+        let fingerprint = fingerprint(command, new.rules.has_host_headers);
         if let Some((first, known)) = new.first.get(key) {
-            return if *known == fingerprint { Fate::As(*first) } else { refused(Failure::KeyReused) };
+            return if *known == fingerprint { Disposition::DuplicateOf(*first) } else { reject(Failure::KeyReused) };
         }
         if !new.known.contains_key(key)
             && let Some(found) = self.look_up(key, now_ms, limits, new.rules)
@@ -154,55 +155,59 @@ impl IdempotencyTable {
         }
         if let Some((known, reply)) = new.known.get(key) {
             if matches!(reply, CommandReply::Failed(Failure::KeyUnverifiable)) {
-                return refused(Failure::KeyUnverifiable);
+                return reject(Failure::KeyUnverifiable);
             }
             let same = *known == fingerprint;
-            return if same { Fate::Answered(new.replays.of(reply.clone())) } else { refused(Failure::KeyReused) };
+            return if same { Disposition::Respond(new.replays.of(reply.clone())) } else { reject(Failure::KeyReused) };
         }
         let (_, share) = caller(command, new.rules);
         let needed = Usage { keys: 1, bytes: (key.len() + HEAD_BYTES) as u64 };
         if !self.reserve(share, needed, &mut new.usage, limits) {
-            return refused(Failure::KeysFull);
+            return reject(Failure::KeysFull);
         }
         new.first.insert(key, (position, fingerprint));
-        Fate::First { key, fingerprint, share }
+        Disposition::RunAndRecord { key, fingerprint, share }
     }
 
-    fn fate_in_session<'a>(
+    fn disposition_in_session<'a>(
         &mut self,
         (key, sessions): (SessionKey, SessionRules),
         command: &'a ArchivedRequest,
         position: usize,
-        new: &mut New<'a>,
+        new: &mut PlanState<'a>,
         now_ms: u64,
         limits: &IdempotencyLimits,
-    ) -> Fate<'a> {
-        let refused = |failure| Fate::Answered(CommandReply::Failed(failure));
+    ) -> Disposition<'a> {
+        let reject = |failure| Disposition::Respond(CommandReply::Failed(failure));
         let (name, share) = caller(command, new.rules);
         let session = match new.sessions.entry(key.session()) {
             _ if !key.is_valid(sessions) => None,
             Entry::Occupied(known) => Some(known.into_mut()).filter(|session| session.caller == name),
             Entry::Vacant(free) => self.session(&key, (name, share), now_ms, limits).map(|found| free.insert(found)),
         };
-        let Some(session) = session else { return refused(Failure::SessionExpired) };
+        let Some(session) = session else { return reject(Failure::SessionExpired) };
         // First, so that a client can free space in a full table.
         self.acknowledge(session, &key);
         if session.is_acknowledged(key.sequence) {
-            return refused(Failure::SessionExpired);
+            return reject(Failure::SessionExpired);
         }
-        let fingerprint = fingerprint(command, new.rules.has_marks);
+        let fingerprint = fingerprint(command, new.rules.has_host_headers);
         if let Some((first, known)) = session.new.get(&key.sequence) {
-            return if *known == fingerprint { Fate::As(*first) } else { refused(Failure::KeyUnverifiable) };
+            return if *known == fingerprint {
+                Disposition::DuplicateOf(*first)
+            } else {
+                reject(Failure::KeyUnverifiable)
+            };
         }
         if let Some(record) = self.response(session, key.sequence) {
             session.active_ms = now_ms;
             if new.replays.is_exhausted() {
-                return refused(Failure::ReplayBudget);
+                return reject(Failure::ReplayBudget);
             }
             let first = first_response(&record, &fingerprint, new.rules);
             // A response is copied for each retry, so all of it counts, even if it can't be decrypted.
             new.replays.bytes += record.payload.len() as u64;
-            return first.map_or_else(refused, |reply| Fate::Answered(CommandReply::Replayed(Box::new(reply))));
+            return first.map_or_else(reject, |reply| Disposition::Respond(CommandReply::Replayed(Box::new(reply))));
         }
         let mut needed = Usage { keys: 1, bytes: HEAD_BYTES as u64 };
         if !session.is_open {
@@ -212,12 +217,12 @@ impl IdempotencyTable {
         // would wait forever.
         let limits = if session.is_blocked_by(key.sequence) { limits.for_blocking_command() } else { *limits };
         if !self.reserve(session.share, needed, &mut new.usage, &limits) {
-            return refused(Failure::KeysFull);
+            return reject(Failure::KeysFull);
         }
         session.is_open = true;
         session.active_ms = now_ms;
         session.new.insert(key.sequence, (position, fingerprint));
-        Fate::Plain
+        Disposition::Run
     }
 
     /// Adds `needed` to what the batch has `reserved`, unless the share is full. Unexpired keys and sessions are never
@@ -253,18 +258,18 @@ impl Plan<'_> {
     ) -> BatchReplies {
         assert_eq!(ran.len(), self.run.len(), "every command that is run is answered");
         // If all commands ran, return the module's archive unchanged.
-        let all = self.run.len() == self.fates.len();
-        let whole = if all && matches!(ran, BatchReplies::Whole(_)) { Some(ran.clone()) } else { None };
+        let all = self.run.len() == self.dispositions.len();
+        let archived = if all && matches!(ran, BatchReplies::Whole(_)) { Some(ran.clone()) } else { None };
         let mut ran = ran.into_each().into_iter();
         let mut next = || ran.next().expect("there is one for each");
         let seal_with = |position: usize, reply: &CommandReply| {
             self.rules.key.as_ref().filter(|_| is_sensitive(&self.batch.commands[position], reply))
         };
-        let mut replies: Vec<CommandReply> = Vec::with_capacity(self.fates.len());
-        for (position, fate) in self.fates.into_iter().enumerate() {
-            let reply = match fate {
-                Fate::Plain => next(),
-                Fate::First { key, fingerprint, share } => {
+        let mut replies: Vec<CommandReply> = Vec::with_capacity(self.dispositions.len());
+        for (position, disposition) in self.dispositions.into_iter().enumerate() {
+            let reply = match disposition {
+                Disposition::Run => next(),
+                Disposition::RunAndRecord { key, fingerprint, share } => {
                     let (reply, number) = (next(), first_command + position as u64);
                     if let Some(new) = record::encode(now_ms, number, &fingerprint, &reply, seal_with(position, &reply))
                     {
@@ -272,17 +277,19 @@ impl Plan<'_> {
                     }
                     reply
                 }
-                Fate::Answered(reply) => reply,
+                Disposition::Respond(reply) => reply,
                 // If nothing was recorded, the first command had no effect, and both get the same failure.
-                Fate::As(first) if record::is_recorded(&replies[first]) => self.replays.of(replies[first].clone()),
-                Fate::As(first) => replies[first].clone(),
+                Disposition::DuplicateOf(first) if record::is_recorded(&replies[first]) => {
+                    self.replays.of(replies[first].clone())
+                }
+                Disposition::DuplicateOf(first) => replies[first].clone(),
             };
             replies.push(reply);
         }
         for session in self.sessions.values() {
             idempotency.store_session(session, &replies, |position| seal_with(position, &replies[position]));
         }
-        whole.unwrap_or(BatchReplies::Each(replies))
+        archived.unwrap_or(BatchReplies::Each(replies))
     }
 }
 
@@ -328,7 +335,7 @@ fn first_response(record: &Record<'_>, fingerprint: &Fingerprint, rules: RecordR
 
 /// Hashes the whole request except its idempotency key. Each part is length-prefixed, so different requests never
 /// produce the same input.
-fn fingerprint(command: &ArchivedRequest, marks: bool) -> Fingerprint {
+fn fingerprint(command: &ArchivedRequest, has_host_headers: bool) -> Fingerprint {
     let mut hasher = blake3::Hasher::new();
     let mut part = |bytes: &[u8]| {
         hasher.update(&(bytes.len() as u64).to_le_bytes());
@@ -337,7 +344,7 @@ fn fingerprint(command: &ArchivedRequest, marks: bool) -> Fingerprint {
     part(&[command.method as u8]);
     part(command.path.as_bytes());
     // A pre-replication hook may produce different output on each retry, so hash what identifies the original request.
-    if let Some(original) = command.headers.iter().find(|header| marks && header.name == BEFORE) {
+    if let Some(original) = command.headers.iter().find(|header| has_host_headers && header.name == BEFORE) {
         part(&original.value);
         let hash = hasher.finalize();
         return hash.as_bytes()[..16].try_into().expect("a hash has 32 bytes");

@@ -69,10 +69,10 @@ pub(super) fn encode(
             None => (kind::REPLY, reply.to_archive()),
         },
         CommandReply::Failed(failure) => match failure {
-            Failure::Trap(what) => (kind::TRAP, what.clone().into_bytes()),
+            Failure::Trap(message) => (kind::TRAP, message.clone().into_bytes()),
             Failure::OutOfFuel => (kind::OUT_OF_FUEL, Vec::new()),
             Failure::OutOfMemory => (kind::OUT_OF_MEMORY, Vec::new()),
-            Failure::InvalidReply(why) => (kind::INVALID_REPLY, why.clone().into_bytes()),
+            Failure::InvalidReply(reason) => (kind::INVALID_REPLY, reason.clone().into_bytes()),
             Failure::BatchBudget
             | Failure::ReplayBudget
             | Failure::NoModule

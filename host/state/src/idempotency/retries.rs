@@ -6,8 +6,8 @@ use raftlet_program::{CommandReply, Description, Feature};
 use crate::State;
 
 /// Whether the logged form of a request depends on this module, because it has hooks or asks for client headers.
-pub(crate) fn prepares(about: &Description) -> bool {
-    !about.steps.is_empty() || about.request_headers.iter().any(|name| !name.starts_with("raftlet-"))
+pub(crate) fn prepares(description: &Description) -> bool {
+    !description.steps.is_empty() || description.request_headers.iter().any(|name| !name.starts_with("raftlet-"))
 }
 
 impl State {
@@ -17,8 +17,8 @@ impl State {
         let (at, _) = self.route(&command.path)?;
         let (mount, applied) = (&self.mounts[at], self.context_of(at));
         let logged = Batch { commands: vec![command] }.to_bytes();
-        let seen = mount.archive(self.level, Batch::access(&logged).ok()?, 0..1);
-        let command = &Batch::access(&seen).ok()?.commands[0];
+        let rewritten = mount.archive(self.level, Batch::access(&logged).ok()?, 0..1);
+        let command = &Batch::access(&rewritten).ok()?.commands[0];
         let limits = &mount.module.active.activation.idempotency;
         let mut rules = applied.record_rules(mount, applied.secrets_of(mount));
         // The command would be in a later entry.
@@ -31,10 +31,12 @@ impl State {
     pub fn may_be_retry(&self, path: &str, key: &[u8]) -> bool {
         let Some((at, _)) = self.route(path) else { return true };
         let mount = &self.mounts[at];
-        let about = mount.module.program.description();
-        let is_prepared = prepares(about) || mount.has_prepared;
-        let has_credentials = about.request_headers.iter().any(|name| name == "authorization" || name == "cookie");
-        let is_older = mount.idempotency.recorded_ms(key).is_none_or(|then_ms| then_ms <= self.changes.last_ms(path));
+        let description = mount.module.compiled.description();
+        let is_prepared = prepares(description) || mount.has_prepared;
+        let has_credentials =
+            description.request_headers.iter().any(|name| name == "authorization" || name == "cookie");
+        let is_older =
+            mount.idempotency.recorded_ms(key).is_none_or(|recorded_ms| recorded_ms <= self.changes.last_ms(path));
         is_prepared && is_older || !self.has(Feature::CredentialsRemoved) && has_credentials
     }
 }

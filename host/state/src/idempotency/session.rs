@@ -193,10 +193,11 @@ impl IdempotencyTable {
         if !session.is_open {
             return;
         }
-        let mut own = record::head(kind::SESSION, session.active_ms, session.acknowledged, &[0; 16]).to_vec();
-        own.extend(session.caller);
+        let mut session_record =
+            record::head(kind::SESSION, session.active_ms, session.acknowledged, &[0; 16]).to_vec();
+        session_record.extend(session.caller);
         self.remove(&session.id);
-        self.insert(&session.id, &record::in_share(own, session.share));
+        self.insert(&session.id, &record::in_share(session_record, session.share));
         let new = session.new.range(session.acknowledged..);
         let mut recorded = new.filter(|(_, (position, _))| record::is_recorded(&replies[*position])).peekable();
         while let Some((first, _)) = recorded.peek().copied() {

@@ -30,7 +30,12 @@ impl Host {
     }
 
     fn rules(&self) -> RecordRules {
-        RecordRules { has_marks: true, key: Some(Secret([1; 32])), has_shares: true, sessions: Some(self.sessions) }
+        RecordRules {
+            has_host_headers: true,
+            key: Some(Secret([1; 32])),
+            has_shares: true,
+            sessions: Some(self.sessions),
+        }
     }
 
     /// Applies one entry. Panics if a command is executed twice.
@@ -44,7 +49,7 @@ impl Host {
                 return CommandReply::Failed(Failure::BatchBudget);
             }
             let reply = response_to(path);
-            assert!(self.executed.insert(path.clone(), shown(&reply)).is_none(), "{path} was executed twice");
+            assert!(self.executed.insert(path.clone(), describe(&reply)).is_none(), "{path} was executed twice");
             reply
         };
         let ran = BatchReplies::Each(plan.run().iter().map(execute).collect());
@@ -88,7 +93,7 @@ fn response_to(path: &str) -> CommandReply {
     CommandReply::Module(ModuleReply::new(Replies { replies }.to_bytes().into(), 0))
 }
 
-fn shown(reply: &CommandReply) -> String {
+fn describe(reply: &CommandReply) -> String {
     match reply.original() {
         CommandReply::Module(reply) => {
             let ArchivedReply { status, content_type, headers, body } = reply.get();
@@ -188,7 +193,7 @@ fn simulate(seed: u64) -> [usize; 4] {
                 }
                 reply => {
                     counts[usize::from(matches!(reply, CommandReply::Replayed(_)))] += 1;
-                    assert_eq!(Some(&shown(reply)), host.executed.get(path), "seed {seed}: {path}");
+                    assert_eq!(Some(&describe(reply)), host.executed.get(path), "seed {seed}: {path}");
                     if client.session == *session {
                         assert!(client.active_ms.replace(host.now_ms).is_some(), "seed {seed}: {path} after a restore");
                         // Some responses are lost.
@@ -204,7 +209,7 @@ fn simulate(seed: u64) -> [usize; 4] {
     }
     finish(&mut host, &mut clients, &mut rng, seed);
     host.now_ms += LIMITS.window_ms + 1;
-    host.table.forget_expired(host.now_ms, &LIMITS, 0);
+    host.table.evict_expired(host.now_ms, &LIMITS, 0);
     assert_eq!((host.table.keys(), host.table.bytes()), (0, 0));
     assert!(host.table.records().len() <= 1, "seed {seed}: more than the floor is left");
     counts
@@ -229,8 +234,9 @@ fn finish(host: &mut Host, clients: &mut [Client], rng: &mut fastrand::Rng, seed
                     }
                     CommandReply::Failed(Failure::KeysFull) if client.waiting.first() == Some(&number) => {
                         let key = session::SessionKey::parse(format!("{}.0.0", client.session).as_bytes()).unwrap();
-                        let own = host.table.records().iter().filter(|entry| entry.key().starts_with(&key.session()));
-                        assert!(own.count() <= 1, "seed {seed}: {} waits for itself", client.session);
+                        let session_records =
+                            host.table.records().iter().filter(|entry| entry.key().starts_with(&key.session()));
+                        assert!(session_records.count() <= 1, "seed {seed}: {} waits for itself", client.session);
                     }
                     CommandReply::Failed(Failure::KeysFull | Failure::BatchBudget) => {}
                     _ => _ = client.waiting.remove(&number),
@@ -272,10 +278,10 @@ fn a_node_finds_a_sessions_response_without_logging_the_retry() {
     let recorded = |key: &str, now_ms| {
         let bytes = Batch { commands: vec![command("a", key, "/login")] }.to_bytes();
         let reply = host.table.recorded(&Batch::access(&bytes).unwrap().commands[0], now_ms, &LIMITS, host.rules());
-        reply.as_ref().map(shown)
+        reply.as_ref().map(describe)
     };
-    let expired = Some(shown(&CommandReply::Failed(Failure::SessionExpired)));
-    assert_eq!(recorded("rlseq.c1.5.1.3.3", 1_100), Some(shown(&response_to("/login"))));
+    let expired = Some(describe(&CommandReply::Failed(Failure::SessionExpired)));
+    assert_eq!(recorded("rlseq.c1.5.1.3.3", 1_100), Some(describe(&response_to("/login"))));
     assert_eq!(recorded("rlseq.c1.5.1.4.3", 1_100), None);
     assert_eq!([recorded("rlseq.c1.5.1.2.2", 1_100), recorded("rlseq.c1.5.1.3.3", 1_101)], [expired.clone(), expired]);
     assert!(host.table.records().iter().all(|entry| memchr::memmem::find(entry.value(), b"/login").is_none()));

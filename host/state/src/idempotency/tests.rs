@@ -11,7 +11,7 @@ use raftlet_program::{BatchReplies, Failure, ModuleReply};
 
 const LIMITS: IdempotencyLimits = IdempotencyLimits { window_ms: 100, keys_max: 90, bytes_max: 9_000 };
 const RULES: RecordRules =
-    RecordRules { has_marks: true, key: Some(Secret([1; 32])), has_shares: false, sessions: None };
+    RecordRules { has_host_headers: true, key: Some(Secret([1; 32])), has_shares: false, sessions: None };
 
 /// One command: its key, which of several requests it is, and its result if it runs.
 #[derive(Debug, Clone)]
@@ -30,21 +30,21 @@ enum Outcome {
 
 #[derive(Debug, Clone)]
 struct Step {
-    later_ms: u64,
+    elapsed_ms: u64,
     commands: Vec<Command>,
     restore: bool,
 }
 
 /// The response that the model predicts.
 #[derive(Debug, Clone, PartialEq)]
-enum Said {
+enum Predicted {
     Ran(u64, Outcome),
-    Again(u64, Outcome),
+    Replayed(u64, Outcome),
     Reused,
     Full,
 }
 
-struct Kept {
+struct ModelRecord {
     time_ms: u64,
     number: u64,
     variant: u8,
@@ -53,70 +53,73 @@ struct Kept {
 
 #[derive(Default)]
 struct Model {
-    kept: HashMap<u8, Kept>,
+    recorded: HashMap<u8, ModelRecord>,
     number: u64,
 }
 
 impl Model {
     fn bytes(&self) -> u64 {
-        self.kept.iter().map(|(key, kept)| bytes_of(*key, kept.number, &kept.result)).sum()
+        self.recorded.iter().map(|(key, recorded)| bytes_of(*key, recorded.number, &recorded.result)).sum()
     }
 
-    fn forget(&mut self, now_ms: u64, most: usize) {
+    fn evict(&mut self, now_ms: u64, count_max: usize) {
         let mut expired: Vec<_> = self
-            .kept
+            .recorded
             .iter()
             .filter(|(_, k)| now_ms - k.time_ms > LIMITS.window_ms)
             .map(|(key, k)| (k.number, *key))
             .collect();
         expired.sort_unstable();
-        for (_, key) in expired.iter().take(most) {
-            self.kept.remove(key);
+        for (_, key) in expired.iter().take(count_max) {
+            self.recorded.remove(key);
         }
     }
 
-    fn batch(&mut self, now_ms: u64, commands: &[Command]) -> Vec<Said> {
-        self.forget(now_ms, 64 + 2 * commands.len());
-        let mut replies: Vec<Said> = Vec::new();
+    fn batch(&mut self, now_ms: u64, commands: &[Command]) -> Vec<Predicted> {
+        self.evict(now_ms, 64 + 2 * commands.len());
+        let mut replies: Vec<Predicted> = Vec::new();
         let mut new: HashMap<u8, (usize, u8)> = HashMap::new();
         let mut new_bytes = 0;
         for (at, command) in commands.iter().enumerate() {
             let number = self.number + at as u64;
-            let run = Said::Ran(number, command.result.clone());
+            let run = Predicted::Ran(number, command.result.clone());
             let Some(key) = command.key else {
                 replies.push(run);
                 continue;
             };
-            if self.kept.get(&key).is_some_and(|k| now_ms - k.time_ms > LIMITS.window_ms) {
-                self.kept.remove(&key);
+            if self.recorded.get(&key).is_some_and(|k| now_ms - k.time_ms > LIMITS.window_ms) {
+                self.recorded.remove(&key);
             }
-            let said = if let Some((first, variant)) = new.get(&key) {
+            let predicted = if let Some((first, variant)) = new.get(&key) {
                 match &replies[*first] {
-                    _ if *variant != command.variant => Said::Reused,
-                    Said::Ran(number, result) if *result != Outcome::Budget => Said::Again(*number, result.clone()),
+                    _ if *variant != command.variant => Predicted::Reused,
+                    Predicted::Ran(number, result) if *result != Outcome::Budget => {
+                        Predicted::Replayed(*number, result.clone())
+                    }
                     first => first.clone(),
                 }
-            } else if let Some(kept) = self.kept.get(&key) {
-                if kept.variant == command.variant {
-                    Said::Again(kept.number, kept.result.clone())
+            } else if let Some(recorded) = self.recorded.get(&key) {
+                if recorded.variant == command.variant {
+                    Predicted::Replayed(recorded.number, recorded.result.clone())
                 } else {
-                    Said::Reused
+                    Predicted::Reused
                 }
-            } else if self.kept.len() + new.len() >= LIMITS.keys_max as usize
+            } else if self.recorded.len() + new.len() >= LIMITS.keys_max as usize
                 || self.bytes() + new_bytes >= LIMITS.bytes_max
             {
-                Said::Full
+                Predicted::Full
             } else {
                 new.insert(key, (at, command.variant));
                 new_bytes += name(key).len() as u64 + 34;
                 run
             };
-            replies.push(said);
+            replies.push(predicted);
         }
         for (key, (at, variant)) in new {
             let result = commands[at].result.clone();
             if result != Outcome::Budget {
-                self.kept.insert(key, Kept { time_ms: now_ms, number: self.number + at as u64, variant, result });
+                self.recorded
+                    .insert(key, ModelRecord { time_ms: now_ms, number: self.number + at as u64, variant, result });
             }
         }
         self.number += commands.len() as u64;
@@ -139,7 +142,7 @@ impl IdempotencyTable {
 }
 
 #[test]
-fn records_have_the_released_bytes() {
+fn records_match_golden_bytes() {
     let failures = [
         Failure::Trap("wasm trap: unreachable".into()),
         Failure::OutOfFuel,
@@ -148,11 +151,11 @@ fn records_have_the_released_bytes() {
     ];
     let failures = failures.into_iter().map(CommandReply::Failed);
     let replies = failures.chain([reply_of(7, &Outcome::Body(3))]).map(|reply| (1_700_000_000_123, 9, [5; 16], reply));
-    let line = |kept| {
+    let line = |recorded| {
         let write = |(time_ms, number, fingerprint, reply): &_| {
             record::encode(*time_ms, *number, fingerprint, reply, None).unwrap()
         };
-        case("record", &kept, write, |bytes| {
+        case("record", &recorded, write, |bytes| {
             let record = Record::read(bytes).unwrap();
             record.check().unwrap();
             (record.time_ms, record.number, record.fingerprint, record.reply(None))
@@ -206,23 +209,23 @@ fn archived(commands: &[Command]) -> Vec<u8> {
 }
 
 /// Everything that a client can see of it.
-fn seen(reply: &CommandReply) -> String {
+fn describe(reply: &CommandReply) -> String {
     match reply {
         CommandReply::Module(reply) => {
             let reply = rkyv::deserialize::<Reply, rkyv::rancor::Error>(reply.get()).unwrap();
             format!("{reply:?}")
         }
         CommandReply::Failed(failure) => format!("{failure:?}"),
-        CommandReply::Replayed(first) => format!("again {}", seen(first)),
+        CommandReply::Replayed(first) => format!("again {}", describe(first)),
     }
 }
 
-fn expected(said: &Said) -> String {
-    match said {
-        Said::Ran(number, result) => seen(&reply_of(*number, result)),
-        Said::Again(number, result) => format!("again {}", seen(&reply_of(*number, result))),
-        Said::Reused => format!("{:?}", Failure::KeyReused),
-        Said::Full => format!("{:?}", Failure::KeysFull),
+fn expected(predicted: &Predicted) -> String {
+    match predicted {
+        Predicted::Ran(number, result) => describe(&reply_of(*number, result)),
+        Predicted::Replayed(number, result) => format!("again {}", describe(&reply_of(*number, result))),
+        Predicted::Reused => format!("{:?}", Failure::KeyReused),
+        Predicted::Full => format!("{:?}", Failure::KeysFull),
     }
 }
 
@@ -237,7 +240,7 @@ fn apply(idempotency: &mut IdempotencyTable, number: u64, now_ms: u64, commands:
             plan.finish(BatchReplies::Each(ran), idempotency, now_ms, number).into_each()
         }
     };
-    replies.iter().map(seen).collect()
+    replies.iter().map(describe).collect()
 }
 
 fn command() -> impl Strategy<Value = Command> {
@@ -255,27 +258,24 @@ fn command() -> impl Strategy<Value = Command> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let later_ms = prop_oneof![6 => 0_u64..20, 1 => 90_u64..120, 1 => 200_u64..300];
-    (later_ms, prop::collection::vec(command(), 0..60), any::<bool>()).prop_map(|(later_ms, commands, restore)| Step {
-        later_ms,
-        commands,
-        restore,
-    })
+    let elapsed_ms = prop_oneof![6 => 0_u64..20, 1 => 90_u64..120, 1 => 200_u64..300];
+    (elapsed_ms, prop::collection::vec(command(), 0..60), any::<bool>())
+        .prop_map(|(elapsed_ms, commands, restore)| Step { elapsed_ms, commands, restore })
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn they_are_a_table_with_a_window(steps in prop::collection::vec(step(), 1..30)) {
+    fn idempotency_table_matches_model(steps in prop::collection::vec(step(), 1..30)) {
         let (mut idempotency, mut model) = (IdempotencyTable::default(), Model { number: 1, ..Model::default() });
         let mut now_ms = 1_000;
-        for Step { later_ms, commands, restore } in steps {
-            now_ms += later_ms;
+        for Step { elapsed_ms, commands, restore } in steps {
+            now_ms += elapsed_ms;
             let replies = apply(&mut idempotency, model.number, now_ms, &commands);
-            let said: Vec<String> = model.batch(now_ms, &commands).iter().map(expected).collect();
-            prop_assert_eq!(replies, said);
-            prop_assert_eq!((idempotency.keys(), idempotency.bytes()), (model.kept.len() as u64, model.bytes()));
+            let predicted: Vec<String> = model.batch(now_ms, &commands).iter().map(expected).collect();
+            prop_assert_eq!(replies, predicted);
+            prop_assert_eq!((idempotency.keys(), idempotency.bytes()), (model.recorded.len() as u64, model.bytes()));
             prop_assert_eq!(idempotency.by_age.len(), idempotency.keys());
             if restore {
                 let records: Map = idempotency.records().iter().collect();
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_restored_or_refused_without_a_panic(
+    fn arbitrary_records_are_restored_or_rejected_without_panic(
         key in prop::collection::vec(any::<u8>(), 0..4),
         good in any::<bool>(),
         at in any::<prop::sample::Index>(),
@@ -306,20 +306,20 @@ proptest! {
         if let Ok(mut restored) = IdempotencyTable::restore(records) {
             // Whatever it is, it can be asked for.
             if let Some((_, reply)) = restored.look_up(&key, 0, &LIMITS, RULES) {
-                seen(&reply);
+                describe(&reply);
             }
         }
     }
 }
 
-fn refused(key: &[u8], record: &[u8], why: &str) {
+fn assert_rejected(key: &[u8], record: &[u8], reason: &str) {
     let records: Map = [Entry::new(key, record)].into_iter().collect();
-    let error = IdempotencyTable::restore(records).expect_err(why);
-    assert!(error.contains(why), "{error}");
+    let error = IdempotencyTable::restore(records).expect_err(reason);
+    assert!(error.contains(reason), "{error}");
 }
 
 #[test]
-fn damaged_records_are_refused_with_a_reason() {
+fn damaged_records_are_rejected_with_reason() {
     let good = record::encode(5, 9, &[1; 16], &reply_of(9, &Outcome::Body(20)), None).unwrap();
     let changed = |at: usize, to: u8| {
         let mut record = good.clone();
@@ -327,28 +327,28 @@ fn damaged_records_are_refused_with_a_reason() {
         record
     };
     assert!(IdempotencyTable::restore([Entry::new(b"k", &good)].into_iter().collect()).is_ok());
-    refused(b"", &good, "not a valid key");
-    refused(&[b'k'; 256], &good, "not a valid key");
-    refused(b"a b", &good, "not a valid key");
-    refused(b"k", &[], "0 bytes is too short");
-    refused(b"k", &good[..33], "33 bytes is too short");
-    refused(b"k", &good[..good.len() - 1], "not a valid archive");
-    refused(b"k", &changed(0, 2), "format version 2");
-    refused(b"k", &changed(1, 2), "unknown kind (2");
-    refused(b"k", &changed(1, 9), "unknown kind (9");
+    assert_rejected(b"", &good, "not a valid key");
+    assert_rejected(&[b'k'; 256], &good, "not a valid key");
+    assert_rejected(b"a b", &good, "not a valid key");
+    assert_rejected(b"k", &[], "0 bytes is too short");
+    assert_rejected(b"k", &good[..33], "33 bytes is too short");
+    assert_rejected(b"k", &good[..good.len() - 1], "not a valid archive");
+    assert_rejected(b"k", &changed(0, 2), "format version 2");
+    assert_rejected(b"k", &changed(1, 2), "unknown kind (2");
+    assert_rejected(b"k", &changed(1, 9), "unknown kind (9");
     let text = [&changed(1, 1)[..34], b"\xff\xfe"].concat();
-    refused(b"k", &text, "not UTF-8");
+    assert_rejected(b"k", &text, "not UTF-8");
     let of = |replies: Vec<Reply>| [&good[..34], &Replies { replies }.to_bytes()].concat();
     let status = |status| Reply { status, content_type: String::new(), headers: vec![], body: vec![] };
-    refused(b"k", &of(vec![]), "0 replies");
-    refused(b"k", &of(vec![status(200), status(200)]), "2 replies");
-    refused(b"k", &of(vec![status(199)]), "no HTTP status");
+    assert_rejected(b"k", &of(vec![]), "0 replies");
+    assert_rejected(b"k", &of(vec![status(200), status(200)]), "2 replies");
+    assert_rejected(b"k", &of(vec![status(199)]), "no HTTP status");
     let twice: Map = [Entry::new(b"k", &good), Entry::new(b"l", &good)].into_iter().collect();
     assert!(IdempotencyTable::restore(twice).expect_err("one command").contains("already has another key"));
 }
 
 #[test]
-fn a_record_owns_no_more_than_its_reply() {
+fn record_stores_only_its_own_reply() {
     let mut idempotency = IdempotencyTable::default();
     let command = Command { key: Some(1), variant: 0, result: Outcome::Body(10) };
     apply(&mut idempotency, 1, 0, &[command]);
@@ -357,36 +357,44 @@ fn a_record_owns_no_more_than_its_reply() {
 }
 
 #[test]
-fn a_response_with_a_credential_is_recorded_encrypted_and_opens_with_its_key_alone() {
+fn response_with_credential_is_encrypted_with_module_key() {
     const SECRET: &str = "0f1e2d3c4b5a69788796a5b4c3d2e1f0";
     let header = |name: &str, value: &str| Header { name: name.into(), value: value.into() };
-    for (asked, given, body, is_sealed) in [
+    for (request_header, response_header, body, is_sealed) in [
         ("accept", header("Set-Cookie", SECRET), String::new(), true),
         ("accept", header("cache-control", "private, No-Store"), SECRET.into(), true),
         ("accept", header("etag", "1"), format!("{{\"token\":\"rlsess_{SECRET}\"}}"), true),
         (raftlet_machine::BEFORE, header("etag", "1"), SECRET.into(), true),
         ("accept", header("cache-control", "no-cache"), SECRET.into(), false),
     ] {
-        let headers = vec![header(IDEMPOTENCY_KEY, "k"), header(asked, "1")];
+        let headers = vec![header(IDEMPOTENCY_KEY, "k"), header(request_header, "1")];
         let request =
             Request { method: Method::Post, path: "/".into(), query: String::new(), headers, body: Vec::new() };
         let bytes = Batch { commands: vec![request] }.to_bytes();
         let batch = Batch::access(&bytes).unwrap();
-        let reply = Reply { status: 200, content_type: String::new(), headers: vec![given], body: body.into() };
+        let reply =
+            Reply { status: 200, content_type: String::new(), headers: vec![response_header], body: body.into() };
         let archive = Replies { replies: vec![reply] }.to_bytes();
         let recorded = |rules| {
             let (mut idempotency, ran) =
-                (IdempotencyTable::default(), BatchReplies::whole(archive.clone().into()).unwrap());
+                (IdempotencyTable::default(), BatchReplies::from_archive(archive.clone().into()).unwrap());
             idempotency.plan(batch, 0, &LIMITS, rules).unwrap().finish(ran, &mut idempotency, 0, 1);
             IdempotencyTable::restore(idempotency.records().clone()).unwrap()
         };
         let stored = |idempotency: &IdempotencyTable| idempotency.records().get(b"k").unwrap().value().to_vec();
-        let shows =
+        let has_plaintext =
             |idempotency: &IdempotencyTable| memchr::memmem::find(&stored(idempotency), SECRET.as_bytes()).is_some();
         let mut idempotency = recorded(RULES);
-        assert_eq!((shows(&idempotency), needs_level_4(idempotency.records())), (!is_sealed, is_sealed), "{asked}");
+        assert_eq!(
+            (has_plaintext(&idempotency), needs_level_4(idempotency.records())),
+            (!is_sealed, is_sealed),
+            "{request_header}"
+        );
         assert_eq!(stored(&idempotency), stored(&recorded(RULES)), "all replicas store the same bytes");
-        assert!(shows(&recorded(RecordRules { key: None, ..RULES })), "below level 4 the bytes are those of 0.3.0");
+        assert!(
+            has_plaintext(&recorded(RecordRules { key: None, ..RULES })),
+            "below level 4 the bytes are those of 0.3.0"
+        );
         for (key, opens) in [(RULES.key, true), (Some(Secret([2; 32])), !is_sealed)] {
             let rules = RecordRules { key, ..RULES };
             let local = idempotency.recorded(&batch.commands[0], 1, &LIMITS, rules).unwrap();
@@ -403,20 +411,20 @@ fn a_response_with_a_credential_is_recorded_encrypted_and_opens_with_its_key_alo
 }
 
 #[test]
-fn each_failure_that_happened_is_kept_as_it_was_and_no_other() {
-    let kept = [
+fn only_failures_of_executed_commands_are_recorded() {
+    let recorded = [
         Failure::Trap("a trap".into()),
         Failure::OutOfFuel,
         Failure::OutOfMemory,
         Failure::InvalidReply("two replies".into()),
     ];
-    for failure in kept {
+    for failure in recorded {
         let reply = CommandReply::Failed(failure);
         let bytes = record::encode(1, 2, &[3; 16], &reply, None).expect("it is kept");
         let record = Record::read(&bytes).unwrap();
         record.check().unwrap();
         assert_eq!((record.time_ms, record.number, record.fingerprint), (1, 2, [3; 16]));
-        assert_eq!(seen(&record.reply(None)), seen(&reply));
+        assert_eq!(describe(&record.reply(None)), describe(&reply));
     }
     use Failure::{BatchBudget, KeyReused, KeysFull, NoModule, ReplayBudget, Skipped};
     for failure in [BatchBudget, ReplayBudget, NoModule, KeyReused, KeysFull, Skipped] {
@@ -425,7 +433,7 @@ fn each_failure_that_happened_is_kept_as_it_was_and_no_other() {
 }
 
 #[test]
-fn a_reply_that_is_not_repeated_for_its_size_does_not_pass_for_a_command_that_was_not_run() {
+fn oversized_replay_fails_with_replay_budget() {
     let large = || Command { key: Some(1), variant: 0, result: Outcome::Body(33 << 20) };
     let small = || Command { key: Some(2), variant: 0, result: Outcome::Body(1) };
     let batch = archived(&[small(), large(), large(), large(), small()]);
@@ -449,7 +457,7 @@ fn a_reply_that_is_not_repeated_for_its_size_does_not_pass_for_a_command_that_wa
 }
 
 #[test]
-fn a_flood_of_expired_keys_is_forgotten_bit_by_bit_and_never_answered() {
+fn expired_keys_are_evicted_incrementally_and_never_replayed() {
     let limits = IdempotencyLimits { keys_max: 1_000, ..LIMITS };
     let mut idempotency = IdempotencyTable::default();
     let reply = reply_of(1, &Outcome::Trap);
@@ -457,7 +465,7 @@ fn a_flood_of_expired_keys_is_forgotten_bit_by_bit_and_never_answered() {
         idempotency
             .insert(format!("k{number}").as_bytes(), &record::encode(0, number, &[0; 16], &reply, None).unwrap());
     }
-    idempotency.forget_expired(101, &limits, 1);
+    idempotency.evict_expired(101, &limits, 1);
     assert_eq!(idempotency.keys(), 1_000 - 66);
     assert!(idempotency.look_up(b"k999", 101, &limits, RULES).is_none(), "its turn hasn't come, and it is expired");
     assert_eq!(idempotency.keys(), 1_000 - 67);

@@ -23,12 +23,12 @@ pub(crate) const PATH_BYTES_MAX: usize = 128;
 /// # Errors
 /// The path is invalid or reserved.
 pub fn check_path(path: &str) -> Result<(), String> {
-    let is_part = |part: &str| {
-        let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-        !part.is_empty() && part != "." && part != ".." && part.bytes().all(is_fit)
+    let is_valid_segment = |part: &str| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+        !part.is_empty() && part != "." && part != ".." && part.bytes().all(is_allowed)
     };
-    let is_fit = path == ROOT || path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_part));
-    if !is_fit || path.len() > PATH_BYTES_MAX {
+    let is_allowed = path == ROOT || path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_valid_segment));
+    if !is_allowed || path.len() > PATH_BYTES_MAX {
         return Err(format!(
             "invalid module path {path:?}; use a path such as /shop, with at most {PATH_BYTES_MAX} characters, only \
              letters, digits and -._~ between the slashes, and no trailing slash"
@@ -68,7 +68,7 @@ pub struct Active {
 
 /// The result of an operator's change that this node has applied. Not replicated.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Deployed {
+pub struct ChangeResult {
     /// The id of the change's entry.
     pub id: BatchId,
     pub index: u64,
@@ -76,13 +76,13 @@ pub struct Deployed {
     pub result: Result<Change, String>,
 }
 
-impl Deployed {
-    /// Logs the result. A rejection at or before the index `last_before` is only being replayed, and isn't logged again.
-    pub(crate) fn logged(self, last_before: u64) -> Deployed {
+impl ChangeResult {
+    /// Logs the result. A rejection at or before the index `last_index_at_start` is only being replayed, and isn't logged again.
+    pub(crate) fn logged(self, last_index_at_start: u64) -> ChangeResult {
         let index = self.index;
         match &self.result {
             Ok(done) => tracing::info!(index, "{done}"),
-            Err(why) if index > last_before => tracing::warn!(index, "nothing has changed: {why}"),
+            Err(reason) if index > last_index_at_start => tracing::warn!(index, "nothing has changed: {reason}"),
             Err(_) => {}
         }
         self
@@ -93,7 +93,7 @@ impl Deployed {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Change {
     /// A message for the operator.
-    pub what: String,
+    pub message: String,
     /// How many keys the first step of a migration has set or deleted.
     pub keys_migrated: u64,
     /// The result of an operator's SQL statement, or the names of the applied SQL migrations.
@@ -102,7 +102,7 @@ pub struct Change {
 
 impl std::fmt::Display for Change {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.what)
+        write!(f, "{}", self.message)
     }
 }
 
@@ -132,12 +132,12 @@ impl Activation {
 
     /// Encodes the entry's payload: the activation, then `reach` (from feature level 2), then the store quota (from
     /// feature level 3).
-    pub fn to_order(&self, reach: Option<&Reach>) -> Bytes {
-        self.to_rehearsed_order(reach, &[])
+    pub fn to_payload(&self, reach: Option<&Reach>) -> Bytes {
+        self.to_rehearsed_payload(reach, &[])
     }
 
     /// From feature level 4, the result of the proposer's rehearsal follows.
-    pub fn to_rehearsed_order(&self, reach: Option<&Reach>, rehearsal: &[u8]) -> Bytes {
+    pub fn to_rehearsed_payload(&self, reach: Option<&Reach>, rehearsal: &[u8]) -> Bytes {
         let mut bytes = self.to_bytes().to_vec();
         if let Some(reach) = reach {
             bytes.extend(reach.to_bytes());
@@ -149,7 +149,7 @@ impl Activation {
         bytes.into()
     }
 
-    pub(crate) fn read_order(bytes: &[u8]) -> Result<(Self, Option<Reach>, &[u8]), String> {
+    pub(crate) fn read_payload(bytes: &[u8]) -> Result<(Self, Option<Reach>, &[u8]), String> {
         let (mut activation, rest): (Activation, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
         if rest.is_empty() {
             return Ok((activation, None, rest));
@@ -161,8 +161,8 @@ impl Activation {
     }
 }
 
-fn unreadable(why: postcard::Error) -> String {
-    format!("the log entry is not a valid module activation: {why}")
+fn unreadable(reason: postcard::Error) -> String {
+    format!("the log entry is not a valid module activation: {reason}")
 }
 
 #[cfg(test)]
@@ -170,20 +170,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_has_all_that_its_activation_says() {
+    fn activation_payload_round_trips() {
         let mut limits = Limits::default();
         for (reach, store_bytes_max) in [(None, 0), (Some(Reach::default()), 0), (Some(Reach::default()), 7)] {
             limits.store_bytes_max = store_bytes_max;
             let activation = Activation::of(b"module", 1, limits, "engine");
             for rehearsal in [&b""[..], b"cursor"].into_iter().take(1 + reach.iter().len()) {
-                let order = activation.to_rehearsed_order(reach.as_ref(), rehearsal);
-                assert_eq!(Activation::read_order(&order), Ok((activation.clone(), reach.clone(), rehearsal)));
+                let payload = activation.to_rehearsed_payload(reach.as_ref(), rehearsal);
+                assert_eq!(Activation::read_payload(&payload), Ok((activation.clone(), reach.clone(), rehearsal)));
             }
         }
     }
 
     #[test]
-    fn a_modules_path_is_plain() {
+    fn module_paths_are_validated() {
         for path in ["/", "/shop", "/a/b-c_d.e~", "/_x"] {
             assert_eq!(check_path(path), Ok(()), "{path}");
         }

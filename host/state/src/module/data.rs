@@ -11,7 +11,7 @@ use raftlet_program::{Cause, CommandStore, KeyRange, Limits, LocalFault, Order, 
 use serde::{Deserialize, Serialize};
 
 use super::Mount;
-use super::maintenance::{Rehearsal, shortened};
+use super::maintenance::{Rehearsal, truncate_message};
 use super::task::Effects;
 use crate::EntryContext;
 
@@ -20,7 +20,7 @@ pub const COMMAND_NUMBER_MAX: u64 = 1 << 62;
 
 /// The payload of [`raftlet_entry::Kind::ChangeData`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataOrder {
+pub struct DataChangePayload {
     pub path: String,
     /// The module's command number is raised to this, because imported data may have ids that were derived from lower ones.
     pub next_command: u64,
@@ -61,9 +61,9 @@ pub struct ScheduledChange {
 /// Why the change in this line was rejected. Line 0 stands for all changes of the entry.
 pub type Rejection = (u64, String);
 
-impl DataOrder {
+impl DataChangePayload {
     /// Returns None if the bytes are not a valid entry of this kind.
-    pub fn read(bytes: &[u8]) -> Option<DataOrder> {
+    pub fn read(bytes: &[u8]) -> Option<DataChangePayload> {
         postcard::from_bytes(bytes).ok()
     }
 
@@ -80,12 +80,12 @@ impl DataOrder {
 impl Mount {
     /// The table that the module declares under this name.
     pub fn table(&self, name: &str) -> Option<&Table> {
-        self.module.program.description().tables.iter().find(|table| table.name == name)
+        self.module.compiled.description().tables.iter().find(|table| table.name == name)
     }
 
     /// The declared table to which a store key belongs, the byte that follows its name, and the rest of the key.
     pub fn table_of<'k>(&self, key: &'k [u8]) -> Option<(&Table, u8, &'k [u8])> {
-        self.module.program.description().tables.iter().find_map(|table| {
+        self.module.compiled.description().tables.iter().find_map(|table| {
             let (kind, rest) = key.strip_prefix(table.name.as_bytes())?.split_first()?;
             [RECORD, INDEX].contains(kind).then_some((table, *kind, rest))
         })
@@ -95,14 +95,14 @@ impl Mount {
     pub(crate) fn change_data(
         &mut self,
         now: &EntryContext,
-        order: &DataOrder,
+        payload: &DataChangePayload,
         effects: &mut Effects,
     ) -> Result<Vec<Rejection>, LocalFault> {
         let (mount, mut rejections) = (self.clone(), Vec::new());
         let result = self.step(self.bytes_max(now, 0, 0), |mut store| {
             let mut records = Vec::new();
             let mut deleted = BTreeMap::<&str, BTreeSet<Vec<u8>>>::new();
-            for (line, change) in &order.changes {
+            for (line, change) in &payload.changes {
                 let applied = match change {
                     DataChange::Record(record) if mount.table(&record.table).is_some() => {
                         records.push((*line, record));
@@ -115,36 +115,39 @@ impl Mount {
                     DataChange::Schedule(request) => put_scheduled(&mut *store, request, mount.limits()),
                     DataChange::Sql(_) => Err("SQL can't be combined with other changes".into()),
                 };
-                rejections.extend(applied.err().map(|why| (*line, why)));
+                rejections.extend(applied.err().map(|reason| (*line, reason)));
             }
             deleted.iter().for_each(|(table, keys)| delete_entries(&mut *store, table, keys));
             if !records.is_empty() {
                 let (lines, records): (Vec<u64>, Vec<_>) = records.into_iter().unzip();
                 let context = mount.step_context(now, 0);
-                let (result, returned) = mount.module.program.change_records(&records, order.force, &context, store)?;
+                let (result, returned) =
+                    mount.module.compiled.change_records(&records, payload.force, &context, store)?;
                 store = returned;
                 let line = |position: u32| lines.get(position as usize).copied().unwrap_or(0);
                 match result {
-                    Ok(own) => rejections.extend(own.into_iter().map(|(at, why)| (line(at), shortened(why)))),
-                    Err(why) => return Ok((Err(why), store)),
+                    Ok(rejected) => {
+                        rejections.extend(rejected.into_iter().map(|(at, reason)| (line(at), truncate_message(reason))))
+                    }
+                    Err(reason) => return Ok((Err(reason), store)),
                 }
             }
             Ok((if rejections.is_empty() { Ok(()) } else { Err(String::new()) }, store))
         })?;
         match result {
             Ok(((), writes)) => effects.wrote(now, self.path(), writes),
-            Err(why) => {
-                rejections.extend((!why.is_empty()).then(|| (0, shortened(why))));
+            Err(reason) => {
+                rejections.extend((!reason.is_empty()).then(|| (0, truncate_message(reason))));
                 rejections.sort();
                 return Ok(rejections);
             }
         }
-        self.first_command = self.first_command.max(order.next_command.min(COMMAND_NUMBER_MAX));
+        self.first_command = self.first_command.max(payload.next_command.min(COMMAND_NUMBER_MAX));
         if let Some(migration) = &mut self.migration {
             migration.failed = None;
         }
         // The change may have fixed the cause of a warning or, if it was forced, added one.
-        if order.force || self.maintenance().is_some_and(|maintenance| maintenance.needs_attention()) {
+        if payload.force || self.maintenance().is_some_and(|maintenance| maintenance.needs_attention()) {
             self.start_maintenance(now, (Cause::Recheck, &Rehearsal::default()), effects)?;
             self.continue_maintenance(now, effects)?;
         }
@@ -181,11 +184,11 @@ impl Mount {
     }
 }
 
-fn check_size(what: &str, bytes: usize, bytes_max: u32) -> Result<(), String> {
+fn check_size(subject: &str, bytes: usize, bytes_max: u32) -> Result<(), String> {
     if bytes <= bytes_max as usize {
         Ok(())
     } else {
-        Err(format!("the {what} has {bytes} bytes, but the limit is {bytes_max}"))
+        Err(format!("the {subject} has {bytes} bytes, but the limit is {bytes_max}"))
     }
 }
 
@@ -217,12 +220,12 @@ fn put_scheduled(store: &mut dyn CommandStore, change: &ScheduledChange, limits:
         return Err("the path of a scheduled request must begin with /".into());
     }
     let headers = headers.into_iter().map(|(name, value)| Header { name: name.to_lowercase(), value: value.into() });
-    let later = ScheduledRequest::new(name, Request { method, path, query, headers: headers.collect(), body });
-    check_size("scheduled request's name", later.name.len(), limits.key_bytes_max)?;
-    check_size("scheduled request", later.bytes(), limits.value_bytes_max)?;
+    let scheduled = ScheduledRequest::new(name, Request { method, path, query, headers: headers.collect(), body });
+    check_size("scheduled request's name", scheduled.name.len(), limits.key_bytes_max)?;
+    check_size("scheduled request", scheduled.bytes(), limits.value_bytes_max)?;
     match error {
-        Some(why) => schedule::put_failed(store, time_ms, &Failed { later, why: shortened(why) }),
-        None => schedule::put(store, time_ms, &later),
+        Some(reason) => schedule::put_failed(store, time_ms, &Failed { scheduled, reason: truncate_message(reason) }),
+        None => schedule::put(store, time_ms, &scheduled),
     }
     Ok(())
 }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_program::{
-    Applied, BatchReplies, Cause, CommandStore, Compiler, Context, Description, Feature, Limits, LocalFault, Notice,
-    Program, QueryBounds, ReadStore, Settings, StepContext, Stepped, ValidBatch,
+    ApplyOutput, BatchReplies, Cause, CommandStore, CompiledModule, Compiler, Context, Description, Feature,
+    LifecycleEvent, Limits, LocalFault, QueryBounds, ReadStore, Settings, StepContext, StepResult, ValidBatch,
 };
 
 use super::maintenance::Rehearsal;
-use super::sql::and_applied;
-use super::task::{Effects, Tools};
+use super::sql::applied_suffix;
+use super::task::{Effects, TaskContext};
 use super::{Installed, Migration, Mount};
 use crate::cluster::level::{MODULE_IMPORTS, check_level};
 use crate::digest::Link;
@@ -36,10 +36,10 @@ impl Mount {
         Deployment { activation, reach, module, .. }: &Deployment,
         cluster: &ClusterState,
     ) -> Mount {
-        let (index, program) = (cluster.applied_index(), Uncompiled(Description::default(), activation.limits));
-        let installed = Installed::new(activation.clone(), module.clone(), Arc::new(program));
+        let (index, compiled) = (cluster.applied_index(), Uncompiled(Description::default(), activation.limits));
+        let installed = Installed::new(activation.clone(), module.clone(), Arc::new(compiled));
         Mount {
-            taken: if cluster.has(Feature::ModuleKeys) { index } else { 0 },
+            key_epoch: if cluster.has(Feature::ModuleKeys) { index } else { 0 },
             reach: Arc::new(reach.clone().filter(|_| cluster.has(Feature::HostNames)).unwrap_or_default()),
             ..Mount::new(installed, cluster.first_command, index)
         }
@@ -47,7 +47,7 @@ impl Mount {
 
     /// False until the module has executed its first deployment.
     pub fn is_compiled(&self) -> bool {
-        *self.module.program.digest() != Uncompiled::DIGEST
+        *self.module.compiled.digest() != Uncompiled::DIGEST
     }
 
     /// Replaces the module's code, and runs the first step of its migration. The inner error is a rejection, after
@@ -57,15 +57,15 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         Deployment { activation, reach, module, rehearsal }: &Deployment,
-        tools: &Tools,
+        task_context: &TaskContext,
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
         let rehearsal = &Rehearsal::read(rehearsal);
         if self.is_compiled() && rehearsal.tracked_since.is_some_and(|since| self.tracked_since() != Some(since)) {
             return Ok(Err(REHEARSAL_OUTDATED.into()));
         }
-        let program = compile(&*tools.compiler, module, activation)?;
-        let mut new = Installed::new(activation.clone(), module.clone(), program);
+        let compiled = compile(&*task_context.compiler, module, activation)?;
+        let mut new = Installed::new(activation.clone(), module.clone(), compiled);
         if !now.has(Feature::StoreQuotas) {
             new.active.activation.limits = activation.limits.without_store();
         }
@@ -73,19 +73,19 @@ impl Mount {
         let applied;
         let starts_maintenance = self.restarts_maintenance(&activation.digest);
         if self.is_compiled() {
-            let Description { name, schema, .. } = new.program.description();
-            let may_replace = check_level(now.level, new.program.level_min(), MODULE_IMPORTS)
-                .and_then(|()| self.may_become(name, *schema));
-            if let Err(why) = may_replace {
-                return Ok(Err(why));
+            let Description { name, schema, .. } = new.compiled.description();
+            let may_replace = check_level(now.level, new.compiled.level_min(), MODULE_IMPORTS)
+                .and_then(|()| self.check_replacement(name, *schema));
+            if let Err(reason) = may_replace {
+                return Ok(Err(reason));
             }
-            let from_schema = self.module.program.description().schema;
-            let mut new = self.taken_over_by(new);
+            let from_schema = self.module.compiled.description().schema;
+            let mut new = self.with_module(new);
             applied = match new.migrate_sql(now, effects)? {
                 Ok(applied) => applied,
-                Err(why) => return Ok(Err(format!("{why}. Nothing has changed at {}", self.path()))),
+                Err(reason) => return Ok(Err(format!("{reason}. Nothing has changed at {}", self.path()))),
             };
-            let changes_schema = from_schema != new.module.program.description().schema;
+            let changes_schema = from_schema != new.module.compiled.description().schema;
             if changes_schema {
                 new.migration = Some(Migration::from(from_schema));
             }
@@ -95,7 +95,7 @@ impl Mount {
             if changes_schema {
                 let writes = match new.migrate(now)? {
                     Ok(writes) => writes,
-                    Err(why) => return Ok(Err(format!("its migration from schema {from_schema} failed: {why}"))),
+                    Err(reason) => return Ok(Err(format!("its migration from schema {from_schema} failed: {reason}"))),
                 };
                 keys_migrated = writes.count();
                 effects.wrote(now, self.path(), writes);
@@ -103,15 +103,15 @@ impl Mount {
             *self = new;
         } else {
             self.module = Arc::new(new);
-            applied = self.migrate_sql(now, effects)?.unwrap_or_else(|why| {
-                tracing::warn!(target: "module", "the module has no tables, because {why}; deploy it again");
+            applied = self.migrate_sql(now, effects)?.unwrap_or_else(|reason| {
+                tracing::warn!(target: "module", "the module has no tables, because {reason}; deploy it again");
                 Default::default()
             });
             self.start_maintenance(now, (Cause::Deployment, rehearsal), effects)?;
             if now.has(Feature::Lifecycle)
-                && let Err(why) = self.notify(now, Notice::Created, effects)?
+                && let Err(reason) = self.notify(now, LifecycleEvent::Created, effects)?
             {
-                tracing::warn!(target: "module", "the module's function `create` has failed: {why}");
+                tracing::warn!(target: "module", "the module's function `create` has failed: {reason}");
             }
         }
         if rehearsal.tracked_since.is_some() {
@@ -123,17 +123,17 @@ impl Mount {
             effects.links.push(Link::Digest(blake3::hash(&reach.to_bytes()).into()));
             self.reach = Arc::new(reach.clone());
         }
-        let Description { name, version, .. } = self.module.program.description();
-        let what = format!("module {name} {version} is active at {}{}", self.path(), and_applied(&applied));
-        Ok(Ok(Change { what, keys_migrated, rows: Arc::new(applied) }))
+        let Description { name, version, .. } = self.module.compiled.description();
+        let message = format!("module {name} {version} is active at {}{}", self.path(), applied_suffix(&applied));
+        Ok(Ok(Change { message, keys_migrated, rows: Arc::new(applied) }))
     }
 
     /// Checks that a module with this name and schema may replace the current one and inherit its data.
     ///
     /// # Errors
     /// It has another name, or it changes the schema during a migration.
-    pub fn may_become(&self, name: &str, schema: u32) -> Result<(), String> {
-        let (old, path) = (self.module.program.description(), self.path());
+    pub fn check_replacement(&self, name: &str, schema: u32) -> Result<(), String> {
+        let (old, path) = (self.module.compiled.description(), self.path());
         if old.name != name {
             // `raftlet module deploy` recognizes this error by its beginning.
             return Err(format!(
@@ -152,7 +152,7 @@ impl Mount {
     }
 
     /// Returns this mount with another module, before any migration.
-    fn taken_over_by(&self, mut new: Installed) -> Mount {
+    fn with_module(&self, mut new: Installed) -> Mount {
         let old = &self.module;
         let (before, after) = (&old.active.activation, &new.active.activation);
         let is_same = before.digest == after.digest && before.limits.without_store() == after.limits.without_store();
@@ -162,7 +162,7 @@ impl Mount {
             previous.activation.limits = previous.activation.limits.without_store();
         }
         let migration = self.migration.clone().map(|migration| Migration { failed: None, ..migration });
-        let has_prepared = self.has_prepared || crate::idempotency::retries::prepares(old.program.description());
+        let has_prepared = self.has_prepared || crate::idempotency::retries::prepares(old.compiled.description());
         Mount { module: Arc::new(new), migration, has_prepared, ..self.clone() }
     }
 
@@ -171,9 +171,9 @@ impl Mount {
         let Some(Migration { from_schema, cursor, steps, .. }) = self.migration.clone() else {
             return Ok(Ok(Writes::default()));
         };
-        let (context, program) = (self.step_context(now, steps), self.module.program.clone());
+        let (context, compiled) = (self.step_context(now, steps), self.module.compiled.clone());
         let result =
-            self.step(self.bytes_max(now, 0, 0), |store| program.migrate(from_schema, &cursor, &context, store))?;
+            self.step(self.bytes_max(now, 0, 0), |store| compiled.migrate(from_schema, &cursor, &context, store))?;
         Ok(result.map(|(cursor, writes)| {
             self.migration = cursor.map(|cursor| Migration { from_schema, cursor, steps: steps + 1, failed: None });
             writes
@@ -195,13 +195,13 @@ impl Mount {
         }
         match self.migrate(now)? {
             Ok(writes) => effects.wrote(now, self.path(), writes),
-            Err(why) => {
+            Err(reason) => {
                 tracing::error!(
-                    "the migration of the data at {} is stuck after {steps} steps: {why}; fix the data or the module, \
+                    "the migration of the data at {} is stuck after {steps} steps: {reason}; fix the data or the module, \
                      and deploy it again with the same schema",
                     self.path()
                 );
-                self.migration.as_mut().expect("it was there a moment ago").failed = Some(why);
+                self.migration.as_mut().expect("it was there a moment ago").failed = Some(reason);
             }
         }
         if self.migration.is_none() {
@@ -215,11 +215,11 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         (engine, level): (&str, u32),
-        tools: &Tools,
+        task_context: &TaskContext,
         effects: &mut Effects,
     ) -> Result<(), LocalFault> {
         if !engine.is_empty() {
-            self.set_engine(engine, tools)?;
+            self.set_engine(engine, task_context)?;
         }
         if now.has(Feature::Maintenance) {
             return Ok(());
@@ -231,15 +231,15 @@ impl Mount {
 
     /// Compiles the module again if the new engine differs in whether it counts the call depth. `cluster upgrade` has
     /// precompiled it on all nodes.
-    fn set_engine(&mut self, engine: &str, tools: &Tools) -> Result<(), LocalFault> {
-        let Installed { active, program, previous } = &*self.module;
+    fn set_engine(&mut self, engine: &str, task_context: &TaskContext) -> Result<(), LocalFault> {
+        let Installed { active, compiled, previous } = &*self.module;
         if active.activation.engine != engine {
-            let (mut active, mut program, previous) = (active.clone(), program.clone(), previous.clone());
+            let (mut active, mut compiled, previous) = (active.clone(), compiled.clone(), previous.clone());
             active.activation.engine = engine.into();
-            if *program.limits() != active.activation.limits.of_engine(engine) {
-                program = compile(&*tools.compiler, &active.module, &active.activation)?;
+            if *compiled.limits() != active.activation.limits.of_engine(engine) {
+                compiled = compile(&*task_context.compiler, &active.module, &active.activation)?;
             }
-            self.module = Arc::new(Installed { active, program, previous });
+            self.module = Arc::new(Installed { active, compiled, previous });
         }
         Ok(())
     }
@@ -251,20 +251,20 @@ pub(crate) fn compile(
     compiler: &dyn Compiler,
     module: &[u8],
     activation: &Activation,
-) -> Result<Arc<dyn Program>, LocalFault> {
-    let local = |why: String| LocalFault(format!("an active module can't be used on this node: {why}"));
-    let program = compiler.compile(module, activation.limits.of_engine(&activation.engine)).map_err(local)?;
+) -> Result<Arc<dyn CompiledModule>, LocalFault> {
+    let local = |reason: String| LocalFault(format!("an active module can't be used on this node: {reason}"));
+    let compiled = compiler.compile(module, activation.limits.of_engine(&activation.engine)).map_err(local)?;
     if activation.settings.is_empty() {
-        return Ok(program);
+        return Ok(compiled);
     }
-    Ok(program.with_settings(compiler.open(&activation.settings).map_err(local)?))
+    Ok(compiled.with_settings(compiler.open(&activation.settings).map_err(local)?))
 }
 
 pub(crate) fn warn_of_other_engine(activation: &Activation, level: u32, compiler: &dyn Compiler) {
-    let (theirs, ours) = (&activation.engine, compiler.identity(level));
-    if theirs != ours {
+    let (activated_engine, local_engine) = (&activation.engine, compiler.identity(level));
+    if activated_engine != local_engine {
         tracing::warn!(
-            "the module was activated for the engine {theirs}, but this node has {ours}; run the same release on all \
+            "the module was activated for the engine {activated_engine}, but this node has {local_engine}; run the same release on all \
              nodes, and then `raftlet cluster upgrade`"
         );
     }
@@ -282,7 +282,7 @@ impl Uncompiled {
     }
 }
 
-impl Program for Uncompiled {
+impl CompiledModule for Uncompiled {
     fn digest(&self) -> &[u8; 32] {
         &Self::DIGEST
     }
@@ -295,7 +295,7 @@ impl Program for Uncompiled {
         &self.1
     }
 
-    fn with_settings(&self, _: Settings) -> Arc<dyn Program> {
+    fn with_settings(&self, _: Settings) -> Arc<dyn CompiledModule> {
         Arc::new(Uncompiled(self.0.clone(), self.1))
     }
 
@@ -305,11 +305,11 @@ impl Program for Uncompiled {
         _: ValidBatch<'_>,
         _: &[u32],
         _: Box<dyn CommandStore>,
-    ) -> Result<Applied, LocalFault> {
+    ) -> Result<ApplyOutput, LocalFault> {
         Self::fault()
     }
 
-    fn migrate(&self, _: u32, _: &[u8], _: &StepContext, _: Box<dyn CommandStore>) -> Stepped<Option<Vec<u8>>> {
+    fn migrate(&self, _: u32, _: &[u8], _: &StepContext, _: Box<dyn CommandStore>) -> StepResult<Option<Vec<u8>>> {
         Self::fault()
     }
 

@@ -1,10 +1,10 @@
 //! The calls with which a module checks its settings, and learns that it was created or restored (`Feature::Lifecycle`).
 
 use raftlet_machine::limits::counter_floor;
-use raftlet_program::{Context, Finding, LocalFault, Notice, Program, STACK_BYTES};
+use raftlet_program::{CompiledModule, Context, Finding, LifecycleEvent, LocalFault, STACK_BYTES};
 
 use super::Mount;
-use super::maintenance::{RESERVE_BYTES, shortened};
+use super::maintenance::{RESERVE_BYTES, truncate_message};
 use super::task::Effects;
 use crate::EntryContext;
 use crate::map::Map;
@@ -28,8 +28,8 @@ pub fn command_number_after_restore(in_backup: u64, time_ms: u64) -> u64 {
 ///
 /// # Errors
 /// The program rejects them.
-pub fn check_settings(program: &dyn Program, names: &[&str], level: u32) -> Result<Vec<String>, String> {
-    if names.is_empty() || !program.description().has_setup {
+pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32) -> Result<Vec<String>, String> {
+    if names.is_empty() || !compiled.description().has_setup {
         return Ok(Vec::new());
     }
     let context = Context {
@@ -40,23 +40,23 @@ pub fn check_settings(program: &dyn Program, names: &[&str], level: u32) -> Resu
         first_command: 0,
         seed: 0,
         store_bytes_max: 0,
-        own: None,
+        secrets: None,
         level,
     };
     let check = || {
         // Without a span, its log lines would pass for those of the module at `/`.
         let _span = tracing::error_span!(target: "module", "check_settings").entered();
-        let checked = program.check_settings(names, &context, Box::new(Overlay::new(Map::new())));
+        let checked = compiled.check_settings(names, &context, Box::new(Overlay::new(Map::new())));
         checked.map_err(|fault| fault.to_string())?.0
     };
     let findings = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(STACK_BYTES + (1 << 20)).spawn_scoped(scope, check);
         thread.map_err(|error| error.to_string())?.join().expect("wasmtime doesn't panic")
     });
-    let findings = findings.map_err(|why| format!("the module can't check its settings: {why}"))?;
+    let findings = findings.map_err(|reason| format!("the module can't check its settings: {reason}"))?;
     let messages = |wanted: bool| -> Vec<String> {
-        let chosen = findings.iter().filter(|Finding { is_error, .. }| *is_error == wanted);
-        chosen.take(FINDINGS_MAX).map(|finding| shortened(finding.message.clone())).collect()
+        let selected = findings.iter().filter(|Finding { is_error, .. }| *is_error == wanted);
+        selected.take(FINDINGS_MAX).map(|finding| truncate_message(finding.message.clone())).collect()
     };
     match &messages(true)[..] {
         [] => Ok(messages(false)),
@@ -67,18 +67,18 @@ pub fn check_settings(program: &dyn Program, names: &[&str], level: u32) -> Resu
 impl Mount {
     /// What the module wants to remember of the data that a restore replaces. The inner error is the module's.
     pub(super) fn before_restore(&self, now: &EntryContext) -> Result<Result<Vec<u8>, String>, LocalFault> {
-        if !self.module.program.description().has_restore {
+        if !self.module.compiled.description().has_restore {
             return Ok(Ok(Vec::new()));
         }
         let store = Box::new(Overlay::new(self.map.clone()));
-        Ok(self.module.program.before_restore(&self.step_context(now, u64::MAX), store)?.0.map_err(shortened))
+        Ok(self.module.compiled.before_restore(&self.step_context(now, u64::MAX), store)?.0.map_err(truncate_message))
     }
 
     /// After a loss of quorum, the data is like that of a backup: clients may have seen later writes.
     pub(super) fn recover(&mut self, now: &EntryContext, effects: &mut Effects) -> Result<(), LocalFault> {
         self.first_command = command_number_after_restore(self.first_command, now.time_ms);
-        if let Err(why) = self.notify(now, Notice::Restored { live: &[] }, effects)? {
-            tracing::error!("the module failed when it was told about the recovery, so it may reuse numbers: {why}");
+        if let Err(reason) = self.notify(now, LifecycleEvent::Restored { live: &[] }, effects)? {
+            tracing::error!("the module failed when it was told about the recovery, so it may reuse numbers: {reason}");
         }
         Ok(())
     }
@@ -87,13 +87,13 @@ impl Mount {
     pub(crate) fn notify(
         &mut self,
         now: &EntryContext,
-        notice: Notice<'_>,
+        event: LifecycleEvent<'_>,
         effects: &mut Effects,
     ) -> Result<Result<(), String>, LocalFault> {
-        let program = self.module.program.clone();
-        let has_export = match notice {
-            Notice::Created => program.description().has_setup,
-            Notice::Restored { .. } => program.description().has_restore,
+        let compiled = self.module.compiled.clone();
+        let has_export = match event {
+            LifecycleEvent::Created => compiled.description().has_setup,
+            LifecycleEvent::Restored { .. } => compiled.description().has_restore,
         };
         if !has_export {
             return Ok(Ok(()));
@@ -101,8 +101,8 @@ impl Mount {
         // A number that no step of a migration or of maintenance reaches.
         let (context, step) = (now.guest_context(self), self.step_context(now, 1 << 63));
         let bytes_max = self.bytes_max(now, RESERVE_BYTES, 0);
-        let result = self.step(bytes_max, |store| program.notify(notice, &context, &step, store))?;
-        Ok(result.map(|((), writes)| effects.wrote(now, self.path(), writes)).map_err(shortened))
+        let result = self.step(bytes_max, |store| compiled.notify(event, &context, &step, store))?;
+        Ok(result.map(|((), writes)| effects.wrote(now, self.path(), writes)).map_err(truncate_message))
     }
 }
 

@@ -76,7 +76,9 @@ impl Mount {
     /// Maintenance waits for a migration. It also pauses while the next version is rehearsed, which must be able to rely on
     /// the index entries that it has seen.
     fn due_maintenance(&self) -> Option<Maintenance> {
-        self.maintenance().filter(|own| own.is_running() && self.migration.is_none() && self.tracked_since().is_none())
+        self.maintenance().filter(|maintenance| {
+            maintenance.is_running() && self.migration.is_none() && self.tracked_since().is_none()
+        })
     }
 
     /// The number that identifies the next step of a migration or of maintenance, if one is due.
@@ -95,7 +97,8 @@ impl Mount {
 
     /// Whether deploying the module with this digest starts maintenance.
     pub fn restarts_maintenance(&self, digest: &[u8; 32]) -> bool {
-        self.module.program.digest() != digest || self.maintenance().is_some_and(|own| own.needs_attention())
+        self.module.compiled.digest() != digest
+            || self.maintenance().is_some_and(|maintenance| maintenance.needs_attention())
     }
 
     /// Starts maintenance, and drops the progress of any earlier one.
@@ -112,7 +115,7 @@ impl Mount {
         if cause != Cause::Recheck {
             self.stop_tracking(now, effects);
         }
-        if !self.module.program.description().has_maintenance {
+        if !self.module.compiled.description().has_maintenance {
             self.store_maintenance(now, None, effects);
             return Ok(());
         }
@@ -132,14 +135,14 @@ impl Mount {
     /// Shows the module the keys that were written after the rehearsal. Returns whether it has checked all of them.
     fn check_written(&mut self, now: &EntryContext, tracked: &Map, effects: &mut Effects) -> Result<bool, LocalFault> {
         let (mut rest, mut keys) = (written_keys(tracked), Vec::new());
-        let (context, program) = (self.step_context(now, u64::MAX), self.module.program.clone());
+        let (context, compiled) = (self.step_context(now, u64::MAX), self.module.compiled.clone());
         for _ in 0..CHECKS_MAX {
             keys.extend(rest.by_ref().take(KEYS_PER_CHECK - keys.len()));
             if keys.is_empty() {
                 return Ok(true);
             }
             let bytes_max = self.bytes_max(now, RESERVE_BYTES / CHECKS_MAX, RESERVE_BYTES);
-            let Ok((count, writes)) = self.step(bytes_max, |store| program.check_written(&keys, &context, store))?
+            let Ok((count, writes)) = self.step(bytes_max, |store| compiled.check_written(&keys, &context, store))?
             else {
                 break;
             };
@@ -169,10 +172,10 @@ impl Mount {
         let is_start = matches!(call, MaintenanceCall::Start { .. });
         // Even a full store has to be able to note which indexes aren't ready.
         let bytes_max = self.bytes_max(now, if is_start { RESERVE_BYTES } else { 0 }, RESERVE_BYTES);
-        let (context, program) =
-            (self.step_context(now, u64::MAX - before.steps - u64::from(!is_start)), self.module.program.clone());
+        let (context, compiled) =
+            (self.step_context(now, u64::MAX - before.steps - u64::from(!is_start)), self.module.compiled.clone());
         let result = self.step(bytes_max, |store| {
-            let (result, store) = program.maintain(call, &context, store)?;
+            let (result, store) = compiled.maintain(call, &context, store)?;
             Ok((result.and_then(bounded), store))
         })?;
         let mut after = Maintenance { index: now.log_id.index, ..before.clone() };
@@ -182,7 +185,7 @@ impl Mount {
                 effects.maintenance_cursor = Some(progress.cursor.clone());
                 (after.progress, after.steps) = (progress, before.steps + u64::from(!is_start));
             }
-            Err(why) => after.failed = Some(shortened(why)),
+            Err(reason) => after.failed = Some(truncate_message(reason)),
         }
         if !after.is_running() {
             after.progress.cursor.clear();
@@ -191,15 +194,17 @@ impl Mount {
             }
         }
         let Progress { is_done, changes, warnings, .. } = &after.progress;
-        let is_kept = !is_done || !changes.is_empty() || !warnings.is_empty();
-        self.store_maintenance(now, is_kept.then_some(&after), effects);
+        let is_stored = !is_done || !changes.is_empty() || !warnings.is_empty();
+        self.store_maintenance(now, is_stored.then_some(&after), effects);
         Ok(())
     }
 
     fn store_maintenance(&mut self, now: &EntryContext, maintenance: Option<&Maintenance>, effects: &mut Effects) {
         if maintenance.is_some() || self.map.get(&MAINTENANCE).is_some() {
             self.alter(now, effects, |store| match maintenance {
-                Some(own) => _ = store.set(&MAINTENANCE, &postcard::to_allocvec(own).expect("text can be encoded")),
+                Some(maintenance) => {
+                    _ = store.set(&MAINTENANCE, &postcard::to_allocvec(maintenance).expect("text can be encoded"))
+                }
                 None => _ = store.delete(&MAINTENANCE),
             });
         }
@@ -214,20 +219,20 @@ fn bounded(progress: Progress) -> Result<Progress, String> {
     if cursor.len() > CURSOR_BYTES_MAX {
         return Err(format!("its cursor has {} bytes, but the limit is {CURSOR_BYTES_MAX}", cursor.len()));
     }
-    let first = |messages: Vec<String>| messages.into_iter().take(MESSAGES_MAX).map(shortened).collect();
+    let first = |messages: Vec<String>| messages.into_iter().take(MESSAGES_MAX).map(truncate_message).collect();
     Ok(Progress { cursor, is_done, changes: first(changes), warnings: first(warnings) })
 }
 
-pub(super) fn shortened(mut message: String) -> String {
+pub(super) fn truncate_message(mut message: String) -> String {
     message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
     message.replace(char::is_control, " ")
 }
 
 fn log_end(Maintenance { index, steps, failed, progress }: &Maintenance, path: &str) {
-    if let Some(why) = failed {
+    if let Some(reason) = failed {
         tracing::error!(
             index,
-            "index maintenance at {path} has stopped after {steps} steps: {why}; fix the cause and deploy the module again"
+            "index maintenance at {path} has stopped after {steps} steps: {reason}; fix the cause and deploy the module again"
         );
     } else if !progress.changes.is_empty() {
         tracing::info!(index, "the indexes at {path} are up to date, after {steps} steps");

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use raftlet_program::Program;
+use raftlet_program::CompiledModule;
 use serde::{Deserialize, Serialize};
 
 use self::activation::ROOT;
@@ -46,7 +46,7 @@ pub struct Mount {
     pub reach: Arc<Reach>,
     /// The index of the entry from which the module's key is derived: the first deployment at this path, or the last
     /// restore (`Feature::RestoreRekeys`). 0 without `Feature::ModuleKeys`.
-    pub taken: u64,
+    pub key_epoch: u64,
     /// The index at which this node created the mount: that of its first deployment, or the last index of the snapshot
     /// that it came from. Not replicated.
     pub since: u64,
@@ -58,7 +58,7 @@ pub struct Mount {
     /// The index of the last restore that this node has applied, or 0. Not replicated.
     pub restored: u64,
     /// The module's total execution time since this node created the mount. Not replicated.
-    pub spent: Duration,
+    pub execution_time: Duration,
     /// Set while the module has tasks left. Otherwise it has applied all entries that the cluster has. Not replicated.
     pub lag: Option<Lag>,
 }
@@ -100,7 +100,7 @@ pub struct Step {
 /// A compiled, active module.
 pub struct Installed {
     pub active: Active,
-    pub program: Arc<dyn Program>,
+    pub compiled: Arc<dyn CompiledModule>,
     /// The previous module at this path, for a rollback.
     pub previous: Option<Active>,
 }
@@ -123,8 +123,8 @@ impl Migration {
 }
 
 impl Installed {
-    pub(crate) fn new(activation: Activation, module: Bytes, program: Arc<dyn Program>) -> Self {
-        Installed { active: Active { activation, module }, program, previous: None }
+    pub(crate) fn new(activation: Activation, module: Bytes, compiled: Arc<dyn CompiledModule>) -> Self {
+        Installed { active: Active { activation, module }, compiled, previous: None }
     }
 }
 
@@ -133,7 +133,7 @@ impl Mount {
     /// before.
     pub(crate) fn new(module: Installed, first_command: u64, since: u64) -> Self {
         let (map, idempotency, reach) = Default::default();
-        let (module, spent) = (Arc::new(module), Duration::ZERO);
+        let (module, execution_time) = (Arc::new(module), Duration::ZERO);
         Mount {
             module,
             map,
@@ -142,12 +142,12 @@ impl Mount {
             digest: ModuleDigest::default(),
             migration: None,
             reach,
-            taken: 0,
+            key_epoch: 0,
             since,
             created: SystemTime::now(),
             has_prepared: false,
             restored: 0,
-            spent,
+            execution_time,
             lag: None,
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::{Index, IndexMut};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use raftlet_program::schedule::{self, Place};
+use raftlet_program::schedule::{self, ScheduleKey};
 
 use super::Mount;
 use super::activation::{PATH_BYTES_MAX, ROOT};
@@ -36,11 +36,11 @@ struct Summary {
 struct Chunk {
     slots: Vec<Slot>,
     /// The earliest scheduled request of these modules.
-    next_due: OnceLock<Option<Place>>,
+    next_due: OnceLock<Option<ScheduleKey>>,
 }
 
 impl Chunk {
-    fn next_due(&self) -> Option<Place> {
+    fn next_due(&self) -> Option<ScheduleKey> {
         *self.next_due.get_or_init(|| self.slots.iter().filter_map(Slot::next_due).min())
     }
 }
@@ -49,11 +49,11 @@ impl Chunk {
 struct Slot {
     mount: Arc<Mount>,
     /// The module's earliest scheduled request.
-    next_due: OnceLock<Option<Place>>,
+    next_due: OnceLock<Option<ScheduleKey>>,
 }
 
 impl Slot {
-    fn next_due(&self) -> Option<Place> {
+    fn next_due(&self) -> Option<ScheduleKey> {
         *self.next_due.get_or_init(|| schedule::next(&self.mount.map))
     }
 }
@@ -78,7 +78,7 @@ impl Mounts {
 
     /// The position of the module with exactly this path, or else its insertion point.
     pub(crate) fn find(&self, path: &str) -> Result<usize, usize> {
-        self.paths.binary_search_by(|own| (**own).cmp(path))
+        self.paths.binary_search_by(|candidate| (**candidate).cmp(path))
     }
 
     /// Returns the position of the module that serves a path, and the path relative to that module.
@@ -109,7 +109,7 @@ impl Mounts {
 
     /// The request headers that any module needs.
     pub(crate) fn request_headers(&self) -> Arc<[String]> {
-        let all = || self.iter().flat_map(|mount| mount.module.program.description().request_headers.iter());
+        let all = || self.iter().flat_map(|mount| mount.module.compiled.description().request_headers.iter());
         self.summary.request_headers.get_or_init(|| BTreeSet::from_iter(all()).into_iter().cloned().collect()).clone()
     }
 
@@ -129,7 +129,7 @@ impl Mounts {
     }
 
     /// The earliest scheduled request of the modules that meet a condition.
-    pub(crate) fn next_due(&self, counts: impl Fn(&Mount) -> bool) -> Option<Place> {
+    pub(crate) fn next_due(&self, counts: impl Fn(&Mount) -> bool) -> Option<ScheduleKey> {
         let mut earliest = None;
         for chunk in &self.chunks {
             if chunk.next_due().is_some_and(|due| earliest.is_none_or(|earliest| due < earliest)) {
@@ -142,7 +142,7 @@ impl Mounts {
 
     /// The positions of the modules that have a scheduled request that is due.
     pub(crate) fn due(&self, now_ms: u64) -> impl Iterator<Item = usize> {
-        let is_due = move |next: Option<Place>| next.is_some_and(|next| next.time_ms <= now_ms);
+        let is_due = move |next: Option<ScheduleKey>| next.is_some_and(|next| next.time_ms <= now_ms);
         let chunks = self.chunks.iter().enumerate().filter(move |(_, chunk)| is_due(chunk.next_due()));
         let slots = chunks.flat_map(|(number, chunk)| (number * CHUNK..).zip(&chunk.slots));
         slots.filter(move |(_, slot)| is_due(slot.next_due())).map(|(at, _)| at)
@@ -153,7 +153,7 @@ impl Mounts {
         let old = &self[at];
         if !(Arc::ptr_eq(&old.reach, &mount.reach)
             && Arc::ptr_eq(&old.module, &mount.module)
-            && old.taken == mount.taken)
+            && old.key_epoch == mount.key_epoch)
         {
             self.summary = Arc::default();
         }
@@ -236,7 +236,7 @@ mod tests {
             schedule::put(&mut store, due_ms, &ScheduledRequest::new("job".into(), request));
         }
         let reach = Arc::new(Reach::of(&[&format!("h{host}")], false));
-        Arc::new(Mount { reach, taken: due_ms, ..mount(&format!("/{number}"), store.finish().0) })
+        Arc::new(Mount { reach, key_epoch: due_ms, ..mount(&format!("/{number}"), store.finish().0) })
     }
 
     /// Also fills the caches, which the next change must reset.
@@ -250,7 +250,7 @@ mod tests {
             let counts = |mount: &Mount| !mount.is_due(now_ms);
             let expected = model.iter().filter(|mount| counts(mount)).filter_map(|mount| schedule::next(&mount.map));
             assert_eq!(list.next_due(counts), expected.min());
-            let search = || model.iter().position(|mount| mount.taken == now_ms);
+            let search = || model.iter().position(|mount| mount.key_epoch == now_ms);
             assert_eq!(list.signer([now_ms as u8; 32], search), search());
             assert_eq!(list.signer([now_ms as u8; 32], || panic!("the result is known")), search());
         }
@@ -263,7 +263,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(12))]
         #[test]
-        fn the_list_and_its_earlier_copies_match_a_vector(
+        fn mounts_and_earlier_clones_match_model(
             steps in prop::collection::vec((0..60u8, 0..60u8, 0..4u64, 0..4u8), 150),
         ) {
             let (mut list, mut model) = (Mounts::default(), Vec::<Arc<Mount>>::new());

@@ -10,19 +10,19 @@ use raftlet_machine::ArchivedBatch;
 const SHORT: usize = 8;
 
 /// The view that the module gets of one command.
-pub struct Seen<'a> {
+pub struct ModuleView<'a> {
     /// A suffix of the command's path, or any string of at most [`SHORT`] bytes.
     pub path: &'a str,
     /// How many of the command's headers remain.
     pub headers: usize,
 }
 
-/// Returns a patched copy of `bytes`, the batch's archive. `seen` has one item per command.
-pub fn view(bytes: &[u8], batch: &ArchivedBatch, seen: &[Seen<'_>]) -> Vec<u8> {
+/// Returns a patched copy of `bytes`, the batch's archive. `visible` has one item per command.
+pub fn view(bytes: &[u8], batch: &ArchivedBatch, visible: &[ModuleView<'_>]) -> Vec<u8> {
     let mut view = bytes.to_vec();
     let mut write = |at: usize, word: [u8; 4]| view[at..at + 4].copy_from_slice(&word);
-    for (command, Seen { path, headers }) in batch.commands.iter().zip(seen) {
-        let field = place(bytes, &command.path);
+    for (command, ModuleView { path, headers }) in batch.commands.iter().zip(visible) {
+        let field = offset_in(bytes, &command.path);
         let (first, second) = if path.len() <= SHORT {
             // An inline string is padded with 0xff, which never occurs in UTF-8.
             let mut text = [0xff; SHORT];
@@ -32,18 +32,18 @@ pub fn view(bytes: &[u8], batch: &ArchivedBatch, seen: &[Seen<'_>]) -> Vec<u8> {
         } else {
             // Two tag bits within the length distinguish it from an inline string.
             let len = path.len() as u32;
-            let start = place(bytes, path.as_bytes()) as i32 - field as i32;
+            let start = offset_in(bytes, path.as_bytes()) as i32 - field as i32;
             ((len & 0x3f | 0x80 | (len & !0x3f) << 2).to_le_bytes(), start.to_le_bytes())
         };
         write(field, first);
         write(field + 4, second);
-        write(place(bytes, &command.headers) + 4, (*headers as u32).to_le_bytes());
+        write(offset_in(bytes, &command.headers) + 4, (*headers as u32).to_le_bytes());
     }
     view
 }
 
 /// The offset of `part` in the archive.
-fn place<T: ?Sized>(bytes: &[u8], part: &T) -> usize {
+fn offset_in<T: ?Sized>(bytes: &[u8], part: &T) -> usize {
     ptr::from_ref(part).addr() - bytes.as_ptr().addr()
 }
 
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_any_length_lose_their_beginning() {
+    fn prefix_is_stripped_from_paths_of_any_length() {
         let header = |name: &str| Header { name: name.into(), value: name.into() };
         let request = |path: String| Request {
             method: Method::Put,
@@ -70,12 +70,12 @@ mod tests {
         let mut expected = Batch { commands: cases.iter().map(|(_, request)| request.clone()).collect() };
         let bytes = expected.to_bytes();
         let batch = Batch::access(&bytes).unwrap();
-        let seen = |(at, (prefix, _)): (usize, &(usize, Request))| Seen {
+        let visible = |(at, (prefix, _)): (usize, &(usize, Request))| ModuleView {
             path: &batch.commands[at].path[*prefix..],
             headers: at % 3,
         };
-        let seen: Vec<Seen<'_>> = cases.iter().enumerate().map(seen).collect();
-        let view = view(&bytes, batch, &seen);
+        let visible: Vec<ModuleView<'_>> = cases.iter().enumerate().map(visible).collect();
+        let view = view(&bytes, batch, &visible);
         for (at, (command, (prefix, _))) in expected.commands.iter_mut().zip(&cases).enumerate() {
             command.path.drain(..prefix);
             command.headers.truncate(at % 3);
@@ -90,7 +90,7 @@ mod tests {
         let (query, headers, body) = Default::default();
         let commands = vec![Request { method: Method::Get, path, query, headers, body }];
         let bytes = Batch { commands }.to_bytes();
-        let view = view(&bytes, Batch::access(&bytes).unwrap(), &[Seen { path: "/", headers: 0 }]);
+        let view = view(&bytes, Batch::access(&bytes).unwrap(), &[ModuleView { path: "/", headers: 0 }]);
         assert_eq!(Batch::access(&view).unwrap().commands[0].path, "/");
     }
 }

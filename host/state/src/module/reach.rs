@@ -117,8 +117,8 @@ impl State {
 
 /// Checks a host name, and returns it in lower case.
 fn check_host(host: &str) -> Result<String, String> {
-    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    let is_name = host.split('.').all(|part| !part.is_empty() && part.bytes().all(is_fit));
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_name = host.split('.').all(|part| !part.is_empty() && part.bytes().all(is_allowed));
     let is_local = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok();
     if !is_name || is_local || host.len() > HOST_BYTES_MAX {
         return Err(format!(
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_belongs_to_one_module() {
+    fn host_name_belongs_to_one_module() {
         let state = state(2);
         assert_eq!(state.at_host("A.Example").map(Mount::path), Some("/a"));
         assert!(state.at_host("b.example").is_none());
@@ -159,13 +159,13 @@ mod tests {
                 .unwrap_err()
                 .contains("already used by the module at /a")
         );
-        let own = state.reach("/a", &hosts(&["B.example", "a.example"])).unwrap().unwrap();
-        assert_eq!(own.names().collect::<Vec<_>>(), ["a.example", "b.example"]);
-        assert!(own.is_public);
+        let reach = state.reach("/a", &hosts(&["B.example", "a.example"])).unwrap().unwrap();
+        assert_eq!(reach.names().collect::<Vec<_>>(), ["a.example", "b.example"]);
+        assert!(reach.is_public);
     }
 
     #[test]
-    fn what_is_not_named_stays_and_an_empty_name_takes_all_away() {
+    fn unset_fields_are_unchanged_and_empty_name_clears_hosts() {
         let state = state(2);
         let before = Reach::clone(&state.mounts[1].reach);
         assert_eq!(state.reach("/a", &ReachChange::default()), Ok(Some(before)));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_name_is_plain() {
+    fn host_names_are_validated() {
         for name in ["a", "a.localhost", "team-a.example"] {
             assert_eq!(check_host(name), Ok(name.into()));
         }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_level_has_none_of_it() {
+    fn host_names_and_public_modules_require_level_2() {
         let state = state(FIRST_LEVEL);
         assert_eq!(state.reach("/a", &ReachChange::default()), Ok(None));
         for change in [hosts(&["b.example"]), ReachChange { is_public: Some(true), ..ReachChange::default() }] {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_may_answer_by_its_names_alone() {
+    fn host_only_module_requires_host_name_and_stays_host_only() {
         let mut state = state(2);
         let only = |is: bool| ReachChange { is_by_host_only: Some(is), ..ReachChange::default() };
         let reach = state.reach("/a", &only(true)).unwrap().unwrap();

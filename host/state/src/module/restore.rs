@@ -8,17 +8,17 @@ use crate::digest::Link;
 use crate::idempotency::IdempotencyTable;
 use crate::module::lifecycle::command_number_after_restore;
 use crate::module::maintenance::Rehearsal;
-use crate::module::sql::and_applied;
+use crate::module::sql::applied_suffix;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
 use crate::{Activation, Change, EntryContext, Reach};
 use raftlet_entry::BatchId;
-use raftlet_program::{Cause, Feature, LocalFault, Notice};
+use raftlet_program::{Cause, Feature, LifecycleEvent, LocalFault};
 
 /// The payload of [`raftlet_entry::Kind::RestoreModule`]. The backup is uploaded in chunks before this entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreOrder {
+pub struct RestorePayload {
     pub path: String,
     /// The name and the schema of the module in the backup. They are in the entry because finding them out means
     /// running that module.
@@ -33,11 +33,11 @@ pub struct RestoreOrder {
 /// In the place of a module's name, it says that the upload is a SQLite file. The baseline then takes the place of the rehearsal.
 const DATABASE: &str = "\0database";
 
-impl RestoreOrder {
+impl RestorePayload {
     /// Imports a database file instead of a backup. The migrations up to the number `baseline` count as applied to it.
-    pub fn of_database(path: &str, baseline: Option<u64>) -> RestoreOrder {
+    pub fn of_database(path: &str, baseline: Option<u64>) -> RestorePayload {
         let rehearsal = postcard::to_allocvec(&baseline).expect("a number can be encoded");
-        RestoreOrder { path: path.into(), name: DATABASE.into(), schema: 0, rehearsal }
+        RestorePayload { path: path.into(), name: DATABASE.into(), schema: 0, rehearsal }
     }
 
     /// None unless this imports a database file.
@@ -46,9 +46,9 @@ impl RestoreOrder {
     }
 
     /// Returns None if the bytes are not a valid restore entry.
-    pub fn read(bytes: &[u8]) -> Option<RestoreOrder> {
-        let (order, rehearsal) = postcard::take_from_bytes(bytes).ok()?;
-        Some(RestoreOrder { rehearsal: rehearsal.to_vec(), ..order })
+    pub fn read(bytes: &[u8]) -> Option<RestorePayload> {
+        let (payload, rehearsal) = postcard::take_from_bytes(bytes).ok()?;
+        Some(RestorePayload { rehearsal: rehearsal.to_vec(), ..payload })
     }
 
     pub fn to_bytes(&self) -> Bytes {
@@ -79,20 +79,20 @@ pub struct Creation {
     pub reach: Reach,
     /// The id that follows the backup's upload.
     pub backup: BatchId,
-    pub order: RestoreOrder,
+    pub payload: RestorePayload,
 }
 
 impl Creation {
     /// Encodes it as a deployment, with the rest in the place of the rehearsal.
     pub fn to_bytes(&self) -> Bytes {
         let backup = postcard::to_allocvec(&self.backup).expect("numbers can be encoded");
-        self.activation.to_rehearsed_order(Some(&self.reach), &[&backup[..], &self.order.to_bytes()].concat())
+        self.activation.to_rehearsed_payload(Some(&self.reach), &[&backup[..], &self.payload.to_bytes()].concat())
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Option<Creation> {
-        let (activation, reach, rest) = Activation::read_order(bytes).ok()?;
-        let (backup, order) = postcard::take_from_bytes(rest).ok()?;
-        Some(Creation { activation, reach: reach?, backup, order: RestoreOrder::read(order)? })
+        let (activation, reach, rest) = Activation::read_payload(bytes).ok()?;
+        let (backup, payload) = postcard::take_from_bytes(rest).ok()?;
+        Some(Creation { activation, reach: reach?, backup, payload: RestorePayload::read(payload)? })
     }
 }
 
@@ -101,25 +101,25 @@ impl Mount {
     pub(crate) fn restore(
         &mut self,
         now: &EntryContext,
-        order: &RestoreOrder,
+        payload: &RestorePayload,
         backup: &[Bytes],
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
-        if let Some(baseline) = order.baseline().filter(|_| now.has(Feature::Sql)) {
+        if let Some(baseline) = payload.baseline().filter(|_| now.has(Feature::Sql)) {
             return self.import_database(now, (backup, baseline), effects);
         }
-        let about = self.module.program.description();
-        if about.name != order.name {
+        let description = self.module.compiled.description();
+        if description.name != payload.name {
             return Ok(Err(format!(
                 "the backup belongs to the module {:?}, but the module at this path is {:?}; restore it at a path \
                  with the same module",
-                order.name, about.name
+                payload.name, description.name
             )));
         }
         // The proposer has checked the size.
         let mut loaded = match read_module(backup, now.level, u64::MAX) {
             Ok(loaded) => loaded,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(Err(reason)),
         };
         let (Some((map, records)), Some(head)) = (loaded.stores.pop(), loaded.header.mounts.pop()) else {
             return Ok(Err("the backup has no module".into()));
@@ -135,17 +135,17 @@ impl Mount {
             return Ok(Err("the backup's idempotency keys can't be read".into()));
         };
         if now.has(Feature::IdempotencyLimits)
-            && let Err(why) = idempotency.fit_backup(now.time_ms, &self.module.active.activation.idempotency)
+            && let Err(reason) = idempotency.fit_backup(now.time_ms, &self.module.active.activation.idempotency)
         {
-            return Ok(Err(why));
+            return Ok(Err(reason));
         }
-        let schema = about.schema;
+        let schema = description.schema;
         if now.has(Feature::StrictMigrations)
-            && let Err(why) = order.check_migration(head.migration.as_ref(), schema)
+            && let Err(reason) = payload.check_migration(head.migration.as_ref(), schema)
         {
-            return Ok(Err(why));
+            return Ok(Err(reason));
         }
-        let migration = head.migration.or_else(|| (order.schema != schema).then(|| Migration::from(order.schema)));
+        let migration = head.migration.or_else(|| (payload.schema != schema).then(|| Migration::from(payload.schema)));
         let first_command = match now.has(Feature::Lifecycle) {
             true => command_number_after_restore(head.first_command, now.time_ms).max(self.first_command + 1),
             false => self.first_command.max(head.first_command),
@@ -158,7 +158,7 @@ impl Mount {
             // Makes this module's subscribers run their queries again.
             restored: now.log_id.index,
             // With the old key, login sessions that have ended since the backup would be valid again.
-            taken: if now.has(Feature::RestoreRekeys) { now.log_id.index } else { self.taken },
+            key_epoch: if now.has(Feature::RestoreRekeys) { now.log_id.index } else { self.key_epoch },
             ..self.clone()
         };
         let mut hash = blake3::Hasher::new();
@@ -166,9 +166,9 @@ impl Mount {
         effects.links.push(Link::Digest(hash.finalize().into()));
         let applied = match restored.migrate_sql(now, effects)? {
             Ok(applied) => applied,
-            Err(why) => return Ok(Err(format!("on the backup's database, {why}. Nothing has changed"))),
+            Err(reason) => return Ok(Err(format!("on the backup's database, {reason}. Nothing has changed"))),
         };
-        restored.start_maintenance(now, (Cause::Restore, &Rehearsal::read(&order.rehearsal)), effects)?;
+        restored.start_maintenance(now, (Cause::Restore, &Rehearsal::read(&payload.rehearsal)), effects)?;
         let mut keys_migrated = 0;
         if restored.migration.is_some() {
             match restored.migrate(now)? {
@@ -176,29 +176,31 @@ impl Mount {
                     keys_migrated = writes.count();
                     effects.wrote(now, self.path(), writes);
                 }
-                Err(why) => return Ok(Err(format!("its migration from schema {} failed: {why}", order.schema))),
+                Err(reason) => {
+                    return Ok(Err(format!("its migration from schema {} failed: {reason}", payload.schema)));
+                }
             }
         }
         if now.has(Feature::Lifecycle) {
             let live = match self.before_restore(now)? {
                 Ok(live) => live,
-                Err(why) => {
+                Err(reason) => {
                     return Ok(Err(format!(
-                        "the module failed to read what it keeps of its present data, such as etcd's users: {why}. Nothing has \
+                        "the module failed to read what it keeps of its present data, such as etcd's users: {reason}. Nothing has \
                          changed; raise the limit that it has reached, or remove the module and restore again to keep nothing"
                     )));
                 }
             };
-            if let Err(why) = restored.notify(now, Notice::Restored { live: &live }, effects)? {
+            if let Err(reason) = restored.notify(now, LifecycleEvent::Restored { live: &live }, effects)? {
                 return Ok(Err(format!(
-                    "the module failed when it was told about the restore: {why}. Nothing has changed; deploy a corrected \
+                    "the module failed when it was told about the restore: {reason}. Nothing has changed; deploy a corrected \
                      version, and restore again"
                 )));
             }
         }
         *self = restored;
         self.continue_maintenance(now, effects)?;
-        let what = format!("restored the module at {} from the backup: {}", self.path(), self.keys_text());
-        Ok(Ok(Change { what: what + &and_applied(&applied), keys_migrated, rows: applied.into() }))
+        let message = format!("restored the module at {} from the backup: {}", self.path(), self.keys_text());
+        Ok(Ok(Change { message: message + &applied_suffix(&applied), keys_migrated, rows: applied.into() }))
     }
 }

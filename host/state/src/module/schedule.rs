@@ -5,18 +5,18 @@
 
 use bytes::Bytes;
 use raftlet_machine::{Batch, Header, SCHEDULED};
-use raftlet_program::schedule::{self, Failed, Place, ScheduledRequest};
+use raftlet_program::schedule::{self, Failed, ScheduleKey, ScheduledRequest};
 use raftlet_program::{CommandStore, Failure, LocalFault, ReplyView, ValidBatch};
 use serde::{Deserialize, Serialize};
 
-use crate::module::task::{Effects, Tools};
+use crate::module::task::{Effects, TaskContext};
 use crate::overlay::Overlay;
 use crate::{Change, EntryContext, Mount, State};
 
 /// Maximum number of requests per module that one tick runs, so that client requests can run in between.
-pub(crate) const AT_ONCE: usize = 256;
+pub(crate) const REQUESTS_PER_TICK_MAX: usize = 256;
 /// How many characters of an error response are stored with a failed request.
-const WHY_CHARS_MAX: usize = 300;
+const REASON_CHARS_MAX: usize = 300;
 /// A request that needs an index that is being built is postponed by this much.
 const RETRY_MS: u64 = 1_000;
 
@@ -26,9 +26,9 @@ pub enum ScheduleChange {
     /// Resumes scheduled requests, which are paused in a restored cluster.
     Resume,
     /// Retries a failed request of the module at this path.
-    Run(String, Place),
+    Run(String, ScheduleKey),
     /// Discards a failed request of the module at this path.
-    Drop(String, Place),
+    Drop(String, ScheduleKey),
 }
 
 impl ScheduleChange {
@@ -45,7 +45,7 @@ impl ScheduleChange {
 impl State {
     /// The earliest scheduled request. A module that has yet to run an earlier tick is excluded, so that it gets one at a
     /// time.
-    pub fn next_due(&self) -> Option<Place> {
+    pub fn next_due(&self) -> Option<ScheduleKey> {
         self.mounts.next_due(|mount| mount.lag.is_none_or(|lag| !lag.has_tick)).filter(|_| !self.is_paused)
     }
 }
@@ -56,23 +56,28 @@ impl Mount {
         schedule::next(&self.map).is_some_and(|next| next.time_ms <= now_ms)
     }
 
-    /// Runs up to [`AT_ONCE`] requests that are due.
-    pub(crate) fn tick(&mut self, now: &EntryContext, tools: &Tools, effects: &mut Effects) -> Result<(), LocalFault> {
+    /// Runs up to [`REQUESTS_PER_TICK_MAX`] requests that are due.
+    pub(crate) fn tick(
+        &mut self,
+        now: &EntryContext,
+        task_context: &TaskContext,
+        effects: &mut Effects,
+    ) -> Result<(), LocalFault> {
         if !self.is_due(now.time_ms) {
             return Ok(());
         }
-        let due = self.alter(now, effects, |store| schedule::take(store, now.time_ms, AT_ONCE));
-        let command = |(_, later): &(Place, ScheduledRequest)| {
-            let mut request = later.request();
-            request.headers.push(Header { name: SCHEDULED.into(), value: later.name.clone().into() });
+        let due = self.alter(now, effects, |store| schedule::take(store, now.time_ms, REQUESTS_PER_TICK_MAX));
+        let command = |(_, scheduled): &(ScheduleKey, ScheduledRequest)| {
+            let mut request = scheduled.request();
+            request.headers.push(Header { name: SCHEDULED.into(), value: scheduled.name.clone().into() });
             request
         };
         let bytes = Batch { commands: due.iter().map(command).collect() }.to_bytes();
         let batch = ValidBatch::new(&bytes).map_err(|e| LocalFault(format!("a batch of scheduled requests is {e}")))?;
-        let replies = self.run(now, batch, tools, effects)?;
+        let replies = self.run(now, batch, task_context, effects)?;
         self.alter(now, effects, |store| {
-            for ((place, later), reply) in due.into_iter().zip(replies.iter()) {
-                settle(store, now.time_ms, place, later, reply);
+            for ((schedule_key, scheduled), reply) in due.into_iter().zip(replies.iter()) {
+                settle(store, now.time_ms, schedule_key, scheduled, reply);
             }
         });
         Ok(())
@@ -95,38 +100,44 @@ impl Mount {
     pub(crate) fn reschedule(
         &mut self,
         now: &EntryContext,
-        place: Place,
+        schedule_key: ScheduleKey,
         is_dropped: bool,
         effects: &mut Effects,
     ) -> Result<Change, String> {
         let found = self.alter(now, effects, |store| {
-            let later = schedule::take_failed(store, place)?;
+            let scheduled = schedule::take_failed(store, schedule_key)?;
             if !is_dropped {
-                schedule::put(store, now.time_ms, &later);
+                schedule::put(store, now.time_ms, &scheduled);
             }
-            Some(later.name)
+            Some(scheduled.name)
         });
         let name = found.ok_or("there is no such failed request; see `raftlet schedule list`")?;
-        let what = if is_dropped { "is dropped" } else { "is due again" };
-        Ok(Change { what: format!("{name} {what}"), ..Change::default() })
+        let message = if is_dropped { "is dropped" } else { "is due again" };
+        Ok(Change { message: format!("{name} {message}"), ..Change::default() })
     }
 }
 
 /// Handles the response to a scheduled request. A failed request is stored, with the reason, as replicated state.
-fn settle(store: &mut dyn CommandStore, now_ms: u64, place: Place, later: ScheduledRequest, reply: ReplyView<'_>) {
-    let why = match reply {
+fn settle(
+    store: &mut dyn CommandStore,
+    now_ms: u64,
+    schedule_key: ScheduleKey,
+    scheduled: ScheduledRequest,
+    reply: ReplyView<'_>,
+) {
+    let reason = match reply {
         ReplyView::Module(reply) if reply.status < 400 => return,
         ReplyView::Module(reply) => {
-            let said: String = String::from_utf8_lossy(&reply.body).chars().take(WHY_CHARS_MAX).collect();
-            format!("{} {said}", reply.status)
+            let body: String = String::from_utf8_lossy(&reply.body).chars().take(REASON_CHARS_MAX).collect();
+            format!("{} {body}", reply.status)
         }
         // The request didn't run, so it stays due.
-        ReplyView::Failed(Failure::BatchBudget) => return schedule::put_at(store, place, &later),
-        ReplyView::Failed(Failure::IndexNotReady(_)) if schedule::contains(store, &later.name) => return,
-        ReplyView::Failed(Failure::IndexNotReady(_)) => return schedule::put(store, now_ms + RETRY_MS, &later),
+        ReplyView::Failed(Failure::BatchBudget) => return schedule::put_at(store, schedule_key, &scheduled),
+        ReplyView::Failed(Failure::IndexNotReady(_)) if schedule::contains(store, &scheduled.name) => return,
+        ReplyView::Failed(Failure::IndexNotReady(_)) => return schedule::put(store, now_ms + RETRY_MS, &scheduled),
         ReplyView::Failed(failure) => failure.to_string(),
         ReplyView::Replayed(_) => return,
     };
-    tracing::warn!(target: "module", "the scheduled request {:?} has failed: {why}", later.name);
-    schedule::fail(store, place, &Failed { later, why });
+    tracing::warn!(target: "module", "the scheduled request {:?} has failed: {reason}", scheduled.name);
+    schedule::fail(store, schedule_key, &Failed { scheduled, reason });
 }

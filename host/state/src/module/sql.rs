@@ -7,10 +7,10 @@ use bytes::Bytes;
 use raftlet_machine::sql::wire::{Response, Wire as _};
 use raftlet_machine::sql::{Rows, Value};
 use raftlet_program::database::{self, SqlJob};
-use raftlet_program::{CommandStore, LocalFault, Program, STACK_BYTES, StepContext, Stepped};
+use raftlet_program::{CommandStore, CompiledModule, LocalFault, STACK_BYTES, StepContext, StepResult};
 
 use super::Mount;
-use super::maintenance::shortened;
+use super::maintenance::truncate_message;
 use super::sql_import::import;
 use super::task::Effects;
 use crate::map::Map;
@@ -26,14 +26,14 @@ const STEP: u64 = 1 << 62;
 ///
 /// # Errors
 /// One of them fails.
-pub fn check_migrations(program: &dyn Program) -> Result<(), String> {
-    if program.description().migrations.is_empty() {
+pub fn check_migrations(compiled: &dyn CompiledModule) -> Result<(), String> {
+    if compiled.description().migrations.is_empty() {
         return Ok(());
     }
     let check = || {
         let (job, store) = (SqlJob::Migrate { baseline: None }, Box::new(Overlay::new(Map::new())));
         let context = StepContext { is_local: true, ..StepContext::default() };
-        run(program, job, &context, store).map_err(|fault| fault.to_string())?.0.map(drop)
+        run(compiled, job, &context, store).map_err(|fault| fault.to_string())?.0.map(drop)
     };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(STACK_BYTES + (1 << 20)).spawn_scoped(scope, check);
@@ -43,17 +43,17 @@ pub fn check_migrations(program: &dyn Program) -> Result<(), String> {
 
 /// Makes a failed statement an error of the step.
 pub(super) fn run(
-    program: &dyn Program,
+    compiled: &dyn CompiledModule,
     job: SqlJob<'_>,
     context: &StepContext,
     store: Box<dyn CommandStore>,
-) -> Stepped<Rows> {
-    let (result, store) = program.run_sql(job, context, store)?;
-    let result = result.map_err(|why| match job {
-        SqlJob::Migrate { .. } => format!("the SQL migrations failed: {why}"),
-        _ => why,
+) -> StepResult<Rows> {
+    let (result, store) = compiled.run_sql(job, context, store)?;
+    let result = result.map_err(|reason| match job {
+        SqlJob::Migrate { .. } => format!("the SQL migrations failed: {reason}"),
+        _ => reason,
     });
-    Ok((result.and_then(|response| response.map_err(|error| error.message)).map_err(shortened), store))
+    Ok((result.and_then(|response| response.map_err(|error| error.message)).map_err(truncate_message), store))
 }
 
 pub(super) fn texts(rows: &Rows) -> Vec<&str> {
@@ -61,7 +61,7 @@ pub(super) fn texts(rows: &Rows) -> Vec<&str> {
 }
 
 /// Continues a message with the names of the applied migrations.
-pub(super) fn and_applied(migrations: &Rows) -> String {
+pub(super) fn applied_suffix(migrations: &Rows) -> String {
     match &texts(migrations)[..] {
         [] => String::new(),
         names => format!("; applied {}", names.join(", ")),
@@ -72,7 +72,7 @@ impl Mount {
     /// # Errors
     /// The module doesn't use SQL.
     pub fn check_has_sql(&self) -> Result<(), String> {
-        if self.module.program.description().has_sql {
+        if self.module.compiled.description().has_sql {
             return Ok(());
         }
         Err(format!("the module at {} doesn't use SQL; `raftlet data` reads its store", self.path()))
@@ -96,7 +96,7 @@ impl Mount {
     /// See above.
     pub fn read_sql(&self, statements: &str, context: &StepContext) -> Result<Response, String> {
         let (job, store) = (SqlJob::Read { statements, more_fuel: 0 }, Box::new(Overlay::new(self.map.clone())));
-        self.module.program.run_sql(job, context, store).map_err(|fault| fault.to_string())?.0
+        self.module.compiled.run_sql(job, context, store).map_err(|fault| fault.to_string())?.0
     }
 
     /// Applies the pending migrations, and returns their names. After the inner error, nothing has changed.
@@ -105,11 +105,11 @@ impl Mount {
         now: &EntryContext,
         effects: &mut Effects,
     ) -> Result<Result<Rows, String>, LocalFault> {
-        if self.module.program.description().migrations.is_empty() {
+        if self.module.compiled.description().migrations.is_empty() {
             return Ok(Ok(Rows::default()));
         }
-        let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
-        self.sql_step(now, effects, 0, |store| run(&*program, SqlJob::Migrate { baseline: None }, &context, store))
+        let (compiled, context) = (self.module.compiled.clone(), self.sql_context(now, false));
+        self.sql_step(now, effects, 0, |store| run(&*compiled, SqlJob::Migrate { baseline: None }, &context, store))
     }
 
     /// It may exceed the quota by `excess`.
@@ -118,10 +118,10 @@ impl Mount {
         now: &EntryContext,
         effects: &mut Effects,
         excess: u64,
-        run: impl FnOnce(Box<dyn CommandStore>) -> Stepped<Rows>,
+        run: impl FnOnce(Box<dyn CommandStore>) -> StepResult<Rows>,
     ) -> Result<Result<Rows, String>, LocalFault> {
-        if let Err(why) = self.check_has_sql() {
-            return Ok(Err(why));
+        if let Err(reason) = self.check_has_sql() {
+            return Ok(Err(reason));
         }
         Ok(self.step(self.bytes_max(now, 0, excess), run)?.map(|(rows, writes)| {
             effects.wrote(now, self.path(), writes);
@@ -135,19 +135,20 @@ impl Mount {
         statements: &str,
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
-        let (program, context) = (self.module.program.clone(), self.sql_context(now, false));
+        let (compiled, context) = (self.module.compiled.clone(), self.sql_context(now, false));
         let quota = self.module.active.activation.limits.store_bytes_max;
         // The job checks the quota itself, because deletions have a reserve.
         let written = self.sql_step(now, effects, u64::MAX, |store| {
-            let (rows, store) = run(&*program, SqlJob::Write { statements, quota }, &context, store)?;
+            let (rows, store) = run(&*compiled, SqlJob::Write { statements, quota }, &context, store)?;
             if rows.as_ref().is_ok_and(|rows| rows.to_bytes().len() > RETURNED_BYTES_MAX) {
-                let why = format!("a write may return at most {RETURNED_BYTES_MAX} bytes; select the rows separately");
-                return Ok((Err(why), store));
+                let reason =
+                    format!("a write may return at most {RETURNED_BYTES_MAX} bytes; select the rows separately");
+                return Ok((Err(reason), store));
             }
             Ok((rows, store))
         })?;
-        let what = format!("an operator has run SQL statements at {}", self.path());
-        Ok(written.map(|rows| Change { what, keys_migrated: 0, rows: Arc::new(rows) }))
+        let message = format!("an operator has run SQL statements at {}", self.path());
+        Ok(written.map(|rows| Change { message, keys_migrated: 0, rows: Arc::new(rows) }))
     }
 
     /// Replaces the database with a file, and applies the migrations that it lacks. The rest of the store stays.
@@ -157,12 +158,13 @@ impl Mount {
         (file, baseline): (&[Bytes], Option<u64>),
         effects: &mut Effects,
     ) -> Result<Result<Change, String>, LocalFault> {
-        let (program, context) = (self.module.program.clone(), self.sql_context(now, effects.is_rehearsal));
-        let imported = self.sql_step(now, effects, 0, |store| import(&*program, (file, baseline), &context, store))?;
+        let (compiled, context) = (self.module.compiled.clone(), self.sql_context(now, effects.is_rehearsal));
+        let imported = self.sql_step(now, effects, 0, |store| import(&*compiled, (file, baseline), &context, store))?;
         Ok(imported.map(|applied| {
             let bytes = database::file_bytes(&self.map);
-            let what = format!("imported a database of {bytes} bytes at {}{}", self.path(), and_applied(&applied));
-            Change { what, keys_migrated: 0, rows: Arc::new(applied) }
+            let message =
+                format!("imported a database of {bytes} bytes at {}{}", self.path(), applied_suffix(&applied));
+            Change { message, keys_migrated: 0, rows: Arc::new(applied) }
         }))
     }
 }

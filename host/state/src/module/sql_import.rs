@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use raftlet_machine::sql::Rows;
 use raftlet_program::database::{self, SqlJob};
-use raftlet_program::{CommandStore, Program, StepContext, Stepped};
+use raftlet_program::{CommandStore, CompiledModule, StepContext, StepResult};
 
-use super::maintenance::shortened;
+use super::maintenance::truncate_message;
 use super::sql::{run, texts};
 use crate::map::Map;
 use crate::overlay::Overlay;
@@ -27,46 +27,50 @@ const COLUMNS: SqlJob<'_> = SqlJob::Read {
 
 /// Replaces the database, and returns the migrations that it has applied to the new one.
 pub(super) fn import(
-    program: &dyn Program,
+    compiled: &dyn CompiledModule,
     (file, baseline): (&[Bytes], Option<u64>),
     context: &StepContext,
     mut store: Box<dyn CommandStore>,
-) -> Stepped<Rows> {
+) -> StepResult<Rows> {
     let mut checked = database::replace(&mut *store, file);
     if context.is_local && checked.is_ok() {
-        (checked, store) = check_integrity(program, context, store)?;
+        (checked, store) = check_integrity(compiled, context, store)?;
     }
-    if let Err(why) = checked {
-        return Ok((Err(why), store));
+    if let Err(reason) = checked {
+        return Ok((Err(reason), store));
     }
-    let (applied, mut store) = run(program, SqlJob::Migrate { baseline }, context, store)?;
+    let (applied, mut store) = run(compiled, SqlJob::Migrate { baseline }, context, store)?;
     if context.is_local && baseline.is_some() && applied.is_ok() {
-        (checked, store) = check_columns(program, context, store)?;
+        (checked, store) = check_columns(compiled, context, store)?;
     }
     let hint = "if the file already has the tables of the migrations up to number N, import it with --baseline N";
-    Ok((checked.and(applied).map_err(|why| format!("{why}; {hint}")), store))
+    Ok((checked.and(applied).map_err(|reason| format!("{reason}; {hint}")), store))
 }
 
-fn check_integrity(program: &dyn Program, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<()> {
+fn check_integrity(
+    compiled: &dyn CompiledModule,
+    context: &StepContext,
+    store: Box<dyn CommandStore>,
+) -> StepResult<()> {
     let more_fuel = database::file_bytes(&*store).saturating_mul(CHECK_FUEL_PER_BYTE);
-    let (found, store) = run(program, SqlJob::Read { statements: CHECK, more_fuel }, context, store)?;
+    let (found, store) = run(compiled, SqlJob::Read { statements: CHECK, more_fuel }, context, store)?;
     let checked = match found.map(|found| texts(&found).join("; ")) {
         Ok(found) if found == "ok" => Ok(()),
-        Err(why) if EXTENSION_ERRORS.iter().any(|error| why.contains(error)) => Err(format!(
-            "the file needs an extension that Raftlet's SQLite doesn't have ({why}); drop or change what uses it first"
+        Err(reason) if EXTENSION_ERRORS.iter().any(|error| reason.contains(error)) => Err(format!(
+            "the file needs an extension that Raftlet's SQLite doesn't have ({reason}); drop or change what uses it first"
         )),
-        Ok(why) | Err(why) => Err(format!("the file fails SQLite's integrity check: {why}")),
+        Ok(reason) | Err(reason) => Err(format!("the file fails SQLite's integrity check: {reason}")),
     };
-    Ok((checked.map_err(shortened), store))
+    Ok((checked.map_err(truncate_message), store))
 }
 
 /// Compares the database with one that all migrations have built, to notice a baseline that is too high.
-fn check_columns(program: &dyn Program, context: &StepContext, store: Box<dyn CommandStore>) -> Stepped<()> {
+fn check_columns(compiled: &dyn CompiledModule, context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<()> {
     let (migrated, new) =
-        run(program, SqlJob::Migrate { baseline: None }, context, Box::new(Overlay::new(Map::new())))?;
+        run(compiled, SqlJob::Migrate { baseline: None }, context, Box::new(Overlay::new(Map::new())))?;
     // Migrations may need tables that an operator has created.
-    let Ok(expected) = migrated.and(run(program, COLUMNS, context, new)?.0) else { return Ok((Ok(()), store)) };
-    let (found, store) = run(program, COLUMNS, context, store)?;
+    let Ok(expected) = migrated.and(run(compiled, COLUMNS, context, new)?.0) else { return Ok((Ok(()), store)) };
+    let (found, store) = run(compiled, COLUMNS, context, store)?;
     let checked = found.and_then(|found| {
         let found = std::collections::BTreeSet::from_iter(texts(&found));
         let missing = texts(&expected).into_iter().find(|column| !found.contains(column));

@@ -3,7 +3,7 @@
 
 use std::any::Any;
 
-use raftlet_program::{CommandStore, Feature, LocalFault, Randomness, Secrets, StepContext, Stepped};
+use raftlet_program::{CommandStore, Feature, LocalFault, Randomness, Secrets, StepContext, StepResult};
 
 use super::Mount;
 use crate::EntryContext;
@@ -15,15 +15,16 @@ impl Mount {
         let is_strict = now.has(Feature::StrictMigrations);
         let (number, index) = (number.to_le_bytes(), now.log_id.index.to_le_bytes());
         let parts: [&[u8]; 3] = [b"step", &number, &index];
-        let of_step = |own: Secrets| match own.randomness {
-            Randomness::None => own,
-            _ => {
-                Secrets { randomness: Randomness::Seeded(own.key.derive(&parts[..2 + usize::from(is_strict)])), ..own }
-            }
+        let of_step = |secrets: Secrets| match secrets.randomness {
+            Randomness::None => secrets,
+            _ => Secrets {
+                randomness: Randomness::Seeded(secrets.key.derive(&parts[..2 + usize::from(is_strict)])),
+                ..secrets
+            },
         };
         StepContext {
             time_ms: is_strict.then_some(now.time_ms),
-            own: now.secrets_of(self).map(of_step),
+            secrets: now.secrets_of(self).map(of_step),
             is_local: false,
         }
     }
@@ -42,7 +43,7 @@ impl Mount {
     pub(super) fn step<T>(
         &mut self,
         bytes_max: u64,
-        run: impl FnOnce(Box<dyn CommandStore>) -> Stepped<T>,
+        run: impl FnOnce(Box<dyn CommandStore>) -> StepResult<T>,
     ) -> Result<Result<(T, Writes), String>, LocalFault> {
         let (result, store) = run(Box::new(Overlay::new(self.map.clone())))?;
         let store: Box<dyn Any> = store;

@@ -7,24 +7,25 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use raftlet_metrics::Metrics;
-use raftlet_program::schedule::Place;
+use raftlet_program::schedule::ScheduleKey;
 use raftlet_program::{
-    Applied, BatchReplies, Compiler, Context, Feature, KeptBatch, LocalFault, Program, ReplyView, Secrets, ValidBatch,
+    ApplyOutput, BatchReplies, CompiledModule, Compiler, Context, Feature, LocalFault, OwnedBatch, ReplyView, Secrets,
+    ValidBatch,
 };
 
 use super::Mount;
 use super::deploy::Deployment;
-use super::split::{Seen, Selection, valid};
+use super::split::{ModuleView, Selection, valid};
 use crate::cluster::secret;
 use crate::digest::Link;
 use crate::idempotency::{RecordRules, SessionRules};
 use crate::overlay::{Overlay, Writes};
 use crate::query::subscribers::Written;
-use crate::{Change, DataChange, DataOrder, EntryContext, RestoreOrder};
+use crate::{Change, DataChange, DataChangePayload, EntryContext, RestorePayload};
 
 pub(crate) enum Task {
     /// Run these commands. The batch is None while it is left in the log to save memory.
-    Run(Option<KeptBatch>, Selection),
+    Run(Option<OwnedBatch>, Selection),
     /// Run the scheduled requests that are due.
     Tick,
     Deploy(Box<Deployment>),
@@ -33,17 +34,17 @@ pub(crate) enum Task {
         steps: u64,
     },
     /// Make a failed scheduled request due again.
-    Reschedule(Place),
+    Reschedule(ScheduleKey),
     /// Discard a failed scheduled request.
-    DropFailed(Place),
+    DropFailed(ScheduleKey),
     /// Replace the data with that of the backup in these chunks.
-    Restore(Box<RestoreOrder>, Vec<Bytes>),
+    Restore(Box<RestorePayload>, Vec<Bytes>),
     /// A first deployment, followed by a restore.
-    Create(Box<(Deployment, RestoreOrder)>, Vec<Bytes>),
+    Create(Box<(Deployment, RestorePayload)>, Vec<Bytes>),
     /// Move counters beyond those of writes that a recovery has lost.
     Recover,
-    ChangeData(Box<DataOrder>),
-    /// See [`crate::TrackOrder`].
+    ChangeData(Box<DataChangePayload>),
+    /// See [`crate::TrackWritesPayload`].
     TrackWrites {
         for_ms: u64,
     },
@@ -66,11 +67,11 @@ pub(crate) enum Outcome {
 
 /// What tasks need of the node.
 #[derive(Clone)]
-pub struct Tools {
+pub struct TaskContext {
     pub compiler: Arc<dyn Compiler>,
     pub metrics: Arc<Metrics>,
     /// The last entry that was in the log at startup. Modules' failures up to it have been logged before.
-    pub last_before: u64,
+    pub last_index_at_start: u64,
 }
 
 /// What tasks have done, for the digest chain and for subscribers.
@@ -110,15 +111,15 @@ impl Outcome {
 impl EntryContext {
     /// The module's secrets, derived from the cluster's.
     pub fn secrets_of(&self, mount: &Mount) -> Option<Secrets> {
-        self.secret.map(|cluster| secret::of_module(cluster, mount.path(), mount.taken))
+        self.secret.map(|cluster| secret::of_module(cluster, mount.path(), mount.key_epoch))
     }
 
     /// `secrets` are the module's.
     pub(crate) fn record_rules(&self, mount: &Mount, secrets: Option<Secrets>) -> RecordRules {
-        let key = secrets.filter(|_| self.has(Feature::SealedResponses)).map(|own| own.key);
-        let sessions = SessionRules { cluster: self.cluster_id, since: mount.taken, index: self.log_id.index };
+        let key = secrets.filter(|_| self.has(Feature::SealedResponses)).map(|secrets| secrets.key);
+        let sessions = SessionRules { cluster: self.cluster_id, since: mount.key_epoch, index: self.log_id.index };
         RecordRules {
-            has_marks: self.has(Feature::HostHeaders),
+            has_host_headers: self.has(Feature::HostHeaders),
             key,
             has_shares: self.has(Feature::IdempotencyLimits),
             sessions: self.has(Feature::ClientSessions).then_some(sessions),
@@ -130,25 +131,25 @@ impl EntryContext {
         let seed = blake3::hash(&self.cluster_id.to_le_bytes());
         let time_ms = self.time_ms;
         #[cfg(debug_assertions)]
-        let time_ms = crate::apply::faults::own_clock().unwrap_or(time_ms);
+        let time_ms = crate::apply::faults::local_clock().unwrap_or(time_ms);
         Context {
             log_index: self.log_id.index,
             term: self.log_id.leader_id.term,
             time_ms,
-            leading_since_ms: self.leading.since_ms,
+            leading_since_ms: self.leadership.since_ms,
             first_command: mount.first_command,
             store_bytes_max: mount.module.active.activation.limits.store_bytes_max,
             seed: u64::from_le_bytes(seed.as_bytes()[..8].try_into().expect("8 bytes")),
-            own: self.secrets_of(mount),
+            secrets: self.secrets_of(mount),
             level: self.level,
         }
     }
 }
 
-impl Tools {
+impl TaskContext {
     /// Suppresses log output while an entry from before the node's start is replayed.
     fn quiet_on_replay<T>(&self, now: &EntryContext, run: impl FnOnce() -> T) -> T {
-        if now.log_id.index > self.last_before {
+        if now.log_id.index > self.last_index_at_start {
             return run();
         }
         tracing::dispatcher::with_default(&tracing::Dispatch::none(), run)
@@ -187,12 +188,12 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         task: &Task,
-        tools: &Tools,
+        task_context: &TaskContext,
         effects: &mut Effects,
     ) -> Result<Option<Outcome>, LocalFault> {
         let _span = self.span().entered();
         let (digest, earlier_links) = (self.digest, effects.links.len());
-        let outcome = self.tracked(now, effects, |mount, effects| mount.dispatch(now, task, tools, effects))?;
+        let outcome = self.tracked(now, effects, |mount, effects| mount.dispatch(now, task, task_context, effects))?;
         if now.has(Feature::ModuleDigests) {
             self.digest = digest.after(&effects.links[earlier_links..]);
         }
@@ -203,45 +204,49 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         task: &Task,
-        tools: &Tools,
+        task_context: &TaskContext,
         effects: &mut Effects,
     ) -> Result<Option<Outcome>, LocalFault> {
         let change = match task {
             Task::Run(batch, commands) => {
                 let batch = batch.as_ref().expect("the job has read it").get();
-                return self.run_selected(now, batch, commands, tools, effects).map(Some);
+                return self.run_selected(now, batch, commands, task_context, effects).map(Some);
             }
-            Task::Tick => return tools.quiet_on_replay(now, || self.tick(now, tools, effects)).map(|()| None),
+            Task::Tick => {
+                return task_context.quiet_on_replay(now, || self.tick(now, task_context, effects)).map(|()| None);
+            }
             Task::Recover => return self.recover(now, effects).map(|()| None),
             Task::Migrate { steps } => return self.continue_migration(now, *steps, effects).map(|()| None),
-            Task::Upgrade(engine, level) => return self.upgrade(now, (engine, *level), tools, effects).map(|()| None),
-            Task::ChangeData(order) if let [(_, DataChange::Sql(statements))] = &order.changes[..] => {
+            Task::Upgrade(engine, level) => {
+                return self.upgrade(now, (engine, *level), task_context, effects).map(|()| None);
+            }
+            Task::ChangeData(payload) if let [(_, DataChange::Sql(statements))] = &payload.changes[..] => {
                 self.write_sql(now, statements, effects)?
             }
-            Task::ChangeData(order) => match self.change_data(now, order, effects)?.into_iter().next() {
-                Some((0, why)) => Err(why),
-                Some((line, why)) => Err(format!("line {line}: {why}")),
+            Task::ChangeData(payload) => match self.change_data(now, payload, effects)?.into_iter().next() {
+                Some((0, reason)) => Err(reason),
+                Some((line, reason)) => Err(format!("line {line}: {reason}")),
                 None => {
-                    let what = format!(
+                    let message = format!(
                         "an operator has changed the data at {}; changes: {}",
                         self.path(),
-                        order.changes.len()
+                        payload.changes.len()
                     );
-                    Ok(Change { what, ..Change::default() })
+                    Ok(Change { message, ..Change::default() })
                 }
             },
             Task::TrackWrites { for_ms } => Ok(self.track_writes(now, *for_ms, effects)),
-            Task::Deploy(deployment) => self.deploy(now, deployment, tools, effects)?,
-            Task::Restore(order, backup) => self.restore(now, order, backup, effects)?,
-            Task::Create(creation, backup) => match self.deploy(now, &creation.0, tools, effects)? {
+            Task::Deploy(deployment) => self.deploy(now, deployment, task_context, effects)?,
+            Task::Restore(payload, backup) => self.restore(now, payload, backup, effects)?,
+            Task::Create(creation, backup) => match self.deploy(now, &creation.0, task_context, effects)? {
                 Ok(_) => self.restore(now, &creation.1, backup, effects)?,
                 rejected => rejected,
             },
-            Task::Reschedule(place) => self.reschedule(now, *place, false, effects),
-            Task::DropFailed(place) => self.reschedule(now, *place, true, effects),
+            Task::Reschedule(schedule_key) => self.reschedule(now, *schedule_key, false, effects),
+            Task::DropFailed(schedule_key) => self.reschedule(now, *schedule_key, true, effects),
             Task::Remove { .. } => {
-                let what = format!("removed the module at {} and its {}", self.path(), self.keys_text());
-                Ok(Change { what, ..Change::default() })
+                let message = format!("removed the module at {} and its {}", self.path(), self.keys_text());
+                Ok(Change { message, ..Change::default() })
             }
         };
         Ok(Some(Outcome::Change(change)))
@@ -253,16 +258,16 @@ impl Mount {
         now: &EntryContext,
         batch: ValidBatch<'_>,
         commands: &Selection,
-        tools: &Tools,
+        task_context: &TaskContext,
         effects: &mut Effects,
     ) -> Result<Outcome, LocalFault> {
-        let seen = self.seen(now.level, batch, commands);
-        let seen = match &seen {
-            Seen::AsItIs => batch,
-            Seen::View(bytes) => valid(ValidBatch::new(bytes))?,
-            Seen::Part(bytes, positions) => valid(ValidBatch::part(bytes, positions))?,
+        let module_view = self.module_view(now.level, batch, commands);
+        let module_view = match &module_view {
+            ModuleView::Unchanged => batch,
+            ModuleView::View(bytes) => valid(ValidBatch::new(bytes))?,
+            ModuleView::Part(bytes, positions) => valid(ValidBatch::part(bytes, positions))?,
         };
-        let replies = tools.quiet_on_replay(now, || self.run(now, seen, tools, effects))?;
+        let replies = task_context.quiet_on_replay(now, || self.run(now, module_view, task_context, effects))?;
         Ok(match commands {
             Selection::Some(positions) => Outcome::SomeResponses(positions.clone(), replies),
             Selection::Everything | Selection::All => Outcome::Responses(replies),
@@ -274,14 +279,14 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         batch: ValidBatch<'_>,
-        tools: &Tools,
+        task_context: &TaskContext,
         effects: &mut Effects,
     ) -> Result<BatchReplies, LocalFault> {
         let count = batch.get().commands.len();
         let context = now.guest_context(self);
         let limits = self.module.active.activation.idempotency;
         let mut idempotency = self.idempotency.clone();
-        let plan = idempotency.plan(batch.get(), now.time_ms, &limits, now.record_rules(self, context.own));
+        let plan = idempotency.plan(batch.get(), now.time_ms, &limits, now.record_rules(self, context.secrets));
         let run = plan.as_ref().map_or(&[][..], |plan| plan.run());
         let to_run = if plan.is_some() { run.len() } else { count };
         let started = Instant::now();
@@ -289,36 +294,36 @@ impl Mount {
         // For the module an empty `run` means all commands.
         let (replies, overlay) = match to_run {
             0 => (BatchReplies::Each(Vec::new()), overlay),
-            _ => run_on(&*self.module.program, &context, batch, run, overlay)?,
+            _ => run_on(&*self.module.compiled, &context, batch, run, overlay)?,
         };
         let (map, writes) = overlay.finish();
         let took = started.elapsed();
-        tools.metrics.guest_seconds.observe(took.as_secs_f64());
+        task_context.metrics.guest_seconds.observe(took.as_secs_f64());
         let replies = match plan {
             Some(plan) => plan.finish(replies, &mut idempotency, now.time_ms, self.first_command),
             None => replies,
         };
         assert_eq!(replies.len(), count, "every command is answered");
         let replays = replies.iter().filter(|reply| matches!(reply, ReplyView::Replayed(_))).count();
-        tools.metrics.replays.inc_by(replays as u64);
+        task_context.metrics.replays.inc_by(replays as u64);
         effects.ran(now, self.path(), writes, &replies);
         self.map = map;
         self.idempotency = idempotency;
         self.first_command += count as u64;
-        self.spent += took;
+        self.execution_time += took;
         Ok(replies)
     }
 }
 
 /// Lends the overlay to the module for one run.
 fn run_on(
-    module: &dyn Program,
+    module: &dyn CompiledModule,
     context: &Context,
     batch: ValidBatch<'_>,
     run: &[u32],
     overlay: Overlay,
 ) -> Result<(BatchReplies, Overlay), LocalFault> {
-    let Applied { replies, store } = module.apply(context, batch, run, Box::new(overlay))?;
+    let ApplyOutput { replies, store } = module.apply(context, batch, run, Box::new(overlay))?;
     let store: Box<dyn Any> = store;
     let overlay = store.downcast().map_err(|_| LocalFault("a batch returned a different store".into()))?;
     Ok((replies, *overlay))

@@ -16,7 +16,7 @@ use crate::{Change, EntryContext};
 
 /// The payload of [`raftlet_entry::Kind::TrackWrites`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrackOrder {
+pub struct TrackWritesPayload {
     pub path: String,
     /// When the leader ends the tracking if no deployment follows. 0 ends it now.
     pub for_ms: u64,
@@ -29,9 +29,9 @@ struct Tracking {
     until_ms: u64,
 }
 
-impl TrackOrder {
+impl TrackWritesPayload {
     /// Returns None if the bytes are not a valid entry of this kind.
-    pub fn read(bytes: &[u8]) -> Option<TrackOrder> {
+    pub fn read(bytes: &[u8]) -> Option<TrackWritesPayload> {
         postcard::from_bytes(bytes).ok()
     }
 
@@ -83,7 +83,7 @@ impl Mount {
         if for_ms == 0 {
             self.stop_tracking(now, effects);
             return Change {
-                what: format!("the rehearsal of a deployment at {} has ended", self.path()),
+                message: format!("the rehearsal of a deployment at {} has ended", self.path()),
                 ..Change::default()
             };
         }
@@ -91,7 +91,7 @@ impl Mount {
         let tracking = Tracking { since, until_ms: now.time_ms.saturating_add(for_ms) };
         let value = postcard::to_allocvec(&tracking).expect("numbers can be encoded");
         self.alter(now, effects, |store| store.set(&TRACKING, &value));
-        Change { what: format!("a deployment at {} is being rehearsed", self.path()), ..Change::default() }
+        Change { message: format!("a deployment at {} is being rehearsed", self.path()), ..Change::default() }
     }
 
     pub(super) fn stop_tracking(&mut self, now: &EntryContext, effects: &mut Effects) {
@@ -112,10 +112,10 @@ impl Mount {
         }
         let earlier = effects.written.replace(Vec::new());
         let result = run(self, effects);
-        let own = effects.written.take().unwrap_or_default();
-        let keys = own.iter().flat_map(|written| written.writes.keys()).filter(|key| **key < RESERVED[..]);
+        let task_writes = effects.written.take().unwrap_or_default();
+        let keys = task_writes.iter().flat_map(|written| written.writes.keys()).filter(|key| **key < RESERVED[..]);
         let markers: Vec<_> = keys.map(|key| (marker(key), self.map.get(key).is_some())).collect();
-        effects.written = earlier.map(|earlier| earlier.into_iter().chain(own).collect());
+        effects.written = earlier.map(|earlier| earlier.into_iter().chain(task_writes).collect());
         if !markers.is_empty() && self.tracking().is_some() {
             self.alter(now, effects, |store| {
                 for (marker, exists) in &markers {

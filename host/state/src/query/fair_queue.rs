@@ -23,30 +23,30 @@ impl<J> FairQueue<J> {
     }
 
     pub fn push(&mut self, module: Option<u64>, job: J) {
-        let own = self.modules.entry(module).or_insert_with(|| Module { waiting: VecDeque::new(), threads: 0 });
-        if own.waiting.is_empty() {
+        let queue = self.modules.entry(module).or_insert_with(|| Module { waiting: VecDeque::new(), threads: 0 });
+        if queue.waiting.is_empty() {
             self.order.push_back(module);
         }
-        own.waiting.push_back(job);
+        queue.waiting.push_back(job);
     }
 
     /// The next one that may be run now. [`FairQueue::done`] follows.
     pub fn take(&mut self) -> Option<(Option<u64>, J)> {
         let at = self.order.iter().position(|module| self.modules[module].threads < self.threads_max)?;
         let module = self.order.remove(at)?;
-        let own = self.modules.get_mut(&module)?;
-        let job = own.waiting.pop_front()?;
-        own.threads += 1;
-        if !own.waiting.is_empty() {
+        let queue = self.modules.get_mut(&module)?;
+        let job = queue.waiting.pop_front()?;
+        queue.threads += 1;
+        if !queue.waiting.is_empty() {
             self.order.push_back(module);
         }
         Some((module, job))
     }
 
     pub fn done(&mut self, module: Option<u64>) {
-        let Some(own) = self.modules.get_mut(&module) else { return };
-        own.threads -= 1;
-        if own.threads == 0 && own.waiting.is_empty() {
+        let Some(queue) = self.modules.get_mut(&module) else { return };
+        queue.threads -= 1;
+        if queue.threads == 0 && queue.waiting.is_empty() {
             self.modules.remove(&module);
         }
     }

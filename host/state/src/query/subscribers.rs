@@ -44,7 +44,7 @@ struct Index {
     /// The total size of `recent`.
     bytes: usize,
     /// Writes up to this index are no longer retained.
-    forgotten: u64,
+    evicted_index: u64,
 }
 
 struct Waiting {
@@ -76,26 +76,26 @@ impl Subscribers {
         Subscriber { subscribers: self.clone(), changes, changed: Arc::default(), id: None }
     }
 
-    pub fn are_there(&self) -> bool {
+    pub fn has_subscribers(&self) -> bool {
         self.count.load(SeqCst) > 0
     }
 
     /// Reports all writes of newly published states, and wakes the affected subscribers.
-    pub fn tell(&self, written: Vec<Written>) {
+    pub fn notify(&self, written: Vec<Written>) {
         if written.is_empty() {
             return;
         }
         let mut inner = self.lock();
         for new in written {
-            inner.tell(&new);
-            inner.modules.entry(new.module.clone()).or_default().remember(new);
+            inner.notify(&new);
+            inner.modules.entry(new.module.clone()).or_default().record(new);
         }
     }
 
     /// Wakes all subscribers, because a state was published in which anything may have changed.
-    pub fn tell_all(&self) {
+    pub fn notify_all(&self) {
         self.changes.fetch_add(1, SeqCst);
-        if self.are_there() {
+        if self.has_subscribers() {
             let mut inner = self.lock();
             let all: Vec<u64> = inner.waiting.keys().copied().collect();
             all.into_iter().for_each(|id| inner.wake(id));
@@ -122,7 +122,7 @@ impl Subscriber {
             let mut inner = self.subscribers.lock();
             let has_changed = |module: &Index| {
                 let mut newer = module.recent.iter().rev().take_while(|written| written.index > index);
-                index < module.forgotten || newer.any(|written| written.concerns(&read_set))
+                index < module.evicted_index || newer.any(|written| written.affects(&read_set))
             };
             let module = inner.modules.get(&read_set.module);
             if self.changes != self.subscribers.changes.load(SeqCst) || module.is_some_and(has_changed) {
@@ -143,31 +143,31 @@ impl Drop for Subscriber {
             // Retention stops here. A subscriber that has joined concurrently may miss writes, so it has to run its
             // query again.
             let mut inner = self.subscribers.lock();
-            inner.modules.values_mut().for_each(Index::forget);
+            inner.modules.values_mut().for_each(Index::clear);
             self.subscribers.changes.fetch_add(1, SeqCst);
         }
     }
 }
 
 impl Written {
-    fn concerns(&self, read_set: &ReadSet) -> bool {
+    fn affects(&self, read_set: &ReadSet) -> bool {
         read_set.module == self.module && self.writes.keys().any(|key| read_set.contains(key))
     }
 }
 
 impl Index {
-    fn remember(&mut self, new: Written) {
+    fn record(&mut self, new: Written) {
         self.bytes += new.writes.as_bytes().len();
         self.recent.push_back(new);
         while (self.recent.len() > RETAINED_ENTRIES_MAX || self.bytes > RETAINED_BYTES_MAX)
-            && let Some(gone) = self.recent.pop_front()
+            && let Some(evicted) = self.recent.pop_front()
         {
-            self.bytes -= gone.writes.as_bytes().len();
-            self.forgotten = self.forgotten.max(gone.index);
+            self.bytes -= evicted.writes.as_bytes().len();
+            self.evicted_index = self.evicted_index.max(evicted.index);
         }
     }
 
-    fn forget(&mut self) {
+    fn clear(&mut self) {
         self.recent.clear();
         self.bytes = 0;
     }
@@ -226,18 +226,18 @@ impl Inner {
         }
     }
 
-    fn tell(&mut self, written: &Written) {
+    fn notify(&mut self, written: &Written) {
         let Some(index) = self.modules.get(&written.module) else { return };
-        let mut concerned = HashSet::new();
+        let mut affected = HashSet::new();
         for key in written.writes.keys() {
-            concerned.extend(index.keys.get(key).into_iter().flatten().copied());
+            affected.extend(index.keys.get(key).into_iter().flatten().copied());
             for length in index.lengths.keys().take_while(|length| **length <= key.len()) {
                 let Some(spans) = index.spans.get(&key[..*length]) else { continue };
                 let inside = spans.iter().filter(|(_, spans)| spans.iter().any(|span| span.contains(key)));
-                concerned.extend(inside.map(|(id, _)| *id));
+                affected.extend(inside.map(|(id, _)| *id));
             }
         }
-        concerned.into_iter().for_each(|id| self.wake(id));
+        affected.into_iter().for_each(|id| self.wake(id));
     }
 }
 
@@ -275,50 +275,50 @@ mod tests {
     }
 
     #[test]
-    fn only_those_are_woken_whose_answers_may_have_changed() {
+    fn only_affected_subscribers_are_woken() {
         let subscribers = Arc::new(Subscribers::default());
         let follow = |read_set| Box::pin(subscribers.join().changed(read_set, 5));
         let mut one = follow(read_set(&["a"], &[]));
         let mut range = follow(read_set(&[], &[("list/", Some("list0"))]));
         let mut all = follow(read_set(&[], &[("", None)]));
         assert!([&mut one, &mut range, &mut all].into_iter().all(|f| f.as_mut().now_or_never().is_none()));
-        subscribers.tell(written(6, "/other", &["a", "list/1"]));
+        subscribers.notify(written(6, "/other", &["a", "list/1"]));
         assert!(all.as_mut().now_or_never().is_none());
-        subscribers.tell(written(7, "/", &["list", "list0", "b"]));
+        subscribers.notify(written(7, "/", &["list", "list0", "b"]));
         assert!(all.as_mut().now_or_never().is_some());
         assert!(one.as_mut().now_or_never().is_none() && range.as_mut().now_or_never().is_none());
-        subscribers.tell(written(8, "/", &["list/9"]));
+        subscribers.notify(written(8, "/", &["list/9"]));
         assert!(one.as_mut().now_or_never().is_none() && range.as_mut().now_or_never().is_some());
-        subscribers.tell_all();
+        subscribers.notify_all();
         assert!(one.as_mut().now_or_never().is_some());
         drop((one, range, all));
         let inner = subscribers.lock();
         let index = &inner.modules["/"];
         assert!(inner.waiting.is_empty() && index.keys.is_empty() && index.spans.is_empty());
-        assert!(index.lengths.is_empty() && !subscribers.are_there());
+        assert!(index.lengths.is_empty() && !subscribers.has_subscribers());
     }
 
     #[test]
-    fn what_was_written_while_the_answer_was_made_is_not_lost() {
+    fn writes_during_query_are_not_missed() {
         let subscribers = Arc::new(Subscribers::default());
         let (one, other, late) = (subscribers.join(), subscribers.join(), subscribers.join());
-        subscribers.tell(written(6, "/", &["a"]));
+        subscribers.notify(written(6, "/", &["a"]));
         assert!(one.changed(read_set(&["a"], &[]), 5).now_or_never().is_some());
         assert!(other.changed(read_set(&["a"], &[]), 6).now_or_never().is_none());
-        (7..1_000).for_each(|index| subscribers.tell(written(index, "/", &["b"])));
+        (7..1_000).for_each(|index| subscribers.notify(written(index, "/", &["b"])));
         assert!(late.changed(read_set(&["a"], &[]), 6).now_or_never().is_some(), "it can't be known any more");
         // Nobody followed when it was written, so nothing was remembered.
         let before = subscribers.join();
-        subscribers.tell_all();
+        subscribers.notify_all();
         assert!(before.changed(read_set(&["a"], &[]), 1_000).now_or_never().is_some());
         assert!(subscribers.join().changed(read_set(&["a"], &[]), 1_000).now_or_never().is_none());
     }
 
     #[test]
-    fn a_module_that_writes_much_says_nothing_about_another_one() {
+    fn busy_module_does_not_wake_subscribers_of_other_modules() {
         let subscribers = Arc::new(Subscribers::default());
         let slow = subscribers.join();
-        (7..1_000).for_each(|index| subscribers.tell(written(index, "/other", &["a"])));
+        (7..1_000).for_each(|index| subscribers.notify(written(index, "/other", &["a"])));
         assert!(slow.changed(read_set(&["a"], &[]), 5).now_or_never().is_none());
     }
 }

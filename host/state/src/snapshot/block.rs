@@ -26,7 +26,7 @@ const LZ4: u8 = 1;
 #[repr(u8)]
 pub(super) enum Section {
     Module = 1,
-    Pieces = 2,
+    Uploads = 2,
     Map = 3,
     Idempotency = 4,
     Footer = 5,
@@ -34,8 +34,8 @@ pub(super) enum Section {
 
 impl Section {
     fn of(byte: u8) -> Option<Section> {
-        use Section::{Footer, Idempotency, Map, Module, Pieces};
-        [Module, Pieces, Map, Idempotency, Footer].into_iter().find(|s| *s as u8 == byte)
+        use Section::{Footer, Idempotency, Map, Module, Uploads};
+        [Module, Uploads, Map, Idempotency, Footer].into_iter().find(|s| *s as u8 == byte)
     }
 }
 
@@ -48,8 +48,8 @@ pub(super) struct BlockWriter {
 
 impl BlockWriter {
     pub(super) fn new(id: u32) -> Self {
-        let most = lz4_flex::block::get_maximum_output_size(DATA_BYTES_MAX);
-        BlockWriter { id, position: 0, buffer: vec![0; HEAD_BYTES + most] }
+        let size_max = lz4_flex::block::get_maximum_output_size(DATA_BYTES_MAX);
+        BlockWriter { id, position: 0, buffer: vec![0; HEAD_BYTES + size_max] }
     }
 
     /// Blocks written so far.
@@ -113,7 +113,7 @@ impl BlockReader {
     /// size.
     pub(super) fn verify_checksums(&mut self, input: &mut impl Read) -> Result<(Section, u8, usize), ReadError> {
         let position = self.position;
-        let bad = |why: &str| ReadError::Damaged(format!("block {position}: {why}"));
+        let bad = |reason: &str| ReadError::Damaged(format!("block {position}: {reason}"));
         let mut head = [0; HEAD_BYTES];
         input.read_exact(&mut head)?;
         let (bytes, stored_bytes) = (u32_at(&head, 4) as usize, u32_at(&head, 8) as usize);
@@ -126,9 +126,9 @@ impl BlockReader {
         if checksum(self.id, &head[..CRC_AT], &self.stored) != u32_at(&head, CRC_AT) {
             return Err(bad("checksum mismatch"));
         }
-        let said = u64::from_le_bytes(head[12..CRC_AT].try_into().expect("8 bytes"));
-        if said != position {
-            return Err(bad(&format!("found block {said} in its place")));
+        let declared = u64::from_le_bytes(head[12..CRC_AT].try_into().expect("8 bytes"));
+        if declared != position {
+            return Err(bad(&format!("found block {declared} in its place")));
         }
         let section = Section::of(head[0]).ok_or_else(|| bad("unknown section"))?;
         self.position += 1;

@@ -18,9 +18,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 use super::file::{BUILDING, Unlinked, free_gradually, sync_dir, write_unnamed};
-use super::load::Loaded;
+use super::load::LoadedSnapshot;
 use super::pace::{Pace, lower_priority};
-use super::parts::{self, Stored};
+use super::parts::{self, StoredSnapshot};
 use super::read::ReadError;
 use super::space::{HasSpace, SpaceCheck};
 use super::write::Data;
@@ -36,7 +36,7 @@ const PARTIAL: &str = ".partial";
 const DAMAGED: &str = "damaged-";
 /// The number of snapshots to keep. The log is purged only up to the oldest one, so the state can be rebuilt from any
 /// of them.
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 /// A larger fallback snapshot is verified in the background, so that it doesn't delay the start.
 const VERIFIED_AT_START_BYTES_MAX: u64 = 64 << 20;
 
@@ -45,27 +45,27 @@ const VERIFIED_AT_START_BYTES_MAX: u64 = 64 << 20;
 pub struct Snapshots {
     dir: PathBuf,
     /// Newest first.
-    kept: Mutex<Vec<Kept>>,
+    retained: Mutex<Vec<RetainedSnapshot>>,
     /// Held while a snapshot is written: one at a time.
     building: Mutex<()>,
     known: Mutex<KnownDigests>,
     /// The names of the files that were found damaged since the directory was opened, and the reasons.
     damaged: Mutex<Vec<(String, String)>>,
     /// The content of the newest snapshot, cached from startup until the first [`Snapshots::load`].
-    loaded: Mutex<Option<(PathBuf, Loaded)>>,
+    loaded: Mutex<Option<(PathBuf, LoadedSnapshot)>>,
     space: Arc<SpaceCheck>,
 }
 
 #[derive(Debug, Clone)]
-struct Kept {
+struct RetainedSnapshot {
     file: SnapshotFile,
-    stored: Arc<Stored>,
+    stored: Arc<StoredSnapshot>,
 }
 
-impl Kept {
-    fn new(stored: Stored, path: PathBuf) -> Kept {
+impl RetainedSnapshot {
+    fn new(stored: StoredSnapshot, path: PathBuf) -> RetainedSnapshot {
         let stored = Arc::new(stored);
-        Kept {
+        RetainedSnapshot {
             file: SnapshotFile { meta: stored.header.meta(), path, file: stored.clone(), bytes: stored.bytes() },
             stored,
         }
@@ -130,7 +130,7 @@ impl Snapshots {
         }
         let snapshots = Arc::new(Snapshots {
             dir: dir.clone(),
-            kept: Mutex::default(),
+            retained: Mutex::default(),
             building: Mutex::default(),
             known: Mutex::default(),
             damaged: Mutex::default(),
@@ -141,18 +141,18 @@ impl Snapshots {
         names.sort_unstable_by(|a, b| b.cmp(a));
         for name in names {
             let path = dir.join(&name);
-            if lock(&snapshots.kept).len() == KEPT {
+            if lock(&snapshots.retained).len() == RETAINED_SNAPSHOTS {
                 fs::remove_file(&path).map_err(io)?;
                 drop(fs::remove_dir_all(path.with_extension(parts::EXTENSION)));
                 continue;
             }
             match snapshots.read(&path, &name).map_err(|e| e.at(&path)) {
-                Ok(kept) => lock(&snapshots.kept).push(kept),
-                Err(SnapshotError::Damaged { why, .. }) => snapshots.rename_damaged(&name, &why).map_err(io)?,
+                Ok(retained) => lock(&snapshots.retained).push(retained),
+                Err(SnapshotError::Damaged { reason, .. }) => snapshots.rename_damaged(&name, &reason).map_err(io)?,
                 Err(e) => return Err(e),
             }
         }
-        let older = lock(&snapshots.kept).get(1).cloned();
+        let older = lock(&snapshots.retained).get(1).cloned();
         if let Some(older) = older.filter(|older| older.file.bytes > VERIFIED_AT_START_BYTES_MAX) {
             let snapshots = snapshots.clone();
             std::thread::Builder::new()
@@ -164,16 +164,18 @@ impl Snapshots {
     }
 
     /// Verifies a snapshot at low priority, and sets it aside if it is damaged.
-    fn check(&self, Kept { file, stored }: &Kept) {
+    fn check(&self, RetainedSnapshot { file, stored }: &RetainedSnapshot) {
         lower_priority();
         let result =
             match stored.files().try_for_each(|file| stored.verify_checksums(file)).map_err(|e| e.at(&file.path)) {
                 _ if stored.is_deleted.get().is_some() => Ok(()),
-                Err(SnapshotError::Damaged { why, .. }) => self.set_aside(file, &why).map_err(|e| e.to_string()),
+                Err(SnapshotError::Damaged { reason, .. }) => {
+                    self.mark_damaged(file, &reason).map_err(|e| e.to_string())
+                }
                 other => other.map_err(|e| e.to_string()),
             };
-        if let Err(why) = result {
-            tracing::warn!("can't verify the snapshot {}: {why}", file.path.display());
+        if let Err(reason) = result {
+            tracing::warn!("can't verify the snapshot {}: {reason}", file.path.display());
         }
     }
 
@@ -186,13 +188,13 @@ impl Snapshots {
     ///
     /// # Errors
     /// `StorageFull`, with the reason.
-    pub fn check_room(&self, bytes: u64) -> io::Result<()> {
+    pub fn check_space(&self, bytes: u64) -> io::Result<()> {
         self.space.check(bytes, false)
     }
 
     /// Newest first, at most two. The newest is verified.
-    pub fn kept(&self) -> Vec<SnapshotFile> {
-        lock(&self.kept).iter().map(|kept| kept.file.clone()).collect()
+    pub fn retained(&self) -> Vec<SnapshotFile> {
+        lock(&self.retained).iter().map(|retained| retained.file.clone()).collect()
     }
 
     /// A quick check, without reading them, that no file of a kept snapshot is missing or truncated. Blocks.
@@ -200,15 +202,15 @@ impl Snapshots {
     /// # Errors
     /// Names the first such file.
     pub fn check_lengths(&self, file: &SnapshotFile) -> Result<(), String> {
-        let kept = lock(&self.kept).iter().find(|kept| kept.file.path == file.path).cloned();
-        kept.map_or(Ok(()), |kept| kept.stored.check_lengths(&file.path))
+        let retained = lock(&self.retained).iter().find(|retained| retained.file.path == file.path).cloned();
+        retained.map_or(Ok(()), |retained| retained.stored.check_lengths(&file.path))
     }
 
     /// Checks for a gap between the newest snapshot and the log, which was purged up to `purged`. Call it before Raft
     /// starts, which would otherwise begin with an empty state.
     pub fn gap(&self, purged: Option<u64>) -> Option<Gap> {
         let purged = purged?;
-        let snapshot = lock(&self.kept).first().map(|kept| kept.last().index);
+        let snapshot = lock(&self.retained).first().map(|retained| retained.last().index);
         if snapshot.is_some_and(|index| index >= purged) {
             return None;
         }
@@ -219,7 +221,9 @@ impl Snapshots {
         };
         let damaged: Vec<String> = lock(&self.damaged)
             .iter()
-            .map(|(name, why)| format!("{} is damaged: {why}", self.dir.join(format!("{DAMAGED}{name}")).display()))
+            .map(|(name, reason)| {
+                format!("{} is damaged: {reason}", self.dir.join(format!("{DAMAGED}{name}")).display())
+            })
             .collect();
         let damaged = if damaged.is_empty() { String::new() } else { format!(" ({})", damaged.join("; ")) };
         let text = format!(
@@ -245,24 +249,28 @@ impl Snapshots {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "can't take a snapshot of an empty state");
             return Err(SnapshotError::Io { path: self.dir.clone(), error });
         };
-        let kept = lock(&self.kept).clone();
-        if let Some(same) = kept.iter().find(|kept| kept.last() == header.last && Some(&*kept.file.path) != damaged) {
+        let retained = lock(&self.retained).clone();
+        if let Some(same) =
+            retained.iter().find(|retained| retained.last() == header.last && Some(&*retained.file.path) != damaged)
+        {
             return Ok(same.file.clone());
         }
         let name = file_name(header.last, header.id);
         let (building, directory) =
             (self.dir.join(format!("{name}{BUILDING}")), self.dir.join(&name).with_extension(parts::EXTENSION));
         let data = Data::of(state);
-        let replaces_older = <&[Kept; KEPT]>::try_from(&kept[..]).ok().filter(|[newer, _]| newer.last() < header.last);
+        let replaces_older = <&[RetainedSnapshot; RETAINED_SNAPSHOTS]>::try_from(&retained[..])
+            .ok()
+            .filter(|[newer, _]| newer.last() < header.last);
         let plan = Plan::new(
             &header,
             &data,
             &lock(&self.known),
-            replaces_older.map(|both| both.each_ref().map(|kept| &*kept.stored)),
+            replaces_older.map(|both| both.each_ref().map(|retained| &*retained.stored)),
         );
         // A snapshot is due when the log has grown by the size of the last one, so it is rarely more than twice as large. That
         // doesn't hold after the first snapshot, which may have been taken early.
-        let bytes_max = if let [last, _] = &kept[..] { 2 * last.file.bytes } else { u64::MAX };
+        let bytes_max = if let [last, _] = &retained[..] { 2 * last.file.bytes } else { u64::MAX };
         let write = || {
             self.space.check(plan.plain_bytes().min(bytes_max), true).map_err(ReadError::Io)?;
             // It may have been deleted while the node ran.
@@ -273,17 +281,20 @@ impl Snapshots {
             }
             let write = |out| data.write(out, header, &mut pace).map_err(ReadError::Io);
             let (file, _) = write_unnamed(&building, Some(self.space.clone()), write)?;
-            Stored::of(file, Some(directory.clone()))
+            StoredSnapshot::of(file, Some(directory.clone()))
         };
         let stored = write().inspect_err(|_| drop(fs::remove_dir_all(&directory))).map_err(|e| e.at(&building))?;
         let path = self.name_durably(&building, &name).map_err(|error| SnapshotError::Io { path: building, error })?;
         *lock(&self.known) = KnownDigests::of(&stored.header, &data.stores);
-        drop(kept);
-        self.keep(Kept::new(stored, path))
+        drop(retained);
+        self.keep(RetainedSnapshot::new(stored, path))
     }
 
     /// Runs [`Snapshots::build`] on a thread of its own. The state is dropped there too, which can take a while.
-    pub async fn build_apart(self: &Arc<Self>, state: Arc<ConsistentState>) -> Result<SnapshotFile, SnapshotError> {
+    pub async fn build_in_background(
+        self: &Arc<Self>,
+        state: Arc<ConsistentState>,
+    ) -> Result<SnapshotFile, SnapshotError> {
         self.build_on_thread(state, None).await
     }
 
@@ -357,15 +368,13 @@ impl Snapshots {
         let io = |error| SnapshotError::Io { path: partial.clone(), error };
         adopting().map_err(io)?;
         // A peer may send back a snapshot that this node has. With another file under its name, the parts wouldn't be found.
-        if let Some(same) = self
-            .kept()
-            .into_iter()
-            .find(|kept| kept.path == self.dir.join(&name) && kept.path.with_extension(parts::EXTENSION).is_dir())
-        {
+        if let Some(same) = self.retained().into_iter().find(|retained| {
+            retained.path == self.dir.join(&name) && retained.path.with_extension(parts::EXTENSION).is_dir()
+        }) {
             return fs::remove_file(&partial).map(|()| same).map_err(io);
         }
         let check = || {
-            let stored = Stored::of(file.try_clone()?, None)?;
+            let stored = StoredSnapshot::of(file.try_clone()?, None)?;
             stored.verify()?;
             check_name(&stored.header, &name).map(|()| stored)
         };
@@ -380,37 +389,37 @@ impl Snapshots {
             return Err(io(error));
         }
         let path = self.name_durably(&partial, &name).map_err(io)?;
-        self.keep(Kept::new(stored, path))
+        self.keep(RetainedSnapshot::new(stored, path))
     }
 
     /// Renames a kept snapshot to `damaged-NAME`: it isn't used any more.
-    pub fn set_aside(&self, file: &SnapshotFile, why: &str) -> io::Result<()> {
+    pub fn mark_damaged(&self, file: &SnapshotFile, reason: &str) -> io::Result<()> {
         let Some(name) = file.path.file_name().map(|name| name.to_string_lossy().into_owned()) else { return Ok(()) };
-        lock(&self.kept).retain(|kept| kept.file.path != file.path);
-        self.rename_damaged(&name, why)
+        lock(&self.retained).retain(|retained| retained.file.path != file.path);
+        self.rename_damaged(&name, reason)
     }
 
     /// Loads a snapshot into memory, and verifies it while reading. Blocks.
-    pub fn load(&self, file: &SnapshotFile) -> Result<Loaded, SnapshotError> {
+    pub fn load(&self, file: &SnapshotFile) -> Result<LoadedSnapshot, SnapshotError> {
         let cached = lock(&self.loaded).take().filter(|(path, _)| *path == file.path);
         let loaded = match cached {
             Some((_, loaded)) => loaded,
-            None => Stored::joined(file).and_then(|stored| stored.load()).map_err(|e| e.at(&file.path))?,
+            None => StoredSnapshot::joined(file).and_then(|stored| stored.load()).map_err(|e| e.at(&file.path))?,
         };
         *lock(&self.known) = KnownDigests::of(&loaded.header, &loaded.stores);
         Ok(loaded)
     }
 
     /// Opens a snapshot at startup. The newest is verified, and its content cached for [`Snapshots::load`].
-    fn read(&self, path: &Path, name: &str) -> Result<Kept, ReadError> {
-        let stored = Stored::open(path)?;
+    fn read(&self, path: &Path, name: &str) -> Result<RetainedSnapshot, ReadError> {
+        let stored = StoredSnapshot::open(path)?;
         check_name(&stored.header, name)?;
-        if lock(&self.kept).is_empty() {
+        if lock(&self.retained).is_empty() {
             *lock(&self.loaded) = Some((path.into(), stored.load()?));
         } else if stored.bytes() <= VERIFIED_AT_START_BYTES_MAX {
             stored.files().try_for_each(|file| stored.verify_checksums(file))?;
         }
-        Ok(Kept::new(stored, path.into()))
+        Ok(RetainedSnapshot::new(stored, path.into()))
     }
 
     /// Renames a synced file to its final name, and syncs the directory.
@@ -424,35 +433,35 @@ impl Snapshots {
     }
 
     /// Adds a durable file and deletes those that it makes superfluous.
-    fn keep(&self, new: Kept) -> Result<SnapshotFile, SnapshotError> {
+    fn keep(&self, new: RetainedSnapshot) -> Result<SnapshotFile, SnapshotError> {
         failpoint!("snapshot.before-delete");
-        let (mut kept, file) = (lock(&self.kept), new.file.clone());
-        let at = kept.partition_point(|other| other.last() > new.last());
-        kept.insert(at, new);
-        let most = kept.len().min(KEPT);
-        let mut superfluous = kept.split_off(most);
+        let (mut retained, file) = (lock(&self.retained), new.file.clone());
+        let at = retained.partition_point(|other| other.last() > new.last());
+        retained.insert(at, new);
+        let count = retained.len().min(RETAINED_SNAPSHOTS);
+        let mut superfluous = retained.split_off(count);
         // Two snapshots of the same entry count as one, so that an older fallback is kept.
-        if let [first, second] = kept.as_slice()
+        if let [first, second] = retained.as_slice()
             && first.last() == second.last()
         {
-            let replaced = kept.remove(1);
+            let replaced = retained.remove(1);
             let older = (!superfluous.is_empty()).then(|| superfluous.remove(0));
-            kept.extend(older);
+            retained.extend(older);
             superfluous.push(replaced);
         }
         let obsolete = superfluous.iter().any(|other| other.file.path == file.path);
-        drop(kept);
+        drop(retained);
         self.delete(superfluous);
         if obsolete { Err(SnapshotError::Obsolete { path: file.path }) } else { Ok(file) }
     }
 
     /// Deletes snapshots. Current readers are not affected, because they have the file open, and the next start deletes
     /// any leftovers. The space is freed at once if the disk is nearly full, and otherwise gradually.
-    fn delete(&self, superfluous: Vec<Kept>) {
+    fn delete(&self, superfluous: Vec<RetainedSnapshot>) {
         let mut unlinked = Vec::new();
         for other in superfluous {
             match Unlinked::new(&other.file.path) {
-                Ok(gone) => unlinked.push((gone, other)),
+                Ok(file) => unlinked.push((file, other)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => tracing::warn!(
                     "can't delete the old snapshot {}: {e}; the next start will try again",
@@ -466,27 +475,33 @@ impl Snapshots {
         // Otherwise a power failure could bring back a snapshot without its content.
         let synced =
             sync_dir(&self.dir).inspect_err(|e| tracing::warn!("can't sync the directory {}: {e}", self.dir.display()));
-        let is_gradual = self.check_room(unlinked.iter().map(|(_, other)| other.file.bytes).sum()).is_ok();
+        let is_gradual = self.check_space(unlinked.iter().map(|(_, other)| other.file.bytes).sum()).is_ok();
         if synced.is_ok() {
             unlinked.iter().for_each(|(_, other)| _ = other.stored.is_deleted.set(is_gradual));
         }
-        let unlinked: Vec<_> = unlinked.into_iter().map(|(gone, _)| gone).collect();
+        let unlinked: Vec<_> = unlinked.into_iter().map(|(file, _)| file).collect();
         if is_gradual && synced.is_ok() {
-            free_gradually(|| unlinked.into_iter().for_each(Unlinked::free_when_alone));
+            free_gradually(|| unlinked.into_iter().for_each(Unlinked::free_when_unused));
         }
     }
 
-    fn rename_damaged(&self, name: &str, why: &str) -> io::Result<()> {
-        let aside = self.dir.join(format!("{DAMAGED}{name}"));
-        match fs::rename(self.dir.join(name), &aside) {
+    fn rename_damaged(&self, name: &str, reason: &str) -> io::Result<()> {
+        let damaged_path = self.dir.join(format!("{DAMAGED}{name}"));
+        match fs::rename(self.dir.join(name), &damaged_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed?,
         }
         // Most snapshots have no parts.
-        drop(fs::rename(self.dir.join(name).with_extension(parts::EXTENSION), aside.with_extension(parts::EXTENSION)));
+        drop(fs::rename(
+            self.dir.join(name).with_extension(parts::EXTENSION),
+            damaged_path.with_extension(parts::EXTENSION),
+        ));
         sync_dir(&self.dir)?;
-        tracing::warn!("a snapshot is damaged: {why}; it was renamed to {} and is no longer used", aside.display());
-        lock(&self.damaged).push((name.into(), why.into()));
+        tracing::warn!(
+            "a snapshot is damaged: {reason}; it was renamed to {} and is no longer used",
+            damaged_path.display()
+        );
+        lock(&self.damaged).push((name.into(), reason.into()));
         Ok(())
     }
 }
@@ -506,11 +521,11 @@ fn synced(file: &File) -> io::Result<()> {
 }
 
 fn check_name(header: &Header, name: &str) -> Result<(), ReadError> {
-    let own = file_name(header.last, header.id);
-    if own == name {
+    let expected = file_name(header.last, header.id);
+    if expected == name {
         return Ok(());
     }
-    Err(ReadError::Damaged(format!("the file name does not match its content, which is {own}")))
+    Err(ReadError::Damaged(format!("the file name does not match its content, which is {expected}")))
 }
 
 /// Whether these are the parts of a snapshot that was deleted, or never finished.

@@ -25,7 +25,7 @@ const POLLS_MAX: u32 = 60;
 /// Writes a file atomically: it gets its name only when it is complete and durable.
 pub(super) fn write_file<T>(
     path: &Path,
-    write: impl FnOnce(Paced) -> Result<(Paced, T), ReadError>,
+    write: impl FnOnce(PacedFile) -> Result<(PacedFile, T), ReadError>,
 ) -> Result<T, ReadError> {
     let mut building = path.as_os_str().to_owned();
     building.push(BUILDING);
@@ -41,7 +41,7 @@ pub(super) fn write_file<T>(
 pub(super) fn write_unnamed<T>(
     path: &Path,
     space: Option<Arc<SpaceCheck>>,
-    write: impl FnOnce(Paced) -> Result<(Paced, T), ReadError>,
+    write: impl FnOnce(PacedFile) -> Result<(PacedFile, T), ReadError>,
 ) -> Result<(File, T), ReadError> {
     let result = begin(path, space).map_err(ReadError::Io).and_then(write).and_then(|(out, written)| {
         let file = out.finish().map_err(ReadError::Io)?;
@@ -53,26 +53,26 @@ pub(super) fn write_unnamed<T>(
     result
 }
 
-fn begin(path: &Path, space: Option<Arc<SpaceCheck>>) -> io::Result<Paced> {
+fn begin(path: &Path, space: Option<Arc<SpaceCheck>>) -> io::Result<PacedFile> {
     failpoint!("snapshot.begin", io);
     let file = OpenOptions::new().create(true).truncate(true).read(true).write(true).open(path)?;
-    Ok(Paced { file, space, written: 0, synced: 0 })
+    Ok(PacedFile { file, space, written: 0, synced: 0 })
 }
 
 /// A file that is synced every [`SYNC_BYTES`] and dropped from the page cache, because it won't be read soon.
-pub struct Paced {
+pub struct PacedFile {
     file: File,
     space: Option<Arc<SpaceCheck>>,
     written: u64,
     synced: u64,
 }
 
-impl Paced {
+impl PacedFile {
     /// For a temporary file, whose writes must not stall the log or fill the disk either.
-    pub fn new(file: File, has_space: HasSpace) -> Paced {
+    pub fn new(file: File, has_space: HasSpace) -> PacedFile {
         let space = SpaceCheck::default();
         space.install(has_space);
-        Paced { file, space: Some(Arc::new(space)), written: 0, synced: 0 }
+        PacedFile { file, space: Some(Arc::new(space)), written: 0, synced: 0 }
     }
 
     fn sync(&mut self) -> io::Result<()> {
@@ -80,7 +80,7 @@ impl Paced {
         self.file.sync_data()?;
         if let Some(length) = NonZeroU64::new(self.written - self.synced) {
             // This is only a hint to the kernel.
-            let _ = raftlet_disk::forget_cached(&self.file, self.synced, Some(length));
+            let _ = raftlet_disk::drop_page_cache(&self.file, self.synced, Some(length));
         }
         self.synced = self.written;
         self.space.as_ref().map_or(Ok(()), |space| space.check(SYNC_BYTES, true))
@@ -93,7 +93,7 @@ impl Paced {
     }
 }
 
-impl Write for Paced {
+impl Write for PacedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         failpoint!("snapshot.block", io);
         let written = self.file.write(bytes)?;
@@ -110,7 +110,7 @@ impl Write for Paced {
 }
 
 /// An unlinked file that is still open. Its space is freed all at once when the last descriptor is closed, or gradually
-/// by [`Unlinked::free_when_alone`]. Holds None if the file could not be opened.
+/// by [`Unlinked::free_when_unused`]. Holds None if the file could not be opened.
 pub(super) struct Unlinked(Option<File>);
 
 impl Unlinked {
@@ -125,7 +125,7 @@ impl Unlinked {
     /// closed. Blocks.
     ///
     /// Sync the directory first, or a power failure could bring back the name of a truncated file.
-    pub(super) fn free_when_alone(self) {
+    pub(super) fn free_when_unused(self) {
         for _ in 0..POLLS_MAX {
             // Sleep first, so that a reader that found the name just before the unlink has time to open the file.
             std::thread::sleep(POLL_INTERVAL);
@@ -194,14 +194,14 @@ fn is_open_once(_: &File) -> bool {
 /// Whether the file is on a local file system whose leases can be trusted.
 #[cfg(target_os = "linux")]
 fn has_leases(file: &File) -> bool {
-    const OWN: [libc::c_long; 5] = [
+    const LOCAL_FILE_SYSTEMS: [libc::c_long; 5] = [
         libc::EXT4_SUPER_MAGIC,
         libc::XFS_SUPER_MAGIC,
         libc::BTRFS_SUPER_MAGIC,
         libc::F2FS_SUPER_MAGIC,
         libc::TMPFS_MAGIC,
     ];
-    rustix::fs::fstatfs(file).is_ok_and(|found| OWN.contains(&found.f_type))
+    rustix::fs::fstatfs(file).is_ok_and(|found| LOCAL_FILE_SYSTEMS.contains(&found.f_type))
 }
 
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
@@ -217,13 +217,13 @@ mod tests {
 
     const BYTES: usize = 2 * raftlet_disk::FREE_BYTES as usize + 1;
 
-    fn made(dir: &Path) -> PathBuf {
+    fn create_file(dir: &Path) -> PathBuf {
         let path = dir.join("old");
         fs::write(&path, vec![7; BYTES]).unwrap();
         path
     }
 
-    fn assert_whole(mut file: &File) {
+    fn assert_intact(mut file: &File) {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
         assert_eq!(bytes, vec![7; BYTES]);
@@ -239,9 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_file_is_given_back() {
+    fn unlinked_file_space_is_freed() {
         let dir = tempfile::tempdir().unwrap();
-        let path = made(dir.path());
+        let path = create_file(dir.path());
         let unlinked = Unlinked::new(&path).unwrap();
         assert!(!path.exists());
         if !has_leases(unlinked.0.as_ref().unwrap()) {
@@ -252,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn one_that_somebody_reads_or_writes_stays_whole() {
+    fn file_open_elsewhere_is_not_truncated() {
         let dir = tempfile::tempdir().unwrap();
         for writes in [false, true] {
-            let path = made(dir.path());
+            let path = create_file(dir.path());
             let reader = OpenOptions::new().read(true).write(writes).open(&path).unwrap();
             let unlinked = Unlinked::new(&path).unwrap();
             assert_eq!(unlinked.free().unwrap(), 0);
-            assert_whole(&reader);
+            assert_intact(&reader);
             drop(reader);
             if has_leases(unlinked.0.as_ref().unwrap()) {
                 assert_freed(&unlinked);
@@ -269,12 +269,12 @@ mod tests {
 
     /// `cp -l` is a way to keep one.
     #[test]
-    fn one_with_another_name_stays_whole() {
+    fn hard_linked_file_is_not_truncated() {
         let dir = tempfile::tempdir().unwrap();
-        let path = made(dir.path());
+        let path = create_file(dir.path());
         let other = dir.path().join("kept");
         fs::hard_link(&path, &other).unwrap();
         assert_eq!(Unlinked::new(&path).unwrap().free().unwrap(), 0);
-        assert_whole(&File::open(&other).unwrap());
+        assert_intact(&File::open(&other).unwrap());
     }
 }

@@ -12,17 +12,17 @@ use crate::map::{Builder, Entry, Map};
 
 /// The content of a whole snapshot.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedSnapshot {
     pub header: Header,
     /// Each module's store and idempotency records.
     pub stores: Vec<(Map, Map)>,
     /// The bytes of all modules, by digest.
     pub code: BTreeMap<[u8; 32], Bytes>,
     /// The bytes of all unfinished uploads, concatenated.
-    pub pieces: Vec<u8>,
+    pub upload_data: Vec<u8>,
 }
 
-impl Loaded {
+impl LoadedSnapshot {
     pub fn module(&self, activation: &Activation) -> Bytes {
         self.code.get(&activation.digest).filter(|_| activation.bytes > 0).cloned().unwrap_or_default()
     }
@@ -30,21 +30,21 @@ impl Loaded {
 
 /// A [`Sink`] that collects everything.
 #[derive(Default)]
-pub(super) struct Loading {
+pub(super) struct LoadSink {
     stores: Vec<(Builder, Builder)>,
     modules: Vec<u8>,
-    pieces: Vec<u8>,
+    upload_data: Vec<u8>,
 }
 
-impl Loading {
-    pub(super) fn finish(self, summary: Summary) -> Loaded {
-        let Loading { mut stores, modules, pieces } = self;
+impl LoadSink {
+    pub(super) fn finish(self, summary: Summary) -> LoadedSnapshot {
+        let LoadSink { mut stores, modules, upload_data } = self;
         stores.resize_with(summary.header.mounts.len(), Default::default);
         let stores = stores.into_iter().map(|(map, records)| (map.finish(), records.finish())).collect();
         let mut modules = Bytes::from(modules);
         let code =
             summary.header.modules().map(|module| (module.digest, modules.split_to(module.bytes as usize))).collect();
-        Loaded { header: summary.header, stores, code, pieces }
+        LoadedSnapshot { header: summary.header, stores, code, upload_data }
     }
 
     fn store(&mut self, mount: usize) -> &mut (Builder, Builder) {
@@ -55,14 +55,14 @@ impl Loading {
     }
 }
 
-impl Sink for Loading {
+impl Sink for LoadSink {
     fn module(&mut self, part: &[u8]) -> io::Result<()> {
         self.modules.extend_from_slice(part);
         Ok(())
     }
 
-    fn pieces(&mut self, part: &[u8]) -> io::Result<()> {
-        self.pieces.extend_from_slice(part);
+    fn upload_data(&mut self, part: &[u8]) -> io::Result<()> {
+        self.upload_data.extend_from_slice(part);
         Ok(())
     }
 

@@ -42,21 +42,21 @@ use bytes::Bytes;
 use raftlet_program::{Compiler, Credential, Feature, LocalFault};
 use serde::{Deserialize, Serialize};
 
-use super::digest::{self, Facts};
-use super::{ConsistentState, Leading, ModuleDigest, Reach, Retained, Token, Upload};
+use super::digest::{self, DigestMetadata};
+use super::{ConsistentState, Leadership, ModuleDigest, Reach, Retained, Token, Upload};
 use crate::Replica;
 use crate::map::{Builder, Entry};
 use crate::module::activation::Activation;
 use crate::module::{Migration, Mount};
 use pace::Pace;
-use parts::Stored;
+use parts::StoredSnapshot;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{BatchId, FIRST_LEVEL, LogId, NodeId, SnapshotMeta, StoredMembership};
 use read::ReadError;
 
 pub use dir::{Gap, Incoming, Snapshots};
-pub use file::Paced;
-pub use load::Loaded;
+pub use file::PacedFile;
+pub use load::LoadedSnapshot;
 pub use module_backup::{BACKUP_BYTES_MAX, read_module, write_module};
 pub use parts::{Content, Part};
 pub use restore::restore;
@@ -85,15 +85,15 @@ pub struct Header {
     pub highest_node: NodeId,
     /// The replicated clock, milliseconds since the Unix epoch.
     pub time_ms: u64,
-    pub leading: Leading,
+    pub leadership: Leadership,
     /// The number of commands so far, plus one.
     pub first_command: u64,
     pub cluster: u64,
     /// The digest chain.
     pub chain: [u8; 32],
     /// The modules, in the order of their paths.
-    pub mounts: Vec<MountHead>,
-    pub uploads: Vec<PiecesHead>,
+    pub mounts: Vec<MountHeader>,
+    pub uploads: Vec<UploadHeader>,
     pub tokens: BTreeMap<Credential, Token>,
     pub revoked: BTreeMap<u64, u64>,
     pub is_paused: bool,
@@ -117,7 +117,7 @@ fn first_level() -> u32 {
 
 /// A module's metadata. Its bytes and its data follow in the blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MountHead {
+pub struct MountHeader {
     pub activation: Activation,
     /// The module that it replaced, whose bytes follow its own.
     pub previous: Option<Activation>,
@@ -131,9 +131,9 @@ pub struct MountHead {
     /// Appended to the header from version 2.
     #[serde(skip)]
     pub reach: Reach,
-    /// See [`Mount::taken`]. Appended to the header from version 3.
+    /// See [`Mount::key_epoch`]. Appended to the header from version 3.
     #[serde(skip)]
-    pub taken: u64,
+    pub key_epoch: u64,
     /// Appended to the header from version 4.
     #[serde(skip)]
     pub digest: ModuleDigest,
@@ -141,7 +141,7 @@ pub struct MountHead {
 
 /// The metadata of an unfinished upload. Its bytes follow in the blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PiecesHead {
+pub struct UploadHeader {
     pub first: BatchId,
     pub next_sequence: u64,
     pub time_ms: u64,
@@ -168,8 +168,8 @@ pub struct Summary {
 pub enum SnapshotError {
     #[error("the snapshot {}: {error}", .path.display())]
     Io { path: PathBuf, error: io::Error },
-    #[error("the snapshot {} is damaged: {why}", .path.display())]
-    Damaged { path: PathBuf, why: String },
+    #[error("the snapshot {} is damaged: {reason}", .path.display())]
+    Damaged { path: PathBuf, reason: String },
     #[error(
         "the snapshot {} has format version {found}, but this binary supports only versions up to {known}; use a \
          newer release"
@@ -214,12 +214,12 @@ impl Header {
             membership: StoredMembership::clone(&state.membership),
             highest_node: state.highest_node,
             time_ms: state.time_ms,
-            leading: state.leading,
+            leadership: state.leadership,
             first_command: state.first_command,
             cluster: state.cluster_id,
             chain: state.digest,
-            mounts: state.mounts.iter().map(|mount| MountHead::of(mount)).collect(),
-            uploads: state.uploads.0.iter().map(|pieces| PiecesHead::of(pieces)).collect(),
+            mounts: state.mounts.iter().map(|mount| MountHeader::of(mount)).collect(),
+            uploads: state.uploads.0.iter().map(|upload| UploadHeader::of(upload)).collect(),
             tokens: BTreeMap::clone(&state.tokens),
             revoked: BTreeMap::clone(&state.revoked),
             is_paused: state.is_paused,
@@ -244,7 +244,7 @@ impl Header {
         let reaches: Vec<&Reach> = self.mounts.iter().map(|mount| &mount.reach).collect();
         bytes.extend(postcard::to_allocvec(&(self.level, reaches))?);
         if self.level > 2 {
-            let more = |mount: &MountHead| (mount.taken, mount.activation.limits.store_bytes_max);
+            let more = |mount: &MountHeader| (mount.key_epoch, mount.activation.limits.store_bytes_max);
             let more: Vec<(u64, u64)> = self.mounts.iter().map(more).collect();
             let groups: Vec<_> = self.tokens.values().map(|token| &token.caller.groups).collect();
             bytes.extend(postcard::to_allocvec(&(&self.secret, more, groups))?);
@@ -273,7 +273,7 @@ impl Header {
             ((header.secret, more, groups), rest) = postcard::take_from_bytes(rest)?;
             header.tokens.values_mut().zip(groups).for_each(|(token, groups)| token.caller.groups = groups);
             for (mount, more) in header.mounts.iter_mut().zip(more) {
-                (mount.taken, mount.activation.limits.store_bytes_max) = more;
+                (mount.key_epoch, mount.activation.limits.store_bytes_max) = more;
             }
         }
         if version > 3 {
@@ -287,8 +287,8 @@ impl Header {
         Ok((header, rest))
     }
 
-    fn facts(&self) -> Facts {
-        Facts {
+    fn digest_metadata(&self) -> DigestMetadata {
+        DigestMetadata {
             index: self.last.index,
             time_ms: self.time_ms,
             first_command: self.first_command,
@@ -310,21 +310,21 @@ impl Header {
 
     /// For each module, whether its store is in the blocks.
     fn has_stores(&self) -> impl Iterator<Item = bool> + use<> {
-        let apart: BTreeSet<Content> = self.parts.iter().map(|part| part.content).collect();
-        (0..self.mounts.len()).map(move |mount| !apart.contains(&Content::Store(mount)))
+        let in_parts: BTreeSet<Content> = self.parts.iter().map(|part| part.content).collect();
+        (0..self.mounts.len()).map(move |mount| !in_parts.contains(&Content::Store(mount)))
     }
 }
 
-impl PiecesHead {
+impl UploadHeader {
     fn of(upload: &Upload) -> Self {
         let Upload { first, next_sequence, time_ms, .. } = *upload;
-        PiecesHead { first, next_sequence, time_ms, bytes: upload.bytes() as u64 }
+        UploadHeader { first, next_sequence, time_ms, bytes: upload.bytes() as u64 }
     }
 }
 
-impl MountHead {
+impl MountHeader {
     fn of(mount: &Mount) -> Self {
-        MountHead {
+        MountHeader {
             activation: mount.module.active.activation.clone(),
             previous: mount.module.previous.as_ref().map(|previous| previous.activation.clone()),
             first_command: mount.first_command,
@@ -332,7 +332,7 @@ impl MountHead {
             keys: mount.map.len(),
             idempotency_keys: mount.idempotency.records().len(),
             reach: Reach::clone(&mount.reach),
-            taken: mount.taken,
+            key_epoch: mount.key_epoch,
             digest: mount.digest,
         }
     }
@@ -347,7 +347,7 @@ impl Summary {
 
 /// Reads and fully verifies a snapshot, in constant memory.
 pub fn verify(path: &Path) -> Result<Summary, SnapshotError> {
-    Stored::open(path).and_then(|stored| stored.verify()).map_err(|e| e.at(path))
+    StoredSnapshot::open(path).and_then(|stored| stored.verify()).map_err(|e| e.at(path))
 }
 
 /// Reads and verifies only the header. The rest of the file may be damaged.
@@ -356,8 +356,8 @@ pub fn header(path: &Path) -> Result<Header, SnapshotError> {
     read().map_err(|e| e.at(path))
 }
 
-fn load(path: &Path) -> Result<Loaded, SnapshotError> {
-    Stored::open(path).and_then(|stored| stored.load()).map_err(|e| e.at(path))
+fn load(path: &Path) -> Result<LoadedSnapshot, SnapshotError> {
+    StoredSnapshot::open(path).and_then(|stored| stored.load()).map_err(|e| e.at(path))
 }
 
 /// Copies a snapshot with a changed header and a new id, as a restore does to replace the membership. Loads it into memory,
@@ -365,7 +365,7 @@ fn load(path: &Path) -> Result<Loaded, SnapshotError> {
 ///
 /// The timestamps of idempotency records are clamped to the header's clock, so that they still expire on time.
 pub fn rewrite(from: &Path, to: &Path, change: impl FnOnce(&mut Header)) -> Result<Summary, SnapshotError> {
-    let Loaded { header, mut stores, code, pieces } = load(from)?;
+    let LoadedSnapshot { header, mut stores, code, upload_data } = load(from)?;
     let mut header = Header { id: random_id(), parts: Vec::new(), ..header };
     change(&mut header);
     for (_, records) in &mut stores {
@@ -375,7 +375,7 @@ pub fn rewrite(from: &Path, to: &Path, change: impl FnOnce(&mut Header)) -> Resu
         }
         *records = clamped.finish();
     }
-    let data = write::Data { code, pieces: vec![pieces.into()], stores };
+    let data = write::Data { code, upload_data: vec![upload_data.into()], stores };
     file::write_file(to, |out| data.write(out, header, &mut Pace::none()).map_err(ReadError::Io)).map_err(|e| e.at(to))
 }
 
@@ -389,7 +389,7 @@ pub fn upgrade(
     let state = restore(&*compiler, load(path)?, &crate::Mounts::default()).map_err(local(path))?;
     match Replica::of(state, compiler, Default::default()).upgrade(module).map_err(local(path))? {
         Ok(state) => replace(path, &state).map(Ok),
-        Err(why) => Ok(Err(why)),
+        Err(reason) => Ok(Err(reason)),
     }
 }
 
@@ -416,15 +416,15 @@ pub fn notify_restored(
     let state = restore(&*compiler, loaded, &crate::Mounts::default()).map_err(local(path))?;
     let (mut replica, mut unaware) = (Replica::of(state, compiler, Default::default()), Vec::new());
     if let Some(root) = replica.state.mount(crate::ROOT)
-        && let Err(why) = crate::check_settings(&*root.module.program, settings, replica.state.level)
+        && let Err(reason) = crate::check_settings(&*root.module.compiled, settings, replica.state.level)
     {
-        return Ok(Err(why));
+        return Ok(Err(reason));
     }
     for at in paths {
-        if replica.state.mount(&at).is_some_and(|mount| !mount.module.program.description().has_restore) {
+        if replica.state.mount(&at).is_some_and(|mount| !mount.module.compiled.description().has_restore) {
             unaware.push((at, None));
-        } else if let Err(why) = replica.notify_restored(&at).map_err(local(path))? {
-            unaware.push((at, Some(why)));
+        } else if let Err(reason) = replica.notify_restored(&at).map_err(local(path))? {
+            unaware.push((at, Some(reason)));
         }
     }
     Ok(Ok(Notified { summary: Some(replace(path, &replica.state())?), unaware }))

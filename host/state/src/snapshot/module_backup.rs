@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use super::read::{Reader, Sink};
-use super::{Header, Loaded, MAGIC, load, write};
+use super::{Header, LoadedSnapshot, MAGIC, load, write};
 use crate::cluster::level::check_level;
 use crate::map::Map;
 use crate::module::Installed;
@@ -24,21 +24,21 @@ const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// Writes a backup of the module at this path, and returns its size. Returns None if there is no such module.
 pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option<io::Result<u64>> {
     let (mount, applied) = (state.mount(path)?, state.find_context(path)?);
-    let Installed { active, program, .. } = &*mount.module;
-    let module = Arc::new(Installed { active: active.clone(), program: program.clone(), previous: None });
+    let Installed { active, compiled, .. } = &*mount.module;
+    let module = Arc::new(Installed { active: active.clone(), compiled: compiled.clone(), previous: None });
     let cluster = ClusterState {
         applied: Some(applied.log_id),
         time_ms: applied.time_ms,
-        leading: applied.leading,
+        leadership: applied.leadership,
         first_command: mount.first_command,
         cluster_id: state.cluster_id,
         level: state.level,
         ..ClusterState::default()
     };
     let mounts = [Mount { module, map: untracked(&mount.map), ..mount.clone() }].into();
-    let alone = ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [0; 32] };
-    let header = Header::of(&alone)?;
-    Some(write::write_state(out, header, &alone).map(|(_, summary)| summary.file_bytes))
+    let single_module = ConsistentState { state: State { cluster, mounts, ..State::default() }, digest: [0; 32] };
+    let header = Header::of(&single_module)?;
+    Some(write::write_state(out, header, &single_module).map(|(_, summary)| summary.file_bytes))
 }
 
 /// Reads and validates a module backup, which is in these chunks. It is untrusted: it comes from a client, or from the
@@ -46,7 +46,7 @@ pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option
 ///
 /// # Errors
 /// The backup is invalid. The decision is the same on all nodes.
-pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u64) -> Result<Loaded, String> {
+pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u64) -> Result<LoadedSnapshot, String> {
     let start: Vec<u8> = chunks.iter().flat_map(AsRef::as_ref).take(MAGIC.len() + 8).copied().collect();
     let number =
         |at: usize| start.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |number| u32::from_le_bytes(*number));
@@ -56,7 +56,7 @@ pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u
         return Err(damaged.into());
     }
     let left = if Feature::LargeRestores.is_enabled_at(level) { content_bytes_max } else { CONTENT_BYTES_MAX };
-    let mut sink = Bounded { loading: load::Loading::default(), left };
+    let mut sink = Bounded { loading: load::LoadSink::default(), left };
     let read = Reader::open(Chunks { current: &[], rest: chunks.iter() }).and_then(|reader| reader.walk(&mut sink));
     let loaded = sink.loading.finish(read.map_err(|_| damaged)?);
     let [head] = &loaded.header.mounts[..] else {
@@ -66,7 +66,7 @@ pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u
     };
     // Nodes of 0.3.0 can't read these, and all nodes must decide alike.
     let exceeds = |map: &Map, (key_max, value_max)| {
-        map.iter().any(|own| own.key().len() > key_max || own.value().len() > value_max)
+        map.iter().any(|entry| entry.key().len() > key_max || entry.value().len() > value_max)
     };
     let needs_level_4 = |(map, records): &(Map, Map)| {
         idempotency::needs_level_4(records)
@@ -80,10 +80,10 @@ pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u
     if version > 3 || loaded.stores.iter().any(needs_level_4) {
         check_level(level, Feature::SealedResponses.level(), "backups in this format are")?;
     }
-    let is_sound = loaded.header.parts.is_empty()
+    let is_valid = loaded.header.parts.is_empty()
         && head.first_command < COMMAND_NUMBER_MAX
-        && loaded.stores.iter().all(|(map, _)| schedule::is_sound(map, level));
-    if is_sound { Ok(loaded) } else { Err("the backup has invalid content that no Raftlet cluster writes".into()) }
+        && loaded.stores.iter().all(|(map, _)| schedule::is_valid(map, level));
+    if is_valid { Ok(loaded) } else { Err("the backup has invalid content that no Raftlet cluster writes".into()) }
 }
 
 /// Reads chunks as one stream, without joining them.
@@ -104,7 +104,7 @@ impl<C: AsRef<[u8]>> Read for Chunks<'_, C> {
 
 /// Limits the decompressed size, which can be many times that of the file.
 struct Bounded {
-    loading: load::Loading,
+    loading: load::LoadSink,
     left: u64,
 }
 
@@ -122,9 +122,9 @@ impl Sink for Bounded {
         self.loading.module(part)
     }
 
-    fn pieces(&mut self, part: &[u8]) -> io::Result<()> {
+    fn upload_data(&mut self, part: &[u8]) -> io::Result<()> {
         self.take(part.len())?;
-        self.loading.pieces(part)
+        self.loading.upload_data(part)
     }
 
     fn entry(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
@@ -144,11 +144,11 @@ mod tests {
     use crate::map::Entry;
     use crate::testing::{at_level, mount};
 
-    fn read_in_chunks(bytes: &[u8], level: u32) -> Result<Loaded, String> {
+    fn read_in_chunks(bytes: &[u8], level: u32) -> Result<LoadedSnapshot, String> {
         read_module(&Vec::from_iter(bytes.chunks(7)), level, u64::MAX)
     }
 
-    fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<Loaded, String> {
+    fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<LoadedSnapshot, String> {
         let mut map = Map::new();
         for (key, value) in entries {
             map.insert(Entry::new(key, value));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_that_the_last_release_can_not_read_is_rejected() {
+    fn backup_unreadable_by_previous_release_is_rejected() {
         let read = |level, cluster_level, settings_bytes| {
             let mut one = mount("/a", Map::new());
             Arc::get_mut(&mut one.module).unwrap().active.activation.settings = vec![0; settings_bytes];
@@ -189,9 +189,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_cluster_can_have_written_is_taken() {
-        let whole = backup(&[(b"key", b"value")], 5).unwrap();
-        assert_eq!((whole.header.mounts.len(), whole.stores[0].0.len()), (1, 1));
+    fn backup_with_invalid_content_is_rejected() {
+        let valid = backup(&[(b"key", b"value")], 5).unwrap();
+        assert_eq!((valid.header.mounts.len(), valid.stores[0].0.len()), (1, 1));
         let reserved = [&schedule::RESERVED[..], &[1], &[0; 16]].concat();
         assert!(backup(&[(&reserved, b"no request")], 5).is_err());
         assert!(backup(&[], u64::MAX).is_err());

@@ -72,13 +72,13 @@ mod tests {
     fn a_snapshot_that_has_fallen_behind_stops_yielding_until_it_has_caught_up() {
         let caller = thread::current().id();
         let has_yielded = |pace: &mut Pace| {
-            let mut own = caller;
+            let mut worker = caller;
             let slice = || {
-                own = thread::current().id();
+                worker = thread::current().id();
                 Ok(0)
             };
             pace.run(slice).unwrap();
-            own != caller
+            worker != caller
         };
         let mut late = Pace { began: Instant::now().checked_sub(2 * GRACE), bytes: 0 };
         assert!(!has_yielded(&mut late) && !has_yielded(&mut Pace::none()));

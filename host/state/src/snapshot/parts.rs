@@ -2,7 +2,7 @@
 //! and an otherwise constant header. So they can be read in parallel, and reused while they don't change (`write_parts.rs`).
 //!
 //! A node keeps the parts of `NAME.snapshot` in the directory `NAME.parts`, named by their position in the header. Peers and
-//! backups get a single file: the main file followed by its parts. [`Stored`] reads both forms.
+//! backups get a single file: the main file followed by its parts. [`StoredSnapshot`] reads both forms.
 
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ use raftlet_entry::{ReadAt, SnapshotFile};
 use serde::{Deserialize, Serialize};
 
 use super::file::{Unlinked, free_gradually};
-use super::load::{Loaded, Loading};
+use super::load::{LoadSink, LoadedSnapshot};
 use super::read::{ReadError, Reader, Sink, damaged};
 use super::{Header, Summary};
 
@@ -43,7 +43,7 @@ pub enum Content {
 
 /// A snapshot on disk. It reads as a single file, and stays readable after it has been deleted.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct StoredSnapshot {
     pub header: Header,
     file: Arc<dyn ReadAt>,
     /// Where the main file and each part end.
@@ -54,22 +54,25 @@ pub(super) struct Stored {
     pub is_deleted: OnceLock<bool>,
 }
 
-impl Stored {
+impl StoredSnapshot {
     /// Reads and verifies only the header.
-    pub fn open(path: &Path) -> Result<Stored, ReadError> {
-        Stored::of(File::open(path)?, Some(path.with_extension(EXTENSION)).filter(|directory| directory.is_dir()))
+    pub fn open(path: &Path) -> Result<StoredSnapshot, ReadError> {
+        StoredSnapshot::of(
+            File::open(path)?,
+            Some(path.with_extension(EXTENSION)).filter(|directory| directory.is_dir()),
+        )
     }
 
-    pub fn of(file: File, directory: Option<PathBuf>) -> Result<Stored, ReadError> {
-        Stored::new(file.metadata()?.len(), Arc::new(file), directory)
+    pub fn of(file: File, directory: Option<PathBuf>) -> Result<StoredSnapshot, ReadError> {
+        StoredSnapshot::new(file.metadata()?.len(), Arc::new(file), directory)
     }
 
     /// Reads a snapshot through its handle, as a single file.
-    pub fn joined(file: &SnapshotFile) -> Result<Stored, ReadError> {
-        Stored::new(file.bytes, file.file.clone(), None)
+    pub fn joined(file: &SnapshotFile) -> Result<StoredSnapshot, ReadError> {
+        StoredSnapshot::new(file.bytes, file.file.clone(), None)
     }
 
-    fn new(length: u64, file: Arc<dyn ReadAt>, directory: Option<PathBuf>) -> Result<Stored, ReadError> {
+    fn new(length: u64, file: Arc<dyn ReadAt>, directory: Option<PathBuf>) -> Result<StoredSnapshot, ReadError> {
         let header = Reader::open(Range { from: &*file, at: 0, end: length })?.header;
         let directory = directory.filter(|_| !header.parts.is_empty());
         let parts = header.parts.iter().fold(0, |sum: u64, part| sum.saturating_add(part.bytes));
@@ -83,7 +86,7 @@ impl Stored {
             end += part.bytes;
             ends.push(end);
         }
-        Ok(Stored { header, file, ends, directory, is_deleted: OnceLock::new() })
+        Ok(StoredSnapshot { header, file, ends, directory, is_deleted: OnceLock::new() })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -118,25 +121,27 @@ impl Stored {
         }
         let Some(part) = part else { return read(open(Range { from: &*self.file, at: 0, end: self.ends[0] })?) };
         let read_part = || {
-            let own = match self.path_of(part).map(File::open).transpose() {
+            let part_file = match self.path_of(part).map(File::open).transpose() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return damaged("its file is missing"),
-                own => own?,
+                part_file => part_file?,
             };
-            let reader = open(match &own {
-                Some(own) => Range { from: own, at: 0, end: u64::MAX },
+            let reader = open(match &part_file {
+                Some(part_file) => Range { from: part_file, at: 0, end: u64::MAX },
                 None => Range { from: &*self.file, at: self.ends[part], end: self.ends[part + 1] },
             })?;
             if self.describes(part, &reader.header) { read(reader) } else { damaged("it belongs to another snapshot") }
         };
         read_part().map_err(|error| match error {
-            ReadError::Damaged(why) => ReadError::Damaged(format!("part {part}: {why}")),
+            ReadError::Damaged(reason) => ReadError::Damaged(format!("part {part}: {reason}")),
             other => other,
         })
     }
 
     /// Whether this is the header of that part.
-    fn describes(&self, part: usize, own: &Header) -> bool {
-        let (Part { content, id, .. }, [head]) = (self.header.parts[part], &own.mounts[..]) else { return false };
+    fn describes(&self, part: usize, part_header: &Header) -> bool {
+        let (Part { content, id, .. }, [head]) = (self.header.parts[part], &part_header.mounts[..]) else {
+            return false;
+        };
         let has_content = match content {
             Content::Store(mount) => self
                 .header
@@ -145,7 +150,7 @@ impl Stored {
                 .is_some_and(|mount| (mount.keys, mount.idempotency_keys) == (head.keys, head.idempotency_keys)),
             Content::Code(digest) => head.activation.digest == digest && head.activation.bytes > 0,
         };
-        has_content && own.id == id && own.parts.is_empty()
+        has_content && part_header.id == id && part_header.parts.is_empty()
     }
 
     /// Verifies the checksums of the main file or of a part, without decoding its content.
@@ -157,7 +162,7 @@ impl Stored {
         std::iter::once(None).chain((0..self.header.parts.len()).map(Some))
     }
 
-    /// Streams each file to a sink of its own, on all cores. Returns them in the order of [`Stored::files`].
+    /// Streams each file to a sink of its own, on all cores. Returns them in the order of [`StoredSnapshot::files`].
     fn walk<S: Sink + Default + Send>(&self) -> Result<Vec<(S, Summary)>, ReadError> {
         let mut files: Vec<_> = self.files().collect();
         files.sort_by_key(|file| file.map(|part| Reverse(self.header.parts[part].bytes)));
@@ -202,20 +207,20 @@ impl Stored {
     }
 
     /// Loads the snapshot into memory, and verifies it meanwhile.
-    pub fn load(&self) -> Result<Loaded, ReadError> {
-        let mut files = self.walk::<Loading>()?.into_iter().map(|(loading, summary)| loading.finish(summary));
+    pub fn load(&self) -> Result<LoadedSnapshot, ReadError> {
+        let mut files = self.walk::<LoadSink>()?.into_iter().map(|(loading, summary)| loading.finish(summary));
         let mut all = files.next().expect("there is a main file");
-        for (part, mut own) in self.header.parts.iter().zip(files) {
+        for (part, mut loaded) in self.header.parts.iter().zip(files) {
             match part.content {
-                Content::Store(mount) => all.stores[mount] = own.stores.swap_remove(0),
-                Content::Code(_) => all.code.append(&mut own.code),
+                Content::Store(mount) => all.stores[mount] = loaded.stores.swap_remove(0),
+                Content::Code(_) => all.code.append(&mut loaded.code),
             }
         }
         Ok(all)
     }
 }
 
-impl ReadAt for Stored {
+impl ReadAt for StoredSnapshot {
     fn read_at(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         let file = self.ends.partition_point(|end| *end <= offset);
         let Some(end) = self.ends.get(file) else { return Ok(0) };
@@ -224,7 +229,9 @@ impl ReadAt for Stored {
             return self.file.read_at(&mut into[..length], offset);
         };
         // The parts aren't kept open, because there may be thousands.
-        match File::open(&path).and_then(|own| own.read_at(&mut into[..length], offset - self.ends[file - 1])) {
+        match File::open(&path)
+            .and_then(|part_file| part_file.read_at(&mut into[..length], offset - self.ends[file - 1]))
+        {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(read @ 1..) => Ok(read),
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is missing or truncated", path.display()))),
@@ -232,7 +239,7 @@ impl ReadAt for Stored {
     }
 }
 
-impl Drop for Stored {
+impl Drop for StoredSnapshot {
     fn drop(&mut self) {
         let (Some(directory), Some(&is_gradual)) = (self.directory.take(), self.is_deleted.get()) else { return };
         let paths: Vec<_> = (0..self.header.parts.len()).map(|part| directory.join(part.to_string())).collect();

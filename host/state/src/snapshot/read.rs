@@ -7,7 +7,7 @@ use std::path::Path;
 use raftlet_program::MEMORY_BYTES_CAP;
 
 use super::block::{BlockReader, Section, checksum, u32_at};
-use super::{END, Footer, Header, MAGIC, MountHead, SnapshotError, Summary, TRAILER_BYTES, VERSION};
+use super::{END, Footer, Header, MAGIC, MountHeader, SnapshotError, Summary, TRAILER_BYTES, VERSION};
 use crate::digest::Content;
 
 /// The size of the fixed prefix before the header.
@@ -24,7 +24,7 @@ pub(super) trait Sink {
     /// The next bytes of the modules.
     fn module(&mut self, part: &[u8]) -> io::Result<()>;
     /// The next bytes of the unfinished uploads.
-    fn pieces(&mut self, part: &[u8]) -> io::Result<()>;
+    fn upload_data(&mut self, part: &[u8]) -> io::Result<()>;
     /// The next entry of a module's store. `mount` is the module's index in the header.
     fn entry(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()>;
     /// The next idempotency record of a module.
@@ -36,7 +36,7 @@ impl Sink for () {
     fn module(&mut self, _: &[u8]) -> io::Result<()> {
         Ok(())
     }
-    fn pieces(&mut self, _: &[u8]) -> io::Result<()> {
+    fn upload_data(&mut self, _: &[u8]) -> io::Result<()> {
         Ok(())
     }
     fn entry(&mut self, _: usize, _: &[u8], _: &[u8]) -> io::Result<()> {
@@ -72,15 +72,15 @@ impl ReadError {
     pub(super) fn at(self, path: &Path) -> SnapshotError {
         let path = path.to_owned();
         match self {
-            ReadError::Damaged(why) => SnapshotError::Damaged { path, why },
+            ReadError::Damaged(reason) => SnapshotError::Damaged { path, reason },
             ReadError::Version(found) => SnapshotError::Version { path, found },
             ReadError::Io(error) => SnapshotError::Io { path, error },
         }
     }
 }
 
-pub(super) fn damaged<T>(why: impl Into<String>) -> Result<T, ReadError> {
-    Err(ReadError::Damaged(why.into()))
+pub(super) fn damaged<T>(reason: impl Into<String>) -> Result<T, ReadError> {
+    Err(ReadError::Damaged(reason.into()))
 }
 
 /// A snapshot whose header was read.
@@ -208,10 +208,10 @@ struct Sections {
     module: blake3::Hasher,
     /// Each module's expected number of store entries and of idempotency records.
     records: Vec<[u64; 2]>,
-    /// The module whose records are being read. `taken` counts them.
+    /// The module whose records are being read. `records_read` counts them.
     mount: usize,
-    taken: u64,
-    pieces_bytes: u64,
+    records_read: u64,
+    upload_bytes: u64,
     digest: Content,
     footer: Footer,
     blocks: u64,
@@ -219,7 +219,7 @@ struct Sections {
 
 impl Sections {
     fn new(header: &Header) -> Self {
-        let records = |(mount, has_store): (&MountHead, bool)| {
+        let records = |(mount, has_store): (&MountHeader, bool)| {
             if has_store { [mount.keys, mount.idempotency_keys] } else { [0; 2] }
         };
         let modules: Vec<_> = header.modules().map(|active| (active.bytes, active.digest)).collect();
@@ -231,9 +231,9 @@ impl Sections {
             module: blake3::Hasher::new(),
             records: header.mounts.iter().zip(header.has_stores()).map(records).collect(),
             mount: 0,
-            taken: 0,
-            pieces_bytes: 0,
-            digest: Content::new(&header.facts()),
+            records_read: 0,
+            upload_bytes: 0,
+            digest: Content::new(&header.digest_metadata()),
             footer: Footer::default(),
             blocks: 0,
         }
@@ -250,7 +250,7 @@ impl Sections {
             return damaged("a record is truncated");
         }
         self.last_key = None;
-        (self.mount, self.taken) = (0, 0);
+        (self.mount, self.records_read) = (0, 0);
         if self.section < Section::Idempotency && section >= Section::Idempotency {
             self.digest.begin_idempotency_records();
         }
@@ -265,9 +265,9 @@ impl Sections {
                 self.module(data)?;
                 sink.module(data).map_err(ReadError::Io)
             }
-            Section::Pieces => {
-                self.pieces_bytes += data.len() as u64;
-                sink.pieces(data).map_err(ReadError::Io)
+            Section::Uploads => {
+                self.upload_bytes += data.len() as u64;
+                sink.upload_data(data).map_err(ReadError::Io)
             }
             Section::Map | Section::Idempotency => self.records(data, sink),
             Section::Footer => damaged("there is a second footer"),
@@ -277,13 +277,13 @@ impl Sections {
     fn records(&mut self, mut data: &[u8], sink: &mut impl Sink) -> Result<(), ReadError> {
         let mut open = std::mem::take(&mut self.open);
         while !data.is_empty() {
-            let whole = if open.is_empty() { data.split_off(..record_bytes(data)?) } else { None };
-            if whole.is_none() {
+            let contiguous = if open.is_empty() { data.split_off(..record_bytes(data)?) } else { None };
+            if contiguous.is_none() {
                 // Only a record that spans blocks is copied. Its size is known once its head is complete.
                 let missing = (record_bytes(&open)? - open.len()).min(data.len());
                 open.extend_from_slice(data.split_off(..missing).expect("it has that many"));
             }
-            let record = whole.unwrap_or(&open);
+            let record = contiguous.unwrap_or(&open);
             if record.len() == record_bytes(record)? {
                 let (key, value) = record[RECORD_HEAD_BYTES..].split_at(u32_at(record, 0) as usize);
                 self.record(key, value, sink)?;
@@ -319,11 +319,11 @@ impl Sections {
     fn owner(&mut self) -> Result<usize, ReadError> {
         let kind = usize::from(self.section != Section::Map);
         while let Some(records) = self.records.get(self.mount) {
-            if self.taken < records[kind] {
-                self.taken += 1;
+            if self.records_read < records[kind] {
+                self.records_read += 1;
                 return Ok(self.mount);
             }
-            (self.mount, self.taken, self.last_key) = (self.mount + 1, 0, None);
+            (self.mount, self.records_read, self.last_key) = (self.mount + 1, 0, None);
         }
         damaged("there are more records than the header lists")
     }
@@ -355,7 +355,7 @@ impl Sections {
         if (self.footer.keys, self.footer.idempotency_keys) != (named(0), named(1)) {
             return damaged("records are missing");
         }
-        if self.pieces_bytes != header.uploads.iter().map(|pieces| pieces.bytes).sum::<u64>() {
+        if self.upload_bytes != header.uploads.iter().map(|upload| upload.bytes).sum::<u64>() {
             return damaged("the upload chunks do not match the header");
         }
         Ok(Footer { blocks: self.blocks, digest: self.digest.finish(), ..self.footer })

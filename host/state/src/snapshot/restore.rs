@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_program::{Compiler, LocalFault};
 
-use super::{Loaded, PiecesHead};
+use super::{LoadedSnapshot, UploadHeader};
 use crate::idempotency::IdempotencyTable;
 use crate::module::deploy::{compile, warn_of_other_engine};
 use crate::module::shared_bytes::shared;
@@ -16,8 +16,12 @@ use crate::{
 
 /// Builds the state that a snapshot holds. Compiles its modules unless they are in `active`, which may take seconds. An
 /// error is this machine's, because another node has run these modules.
-pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &Mounts) -> Result<ConsistentState, LocalFault> {
-    let Loaded { header, stores, code, pieces } = loaded;
+pub fn restore(
+    compiler: &dyn Compiler,
+    loaded: LoadedSnapshot,
+    active: &Mounts,
+) -> Result<ConsistentState, LocalFault> {
+    let LoadedSnapshot { header, stores, code, upload_data } = loaded;
     let mut mounts = Vec::new();
     for (head, (map, records)) in header.mounts.into_iter().zip(stores) {
         let idempotency = IdempotencyTable::restore(records)
@@ -29,14 +33,14 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &Mounts) -> Resu
         let (new, previous) = (next(head.activation), head.previous.map(next));
         let limits = new.activation.limits.of_engine(&new.activation.engine);
         let same = |mount: &&Arc<Mount>| {
-            let program = &mount.module.program;
+            let compiled = &mount.module.compiled;
             let active = &mount.module.active.activation;
-            *program.digest() == new.activation.digest
-                && *program.limits() == limits
+            *compiled.digest() == new.activation.digest
+                && *compiled.limits() == limits
                 && active.settings == new.activation.settings
         };
-        let program = match active.iter().find(same) {
-            Some(mount) => mount.module.program.clone(),
+        let compiled = match active.iter().find(same) {
+            Some(mount) => mount.module.compiled.clone(),
             None => compile(compiler, &new.module, &new.activation)?,
         };
         warn_of_other_engine(&new.activation, header.level, compiler);
@@ -45,17 +49,17 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &Mounts) -> Resu
             idempotency,
             migration: head.migration,
             reach: Arc::new(head.reach),
-            taken: head.taken,
+            key_epoch: head.key_epoch,
             digest: head.digest,
-            ..Mount::new(Installed { active: new, program, previous }, head.first_command, header.last.index)
+            ..Mount::new(Installed { active: new, compiled, previous }, head.first_command, header.last.index)
         };
         mounts.push(Arc::new(mount));
     }
-    let mut pieces = Bytes::from(pieces);
-    let upload = |head: PiecesHead| {
-        let PiecesHead { first, next_sequence, time_ms, bytes } = head;
+    let mut upload_data = Bytes::from(upload_data);
+    let upload = |head: UploadHeader| {
+        let UploadHeader { first, next_sequence, time_ms, bytes } = head;
         // The reader has checked the sum of their sizes.
-        Arc::new(Upload { first, next_sequence, time_ms, chunks: vec![pieces.split_to(bytes as usize)] })
+        Arc::new(Upload { first, next_sequence, time_ms, chunks: vec![upload_data.split_to(bytes as usize)] })
     };
     let uploads = Uploads(header.uploads.into_iter().map(upload).collect());
     let cluster = ClusterState {
@@ -63,7 +67,7 @@ pub fn restore(compiler: &dyn Compiler, loaded: Loaded, active: &Mounts) -> Resu
         membership: Arc::new(header.membership),
         highest_node: header.highest_node,
         time_ms: header.time_ms,
-        leading: header.leading,
+        leadership: header.leadership,
         first_command: header.first_command,
         cluster_id: header.cluster,
         level: header.level,

@@ -20,7 +20,7 @@ impl SpaceCheck {
 
     pub(super) fn check(&self, bytes: u64, frees_space: bool) -> io::Result<()> {
         let Some(has_space) = self.0.get() else { return Ok(()) };
-        has_space(bytes, frees_space).map_err(|why| io::Error::new(io::ErrorKind::StorageFull, why))
+        has_space(bytes, frees_space).map_err(|reason| io::Error::new(io::ErrorKind::StorageFull, reason))
     }
 }
 

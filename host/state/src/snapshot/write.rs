@@ -18,7 +18,7 @@ use crate::{ConsistentState, Installed};
 pub(super) struct Data {
     /// By digest.
     pub code: BTreeMap<[u8; 32], Bytes>,
-    pub pieces: Vec<Bytes>,
+    pub upload_data: Vec<Bytes>,
     /// Each module's store and idempotency records.
     pub stores: Vec<(Map, Map)>,
 }
@@ -64,7 +64,7 @@ impl<W: Write> Writer<W> {
         out.write_all(&encoded)?;
         Ok(Writer {
             blocks: BlockWriter::new(header.id),
-            digest: Content::new(&header.facts()),
+            digest: Content::new(&header.digest_metadata()),
             header,
             out,
             section: Section::Module,
@@ -149,7 +149,7 @@ impl Data {
             data.code.extend(modules.map(|module| (module.activation.digest, module.module.clone())));
             data.stores.push((mount.map.clone(), mount.idempotency.records().clone()));
         }
-        data.pieces.extend(state.uploads.0.iter().flat_map(|upload| upload.chunks.iter().cloned()));
+        data.upload_data.extend(state.uploads.0.iter().flat_map(|upload| upload.chunks.iter().cloned()));
         data
     }
 
@@ -159,8 +159,8 @@ impl Data {
         let stores: Vec<_> = self.stores.iter().enumerate().zip(header.has_stores()).filter(|(_, has)| *has).collect();
         let mut writer = Writer::new(out, header)?;
         code.into_iter().try_for_each(|module| writer.put(module))?;
-        writer.enter(Section::Pieces)?;
-        self.pieces.iter().try_for_each(|chunk| writer.put(chunk))?;
+        writer.enter(Section::Uploads)?;
+        self.upload_data.iter().try_for_each(|chunk| writer.put(chunk))?;
         for section in [Section::Map, Section::Idempotency] {
             writer.enter(section)?;
             let mut records = stores.iter().flat_map(|((mount, (map, records)), _)| {

@@ -14,11 +14,11 @@ use raftlet_program::{Feature, Limits};
 
 use super::file::{sync_dir, write_unnamed};
 use super::pace::Pace;
-use super::parts::{Content, Part, Stored};
+use super::parts::{Content, Part, StoredSnapshot};
 use super::read::ReadError;
 use super::space::SpaceCheck;
 use super::write::Data;
-use super::{Header, MountHead};
+use super::{Header, MountHeader};
 use crate::map::{Map, Version};
 use crate::{Activation, ConsistentState, ModuleDigest, Reach};
 
@@ -52,20 +52,25 @@ fn versions((map, records): &(Map, Map)) -> [Version; 2] {
 pub(super) struct Plan<'a> {
     data: &'a Data,
     parts: Vec<(Content, Option<usize>)>,
-    older: Option<&'a Stored>,
+    older: Option<&'a StoredSnapshot>,
 }
 
 impl<'a> Plan<'a> {
-    /// `kept` are the newer and the older snapshot, if the new one will replace the older.
-    pub fn new(header: &Header, data: &'a Data, known: &KnownDigests, kept: Option<[&'a Stored; 2]>) -> Plan<'a> {
-        let mut plan = Plan { data, parts: Vec::new(), older: kept.map(|[_, older]| older) };
+    /// `retained` are the newer and the older snapshot, if the new one will replace the older.
+    pub fn new(
+        header: &Header,
+        data: &'a Data,
+        known: &KnownDigests,
+        retained: Option<[&'a StoredSnapshot; 2]>,
+    ) -> Plan<'a> {
+        let mut plan = Plan { data, parts: Vec::new(), older: retained.map(|[_, older]| older) };
         // A single module has changed whenever a snapshot is due.
         if !Feature::SnapshotParts.is_enabled_at(header.level) || header.mounts.len() < 2 {
             return plan;
         }
         let mut reusable = BTreeMap::new();
         // A snapshot that came from a peer is a single file.
-        if let Some([newer, older]) = kept.filter(|[_, older]| older.path_of(0).is_some()) {
+        if let Some([newer, older]) = retained.filter(|[_, older]| older.path_of(0).is_some()) {
             let key = |part: &Part| if let Content::Code(digest) = part.content { digest } else { part.digest };
             reusable.extend(older.header.parts.iter().enumerate().map(|(at, part)| (key(part), at)));
             for part in &newer.header.parts {
@@ -111,10 +116,10 @@ impl<'a> Plan<'a> {
             let part = match older.and_then(|older| self.link(older, &path)) {
                 Some(part) => Part { content, ..part },
                 None => {
-                    let (header, data) = self.alone(content);
+                    let (header, data) = self.part_snapshot(content);
                     let write = |out| data.write(out, header, pace).map_err(ReadError::Io);
-                    let (_, own) = write_unnamed(&path, Some(space.clone()), write)?;
-                    Part { content, id: own.header.id, bytes: own.file_bytes, digest: own.digest }
+                    let (_, summary) = write_unnamed(&path, Some(space.clone()), write)?;
+                    Part { content, id: summary.header.id, bytes: summary.file_bytes, digest: summary.digest }
                 }
             };
             parts.push(part);
@@ -136,7 +141,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The snapshot that a part is.
-    fn alone(&self, content: Content) -> (Header, Data) {
+    fn part_snapshot(&self, content: Content) -> (Header, Data) {
         let (mut data, mut activation) = (Data::default(), Activation::of(&[], 0, Limits::default(), ""));
         match content {
             Content::Store(mount) => data.stores.push(self.data.stores[mount].clone()),
@@ -149,7 +154,7 @@ impl<'a> Plan<'a> {
         }
         let mut empty = ConsistentState::default();
         empty.state.cluster.applied = Some(log_id(0, 0));
-        let head = MountHead {
+        let head = MountHeader {
             activation,
             previous: None,
             first_command: 0,
@@ -157,7 +162,7 @@ impl<'a> Plan<'a> {
             keys: data.stores[0].0.len(),
             idempotency_keys: data.stores[0].1.len(),
             reach: Reach::default(),
-            taken: 0,
+            key_epoch: 0,
             digest: ModuleDigest::default(),
         };
         (Header { mounts: vec![head], ..Header::of(&empty).expect("it has an entry") }, data)

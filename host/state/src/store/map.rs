@@ -16,7 +16,7 @@ pub use builder::Builder;
 pub use cursor::{Ascending, Descending};
 use cursor::{Cursor, Edge};
 pub use packed::{Entry, Long, Old};
-use packed::{NODE_MAX, Packed, common};
+use packed::{NODE_MAX, Packed, common_prefix_len};
 
 /// A node with fewer items is merged with a sibling, or rebalanced.
 const NODE_MIN: usize = NODE_MAX / 4;
@@ -112,9 +112,9 @@ impl Map {
         }
         self.bytes += entry.size();
         match replaced {
-            Some((value_len, kept)) => {
+            Some((value_len, result)) => {
                 self.bytes -= (entry.key().len() + value_len) as u64;
-                Some(kept)
+                Some(result)
             }
             None => {
                 self.len += 1;
@@ -132,7 +132,7 @@ impl Map {
     pub fn take<T>(&mut self, key: &[u8], keep: impl FnOnce(Old<'_>) -> T) -> Option<T> {
         // A miss must not copy the path.
         self.get(key)?;
-        let (value_len, kept) = remove(&mut self.root, key, |old| (old.len(), keep(old)))?;
+        let (value_len, result) = remove(&mut self.root, key, |old| (old.len(), keep(old)))?;
         if let Node::Branch(Branch { children, .. }) = &*self.root
             && let [only] = children.as_slice()
         {
@@ -140,7 +140,7 @@ impl Map {
         }
         self.len -= 1;
         self.bytes -= (key.len() + value_len) as u64;
-        Some(kept)
+        Some(result)
     }
 
     /// Entries from `start` (inclusive) to `end` (exclusive), in key order. An absent bound is open.
@@ -230,8 +230,8 @@ impl Branch {
 
     /// The number of keys in the children before `child`. Sums whichever side has fewer children.
     fn keys_before(&self, child: usize) -> u64 {
-        let (before, behind) = self.children.split_at(child);
-        if before.len() <= behind.len() { keys(before) } else { self.keys - keys(behind) }
+        let (before, after) = self.children.split_at(child);
+        if before.len() <= after.len() { keys(before) } else { self.keys - keys(after) }
     }
 
     /// The child whose range holds `key`.
@@ -241,7 +241,7 @@ impl Branch {
 
     /// See [`share`]; `between` is the separator of the two.
     fn share(&mut self, between: &[u8], more: &Branch) -> Option<Split> {
-        let (ours, total) = (self.children.len(), self.children.len() + more.children.len());
+        let (left_len, total) = (self.children.len(), self.children.len() + more.children.len());
         let between = Entry::new(between, b"");
         self.keys += more.keys;
         if total <= NODE_MAX {
@@ -251,15 +251,15 @@ impl Branch {
             return None;
         }
         let half = total / 2;
-        if ours < half {
-            let moved = half - ours;
+        if left_len < half {
+            let moved = half - left_len;
             self.separators.push(between);
             self.separators.append(&more.separators, 0..moved - 1);
             self.children.extend(more.children[..moved].iter().cloned());
             let separators = more.separators.part(moved..more.separators.len());
             let mut children = Vec::with_capacity(NODE_MAX + 1);
             children.extend(more.children[moved..].iter().cloned());
-            return Some((more.separators.key(moved - 1).to_vec(), self.part_with(separators, children)));
+            return Some((more.separators.key(moved - 1).to_vec(), self.new_right_sibling(separators, children)));
         }
         let mut separators = self.separators.split_off(half);
         separators.push(between);
@@ -269,12 +269,12 @@ impl Branch {
         let mut children = Vec::with_capacity(NODE_MAX + 1);
         children.extend(self.children.drain(half..));
         children.extend(more.children.iter().cloned());
-        Some((up, self.part_with(separators, children)))
+        Some((up, self.new_right_sibling(separators, children)))
     }
 
     /// Creates the right sibling from children that have moved out of this node, and subtracts their keys from its
     /// count.
-    fn part_with(&mut self, separators: Packed, children: Vec<Arc<Node>>) -> Arc<Node> {
+    fn new_right_sibling(&mut self, separators: Packed, children: Vec<Arc<Node>>) -> Arc<Node> {
         let right = Branch::new(separators, children);
         self.keys -= right.keys;
         Arc::new(Node::Branch(right))
@@ -287,7 +287,7 @@ impl Branch {
         self.separators.truncate(cut - 1);
         let mut children = Vec::with_capacity(NODE_MAX + 1);
         children.extend(self.children.drain(cut..));
-        (up, self.part_with(separators, children))
+        (up, self.new_right_sibling(separators, children))
     }
 }
 
@@ -335,15 +335,15 @@ fn split_leaf(leaf: &mut Packed, cut: usize) -> Split {
 /// Merges a right sibling into `leaf`. If one node can't hold both, distributes the entries evenly and returns the new
 /// right node.
 fn share(leaf: &mut Packed, more: &Packed) -> Option<Split> {
-    let (ours, total) = (leaf.len(), leaf.len() + more.len());
+    let (left_len, total) = (leaf.len(), leaf.len() + more.len());
     if total <= NODE_MAX {
         leaf.append(more, 0..more.len());
         return None;
     }
     let half = total / 2;
-    let right = if ours < half {
-        leaf.append(more, 0..half - ours);
-        more.part(half - ours..more.len())
+    let right = if left_len < half {
+        leaf.append(more, 0..half - left_len);
+        more.part(half - left_len..more.len())
     } else {
         let mut right = leaf.split_off(half);
         right.append(more, 0..more.len());
@@ -354,16 +354,16 @@ fn share(leaf: &mut Packed, more: &Packed) -> Option<Split> {
 
 /// The shortest prefix of `right` that is above `left`.
 fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
-    right[..common(left, right) + 1].to_vec()
+    right[..common_prefix_len(left, right) + 1].to_vec()
 }
 
 /// `keep` sees the value that is removed.
 fn remove<T>(node: &mut Arc<Node>, key: &[u8], keep: impl FnOnce(Old<'_>) -> T) -> Option<T> {
     match Arc::make_mut(node) {
         Node::Leaf(leaf) => leaf.search(key).ok().map(|at| {
-            let kept = keep(leaf.old(at));
+            let result = keep(leaf.old(at));
             leaf.remove(at);
-            kept
+            result
         }),
         Node::Branch(branch) => {
             let at = branch.child_at(key);
@@ -384,7 +384,7 @@ fn join_neighbours(branch: &mut Branch, left: usize) {
     branch.separators.remove(left);
     let split = match (Arc::make_mut(&mut branch.children[left]), &*right) {
         (Node::Leaf(leaf), Node::Leaf(more)) => share(leaf, more),
-        (Node::Branch(ours), Node::Branch(more)) => ours.share(&between, more),
+        (Node::Branch(left_branch), Node::Branch(more)) => left_branch.share(&between, more),
         _ => unreachable!("all leaves of a B-tree have the same depth"),
     };
     if let Some((separator, right)) = split {

@@ -110,7 +110,7 @@ impl Writes {
         Mark { bytes: self.bytes.len(), count: self.count }
     }
 
-    fn back_to(&mut self, mark: Mark) {
+    fn truncate_to(&mut self, mark: Mark) {
         self.bytes.truncate(mark.bytes);
         self.count = mark.count;
     }
@@ -213,12 +213,12 @@ impl CommandStore for Overlay {
     }
 
     fn delete_range(&mut self, range: KeyRange<'_>) -> u64 {
-        let doomed: Vec<Vec<u8>> =
+        let to_delete: Vec<Vec<u8>> =
             self.current.range(range.start, range.end).map(|entry| entry.key().to_vec()).collect();
-        for key in &doomed {
+        for key in &to_delete {
             self.take(key);
         }
-        doomed.len() as u64
+        to_delete.len() as u64
     }
 
     fn begin(&mut self) {
@@ -238,7 +238,7 @@ impl CommandStore for Overlay {
             };
         }
         self.old.clear();
-        self.writes.back_to(self.earlier);
+        self.writes.truncate_to(self.earlier);
     }
 
     fn discard(&mut self) {
@@ -246,7 +246,7 @@ impl CommandStore for Overlay {
         self.undo.clear();
         self.old.clear();
         self.earlier = Mark::default();
-        self.writes.back_to(self.earlier);
+        self.writes.truncate_to(self.earlier);
     }
 }
 
@@ -338,9 +338,9 @@ mod tests {
                 assert_eq!(overlay.count(key_range(range, Order::Descending)), inside(now, range).len() as u64);
             }
             Step::DeleteRange(range) => {
-                let doomed = inside(now, range);
-                assert_eq!(overlay.delete_range(key_range(range, Order::Ascending)), doomed.len() as u64);
-                doomed.iter().for_each(|(key, _)| drop(now.remove(key)));
+                let to_delete = inside(now, range);
+                assert_eq!(overlay.delete_range(key_range(range, Order::Ascending)), to_delete.len() as u64);
+                to_delete.iter().for_each(|(key, _)| drop(now.remove(key)));
             }
             Step::Begin => {
                 overlay.begin();
@@ -362,7 +362,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(256))]
 
         #[test]
-        fn it_is_a_map_with_savepoints(first in prop::collection::vec(key(), 0..40), steps in prop::collection::vec(step(), 1..100)) {
+        fn overlay_matches_model_with_savepoints(first in prop::collection::vec(key(), 0..40), steps in prop::collection::vec(step(), 1..100)) {
             let map: Map = first.iter().map(|key| Entry::new(key, b"base")).collect();
             let base = content(&map);
             let (mut now, mut saved) = (base.clone(), base.clone());
@@ -393,13 +393,13 @@ mod tests {
     fn read(writes: &Writes) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
         let mut rest = writes.as_bytes();
         let number = |rest: &mut &[u8]| {
-            let (number, behind) = rest.split_first_chunk().unwrap();
-            *rest = behind;
+            let (number, remainder) = rest.split_first_chunk().unwrap();
+            *rest = remainder;
             u64::from_le_bytes(*number) as usize
         };
         let take = |rest: &mut &[u8], count| {
-            let (taken, behind) = rest.split_at(count);
-            *rest = behind;
+            let (taken, remainder) = rest.split_at(count);
+            *rest = remainder;
             taken.to_vec()
         };
         let mut written = Vec::new();
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_came_and_went_is_two_writes() {
+    fn set_then_delete_records_two_writes() {
         let mut overlay = Overlay::new(Map::new());
         overlay.set(b"a", b"1");
         overlay.delete(b"a");

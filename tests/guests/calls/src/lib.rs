@@ -44,7 +44,7 @@ impl Record for Job {
 }
 
 impl Job {
-    fn put_off(&self, schedule: &mut Schedule, after_ms: u64) -> Result<(), Problem> {
+    fn schedule_next(&self, schedule: &mut Schedule, after_ms: u64) -> Result<(), Problem> {
         let pattern: Cron = self.pattern.parse().map_err(Problem::bad_request)?;
         let after = DateTime::from_timestamp_millis(after_ms as i64).expect("the present");
         let next = pattern.find_next_occurrence(&after, false).map_err(Problem::bad_request)?;
@@ -76,7 +76,7 @@ async fn define(
 ) -> Result<Json<Job>, Problem> {
     let before = store.load::<Job>(name.clone());
     let job = Job { name, calls: before.map_or(0, |before| before.calls), status: None, ..job };
-    job.put_off(&mut schedule, ctx.time_ms)?;
+    job.schedule_next(&mut schedule, ctx.time_ms)?;
     store.save(&job)?;
     Ok(Json(job))
 }
@@ -98,7 +98,7 @@ async fn run(
     Path(name): Path<String>,
 ) -> Result<(), Problem> {
     let job: Job = store.require(name)?;
-    job.put_off(&mut schedule, ctx.time_ms)?;
+    job.schedule_next(&mut schedule, ctx.time_ms)?;
     let Job { name, url, body, seconds, .. } = job;
     CALLS.add(&mut store, &ctx, &Call { job: name, url, body, seconds });
     Ok(())
@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn an_invalid_pattern_is_rejected() {
         let mut host = TestHost::<Service>::default();
-        let refused = host.call("PUT /jobs/report", json!({ "pattern": "often", "url": "http://localhost/" }));
-        assert_eq!(refused.status(), 400, "{}", refused.text());
+        let rejected = host.call("PUT /jobs/report", json!({ "pattern": "often", "url": "http://localhost/" }));
+        assert_eq!(rejected.status(), 400, "{}", rejected.text());
         assert_eq!(host.call("GET /jobs", ()).json()["items"], json!([]));
     }
 }

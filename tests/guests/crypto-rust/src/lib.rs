@@ -7,14 +7,14 @@ use raftlet_machine::web::prelude::*;
 use serde_json::Value;
 
 /// Verifies the signature of a JSON Web Token.
-async fn verify(Json(sent): Json<Value>) -> StatusCode {
+async fn verify(Json(input): Json<Value>) -> StatusCode {
     let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).expect("base64url");
-    let member = |name: &str| decode(sent["jwk"][name].as_str().expect("a member of the key"));
-    let (message, signature) = sent["token"].as_str().and_then(|token| token.rsplit_once('.')).expect("a token");
+    let member = |name: &str| decode(input["jwk"][name].as_str().expect("a member of the key"));
+    let (message, signature) = input["token"].as_str().and_then(|token| token.rsplit_once('.')).expect("a token");
     let (message, signature) = (message.as_bytes(), decode(signature));
     let rsa = |padding| crypto::verify_rsa(Hash::Sha256, padding, &member("n"), &member("e"), message, &signature);
     let point = || [vec![4], member("x"), member("y")].concat();
-    let is_valid = match sent["alg"].as_str().expect("an algorithm") {
+    let is_valid = match input["alg"].as_str().expect("an algorithm") {
         "HS256" => crypto::hmac(Hash::Sha256, &member("k"), message) == signature,
         "RS256" => rsa(RsaPadding::Pkcs1v15) == Verdict::Valid,
         "PS256" => rsa(RsaPadding::Pss { salt_bytes: 32 }) == Verdict::Valid,
@@ -30,7 +30,7 @@ fn router() -> Router {
     Router::new()
         .route("/verify", post(verify))
         .route("/sha1", post(async |body: String| crypto::digest(Hash::Sha1, body.as_bytes())))
-        .route("/signup", post(async |Json(sent): Json<Value>| sent["password"].as_str().unwrap_or("").to_owned()))
+        .route("/signup", post(async |Json(input): Json<Value>| input["password"].as_str().unwrap_or("").to_owned()))
         .before("/signup", hash_password)
         .route("/fits", post(fits))
 }

@@ -123,7 +123,7 @@ fn read(ctx: &Context, request: &ArchivedRequest, store: &StoreView) -> Reply {
             Reply::status(204)
         }
         "write" => {
-            write_past_the_sdk();
+            write_bypassing_sdk();
             Reply::status(204)
         }
         // What the export does to the whole batch.
@@ -191,7 +191,7 @@ fn chase(bytes: usize) -> ! {
 }
 
 /// The SDK gives a query no way to write, so this goes to the import itself.
-fn write_past_the_sdk() {
+fn write_bypassing_sdk() {
     host_store::set(b"write", b"x");
 }
 
@@ -204,11 +204,11 @@ impl bindings::Guest for Export {
     }
 
     fn apply(ctx: types::Context, batch: Vec<u8>, run: Vec<u32>) -> Vec<u8> {
-        spoil(&batch, &run, |batch, run| <Hostile as bindings::Guest>::apply(ctx, batch, run))
+        corrupt(&batch, &run, |batch, run| <Hostile as bindings::Guest>::apply(ctx, batch, run))
     }
 
     fn query(ctx: types::Context, batch: Vec<u8>, run: Vec<u32>) -> Vec<u8> {
-        spoil(&batch, &run, |batch, run| <Hostile as bindings::Guest>::query(ctx, batch, run))
+        corrupt(&batch, &run, |batch, run| <Hostile as bindings::Guest>::query(ctx, batch, run))
     }
 
     fn migrate(from_schema: u32, cursor: Vec<u8>) -> Result<Option<Vec<u8>>, String> {
@@ -217,26 +217,26 @@ impl bindings::Guest for Export {
 }
 
 /// Runs the batch, then breaks the contract if one of the commands that were run asks for it.
-fn spoil(batch: &[u8], run: &[u32], answer: impl FnOnce(Vec<u8>, Vec<u32>) -> Vec<u8>) -> Vec<u8> {
+fn corrupt(batch: &[u8], run: &[u32], execute: impl FnOnce(Vec<u8>, Vec<u32>) -> Vec<u8>) -> Vec<u8> {
     let archive = Batch::access(batch).expect("the host validates batches");
-    let archived = answer(batch.to_vec(), run.to_vec());
-    if asked(archive, run, "begin-wrong") {
+    let archived = execute(batch.to_vec(), run.to_vec());
+    if is_requested(archive, run, "begin-wrong") {
         let _ = host_store::begin(u32::MAX);
     }
-    if asked(archive, run, "garbage") {
+    if is_requested(archive, run, "garbage") {
         return b"|BATCH|\0\xff".to_vec();
     }
     let mut replies = Replies::from_bytes(&archived).expect("the SDK archives replies").replies;
-    if asked(archive, run, "count-wrong") {
+    if is_requested(archive, run, "count-wrong") {
         replies.push(Reply::status(200));
     }
-    if asked(archive, run, "count-short") {
+    if is_requested(archive, run, "count-short") {
         replies.pop();
     }
     Replies { replies }.to_bytes()
 }
 
-fn asked(batch: &ArchivedBatch, run: &[u32], name: &str) -> bool {
+fn is_requested(batch: &ArchivedBatch, run: &[u32], name: &str) -> bool {
     let runs = |position: usize| run.is_empty() || run.contains(&(position as u32));
     batch.commands.iter().enumerate().any(|(at, command)| runs(at) && split(command).0 == name)
 }

@@ -33,8 +33,8 @@ impl Machine for Ranges {
         let Some(prefix) = request.path().strip_prefix("/heads/") else { return Reply::not_found() };
         let found = store.scan_heads(&KeyRange::prefix(prefix.as_bytes()), 3, 1 << 10, 3);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let shown = found.iter().map(|entry| format!("{}={}", text(&entry.key), text(&entry.value)));
-        Reply::text(200, shown.collect::<Vec<_>>().join(" "))
+        let pairs = found.iter().map(|entry| format!("{}={}", text(&entry.key), text(&entry.value)));
+        Reply::text(200, pairs.collect::<Vec<_>>().join(" "))
     }
 }
 

@@ -6,10 +6,10 @@ use crate::guest::percent_encode;
 use crate::{CALLER, Header, IDEMPOTENCY_KEY, Method, Request};
 
 /// How many recent responses are candidates for a `{field}`.
-const ANSWERS: u32 = 4;
+const RESPONSES_MAX: u32 = 4;
 
 /// A parsed template: a request line with placeholders, and optional header lines.
-pub struct Line {
+pub struct Template {
     parts: Vec<Part>,
     /// The fields that one earlier response must contain.
     fields: Vec<String>,
@@ -35,8 +35,8 @@ pub struct Sent {
     pub request: Request,
 }
 
-impl Line {
-    pub fn new(text: &str) -> Line {
+impl Template {
+    pub fn new(text: &str) -> Template {
         let mut parts = Vec::new();
         let (mut rest, mut start) = (text, 0);
         while let Some(open) = rest[start..].find('{').map(|at| start + at) {
@@ -52,7 +52,7 @@ impl Line {
         }
         parts.push(Part::Text(rest.into()));
         let field = |part: &Part| if let Part::Field(name) = part { Some(name.clone()) } else { None };
-        Line { fields: parts.iter().filter_map(field).collect(), parts }
+        Template { fields: parts.iter().filter_map(field).collect(), parts }
     }
 
     pub fn has_fields(&self) -> bool {
@@ -66,19 +66,19 @@ impl Line {
             Part::Number(from, to) => Some(to - from + 1),
             Part::Text(_) | Part::Field(_) => None,
         };
-        [ANSWERS].into_iter().chain(self.parts.iter().filter_map(count)).collect()
+        [RESPONSES_MAX].into_iter().chain(self.parts.iter().filter_map(count)).collect()
     }
 
-    /// Fills in the template. `answers` are the objects in earlier responses, oldest first. Returns `None` if none has
+    /// Fills in the template. `responses` are the objects in earlier responses, oldest first. Returns `None` if none has
     /// the required fields.
-    pub fn ask(&self, choices: &[u32], answers: &[Value]) -> Option<Sent> {
+    pub fn request(&self, choices: &[u32], responses: &[Value]) -> Option<Sent> {
         let (newest, choices) = choices.split_first()?;
-        let has_all = |answer: &&Value| self.fields.iter().all(|name| !answer[name].is_null());
-        let fitting: Vec<&Value> = answers.iter().rev().filter(has_all).take(ANSWERS as usize).collect();
-        let answer = match fitting.len() {
+        let has_all = |response: &&Value| self.fields.iter().all(|name| !response[name].is_null());
+        let candidates: Vec<&Value> = responses.iter().rev().filter(has_all).take(RESPONSES_MAX as usize).collect();
+        let response = match candidates.len() {
             0 if self.has_fields() => return None,
             0 => &Value::Null,
-            count => fitting[*newest as usize % count],
+            count => candidates[*newest as usize % count],
         };
         let mut choices = choices.iter();
         let mut text = String::new();
@@ -87,7 +87,7 @@ impl Line {
                 Part::Text(part) => text += part,
                 Part::OneOf(all) => text += &all[*choices.next()? as usize],
                 Part::Number(from, _) => text += &(from + choices.next()?).to_string(),
-                Part::Field(name) => match &answer[name] {
+                Part::Field(name) => match &response[name] {
                     Value::String(value) if text.contains(['"', '\n']) => text += value,
                     Value::String(value) => text += &percent_encode(value.as_bytes()),
                     value => text += &value.to_string(),
@@ -144,7 +144,7 @@ impl Sent {
     }
 
     /// Makes the request's idempotency key unique, if it has one.
-    pub fn with_own_key(mut self, number: usize) -> Sent {
+    pub fn with_unique_key(mut self, number: usize) -> Sent {
         for key in self.request.headers.iter_mut().filter(|header| header.name == IDEMPOTENCY_KEY) {
             key.value = format!("simulation-{number}").into();
         }
@@ -152,7 +152,7 @@ impl Sent {
     }
 
     /// Sets the caller, unless the template names one.
-    pub fn or_by(self, caller: Option<&String>) -> Sent {
+    pub fn or_caller(self, caller: Option<&String>) -> Sent {
         Sent { caller: self.caller.or_else(|| caller.cloned()), ..self }
     }
 
@@ -187,29 +187,29 @@ mod tests {
 
     use super::*;
 
-    fn texts(line: &str, choices: &[u32], answers: &[Value]) -> Option<String> {
-        Line::new(line).ask(choices, answers).map(|asked| asked.text)
+    fn texts(line: &str, choices: &[u32], responses: &[Value]) -> Option<String> {
+        Template::new(line).request(choices, responses).map(|generated| generated.text)
     }
 
     #[test]
-    fn parts_are_chosen_and_json_stays() {
+    fn placeholders_are_filled_and_json_is_preserved() {
         let line = r#"POST /of/{ann|bob} {"a": {"b": {1-9}}, "c": {}, "d": "{x|y z}"}"#;
-        assert_eq!(Line::new(line).choices(), [ANSWERS, 2, 9, 2]);
+        assert_eq!(Template::new(line).choices(), [RESPONSES_MAX, 2, 9, 2]);
         let text = texts(line, &[0, 1, 8, 1], &[]).unwrap();
         assert_eq!(text, r#"POST /of/bob {"a": {"b": 9}, "c": {}, "d": "y z"}"#);
     }
 
     #[test]
-    fn fields_are_those_of_one_answer() {
-        let answers = [json!({ "id": 1, "at": "a b" }), json!({ "id": 2 }), json!({ "id": 3, "at": "c" })];
+    fn fields_come_from_one_response() {
+        let responses = [json!({ "id": 1, "at": "a b" }), json!({ "id": 2 }), json!({ "id": 3, "at": "c" })];
         let line = r#"PUT /{id}/{at} {"at": "{at}"}"#;
-        assert_eq!(texts(line, &[0], &answers).unwrap(), r#"PUT /3/c {"at": "c"}"#);
-        assert_eq!(texts(line, &[1], &answers).unwrap(), r#"PUT /1/a%20b {"at": "a b"}"#);
-        assert_eq!(texts(line, &[0], &answers[1..2]), None);
+        assert_eq!(texts(line, &[0], &responses).unwrap(), r#"PUT /3/c {"at": "c"}"#);
+        assert_eq!(texts(line, &[1], &responses).unwrap(), r#"PUT /1/a%20b {"at": "a b"}"#);
+        assert_eq!(texts(line, &[0], &responses[1..2]), None);
     }
 
     #[test]
-    fn a_request_becomes_a_line_of_a_test() {
+    fn request_is_formatted_as_test_code() {
         let code = |text: &str| Sent::new(text.into()).code();
         assert_eq!(code("GET /a?b=c"), r#"host.call("GET /a?b=c", ());"#);
         assert_eq!(code(r#"ann: POST /a {"b": 1}"#), r#"host.browser("ann").call("POST /a", json!({"b": 1}));"#);

@@ -12,11 +12,11 @@ use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use serde_json::Value;
 
-use self::line::{Line, Sent};
-use self::panics::caught;
+use self::line::{Sent, Template};
+use self::panics::catch_panic;
 pub use self::panics::is_quiet;
 use self::steps::{Duplicate, Rng, Step};
-use super::test_host::KEY_MS;
+use super::test_host::IDEMPOTENCY_WINDOW_MS;
 use super::{Answer, Machine, TestHost};
 use crate::{CALLER, Reply, Request};
 
@@ -76,8 +76,8 @@ impl<M: Machine> TestHost<M> {
             Ok(text) => text.parse().expect("RAFTLET_SEED is a whole number"),
             Err(_) => RandomState::new().build_hasher().finish(),
         };
-        if let Some(fault) = self.find_fault(requests, invariant, seed) {
-            panic!("{fault}\n\nRAFTLET_SEED={seed} reproduces this failure.");
+        if let Some(failure) = self.find_failure(requests, invariant, seed) {
+            panic!("{failure}\n\nRAFTLET_SEED={seed} reproduces this failure.");
         }
     }
 
@@ -87,37 +87,42 @@ impl<M: Machine> TestHost<M> {
         self.simulate(requests, invariant);
     }
 
-    fn find_fault(&self, requests: &[&str], mut invariant: impl FnMut(&mut TestHost<M>), seed: u64) -> Option<String> {
+    fn find_failure(
+        &self,
+        requests: &[&str],
+        mut invariant: impl FnMut(&mut TestHost<M>),
+        seed: u64,
+    ) -> Option<String> {
         assert!(!requests.is_empty(), "a simulation needs at least one request, such as \"POST /seats/{{1-3}}\"");
-        let lines: Vec<Line> = requests.iter().map(|line| Line::new(line)).collect();
-        let choices: Vec<Vec<u32>> = lines.iter().map(Line::choices).collect();
+        let templates: Vec<Template> = requests.iter().map(|line| Template::new(line)).collect();
+        let choices: Vec<Vec<u32>> = templates.iter().map(Template::choices).collect();
         let (mut rng, upgrades) = (Rng(seed), self.copy_before_upgrade().is_some());
-        let mut fails = |steps: &[Step]| Run::begin(self, &lines).fails(steps, &mut invariant);
-        let (steps, fault) = (0..RUNS).find_map(|number| {
+        let mut fails = |steps: &[Step]| Run::begin(self, &templates).fails(steps, &mut invariant);
+        let (steps, failure) = (0..RUNS).find_map(|number| {
             let steps = steps::any(&mut rng, &choices, upgrades, 1 + number % STEPS_MAX);
-            fails(&steps).map(|fault| (steps, fault))
+            fails(&steps).map(|failure| (steps, failure))
         })?;
-        Some(steps::shortest(steps, fault, fails, &mut rng))
+        Some(steps::shrink(steps, failure, fails, &mut rng))
     }
 }
 
 struct Run<'a, M> {
     /// The initial state.
-    first: &'a TestHost<M>,
-    lines: &'a [Line],
+    initial: &'a TestHost<M>,
+    templates: &'a [Template],
     host: TestHost<M>,
     events: Vec<Event>,
     lost: Vec<Lost>,
     /// All JSON objects in the responses so far, for `{field}` in templates.
-    answers: Vec<Value>,
+    responses: Vec<Value>,
     was_upgraded: bool,
 }
 
 /// A request whose response was lost.
 struct Lost {
-    asked: Sent,
+    generated: Sent,
     /// Its index in [`TestHost::history`].
-    place: usize,
+    position: usize,
     sent_ms: u64,
     /// The number of steps until the client retries.
     steps: u32,
@@ -130,7 +135,7 @@ enum Event {
 }
 
 struct Exchange {
-    asked: Sent,
+    generated: Sent,
     /// With the browser's cookies.
     sent: Request,
     reply: Reply,
@@ -140,36 +145,36 @@ struct Exchange {
 }
 
 impl<'a, M: Machine> Run<'a, M> {
-    fn begin(first: &'a TestHost<M>, lines: &'a [Line]) -> Self {
-        let before = first.copy_before_upgrade();
+    fn begin(initial: &'a TestHost<M>, templates: &'a [Template]) -> Self {
+        let before = initial.copy_before_upgrade();
         let was_upgraded = before.is_none();
         // Each request carries its own caller.
-        let host = before.unwrap_or_else(|| first.copy(None));
-        Run { first, lines, host, events: Vec::new(), lost: Vec::new(), answers: Vec::new(), was_upgraded }
+        let host = before.unwrap_or_else(|| initial.copy(None));
+        Run { initial, templates, host, events: Vec::new(), lost: Vec::new(), responses: Vec::new(), was_upgraded }
     }
 
     /// Executes the steps. Returns a report if a check fails.
     fn fails(mut self, steps: &[Step], invariant: &mut impl FnMut(&mut TestHost<M>)) -> Option<String> {
-        let why =
-            self.run(steps, invariant).and_then(|()| replay::replay(self.first, &self.events, &self.host)).err()?;
-        let mut caller = &self.first.caller;
+        let reason =
+            self.run(steps, invariant).and_then(|()| replay::replay(self.initial, &self.events, &self.host)).err()?;
+        let mut caller = &self.initial.caller;
         let mut lines = Vec::new();
         for event in &self.events {
             if let Event::Sent(exchange) = event
-                && exchange.asked.caller != *caller
+                && exchange.generated.caller != *caller
             {
-                caller = &exchange.asked.caller;
+                caller = &exchange.generated.caller;
                 let name = caller.as_ref().map_or("None".into(), |name| format!("Some({name:?}.into())"));
                 lines.push(format!("    host.caller = {name};"));
             }
             lines.push(format!("    {}", event.code::<M>()));
         }
-        let what = if lines.is_empty() {
+        let summary = if lines.is_empty() {
             "The simulation failed before the first request:"
         } else {
             "The simulation failed after these steps:"
         };
-        Some(format!("{what}\n\n{}\n\n{why}", lines.join("\n")))
+        Some(format!("{summary}\n\n{}\n\n{reason}", lines.join("\n")))
     }
 
     fn run(&mut self, steps: &[Step], invariant: &mut impl FnMut(&mut TestHost<M>)) -> Result<(), String> {
@@ -178,21 +183,21 @@ impl<'a, M: Machine> Run<'a, M> {
             let (due, lost) = std::mem::take(&mut self.lost).into_iter().partition(|lost| lost.steps == 0);
             self.lost = lost;
             self.lost.iter_mut().for_each(|lost| lost.steps -= 1);
-            self.send_again(due, invariant)?;
+            self.retry_lost(due, invariant)?;
             self.step(step)?;
             self.check(invariant)?;
         }
         let due = std::mem::take(&mut self.lost);
-        self.send_again(due, invariant)
+        self.retry_lost(due, invariant)
     }
 
-    fn send_again(&mut self, lost: Vec<Lost>, invariant: &mut impl FnMut(&mut TestHost<M>)) -> Result<(), String> {
-        for Lost { asked, place, sent_ms, .. } in lost {
+    fn retry_lost(&mut self, lost: Vec<Lost>, invariant: &mut impl FnMut(&mut TestHost<M>)) -> Result<(), String> {
+        for Lost { generated, position, sent_ms, .. } in lost {
             // Clients stop retrying when the idempotency key expires.
-            if asked.has_key() && self.host.context.time_ms >= sent_ms + KEY_MS {
+            if generated.has_key() && self.host.context.time_ms >= sent_ms + IDEMPOTENCY_WINDOW_MS {
                 continue;
             }
-            self.ask(asked, "retried", Some(place))?;
+            self.request(generated, "retried", Some(position))?;
             self.check(invariant)?;
         }
         Ok(())
@@ -200,27 +205,27 @@ impl<'a, M: Machine> Run<'a, M> {
 
     fn step(&mut self, step: &Step) -> Result<(), String> {
         match step {
-            Step::Ask { request, choices, again } => {
-                let Some(asked) = self.lines[*request].ask(choices, &self.answers) else { return Ok(()) };
-                let place = self.host.clients.history.len();
-                let asked = asked.with_own_key(place + 1).or_by(self.first.caller.as_ref());
-                self.host.clients.history.push((asked.text.clone(), None));
-                match again {
+            Step::Request { request, choices, duplicate } => {
+                let Some(generated) = self.templates[*request].request(choices, &self.responses) else { return Ok(()) };
+                let position = self.host.clients.history.len();
+                let generated = generated.with_unique_key(position + 1).or_caller(self.initial.caller.as_ref());
+                self.host.clients.history.push((generated.text.clone(), None));
+                match duplicate {
                     Duplicate::Twice => {
-                        self.ask(asked.clone(), "", None)?;
-                        self.ask(asked, "sent twice", Some(place))
+                        self.request(generated.clone(), "", None)?;
+                        self.request(generated, "sent twice", Some(position))
                     }
                     Duplicate::Lost(steps) => {
                         let sent_ms = self.host.context.time_ms;
-                        self.lost.push(Lost { asked: asked.clone(), place, sent_ms, steps: *steps });
-                        self.ask(asked, "response lost", None)
+                        self.lost.push(Lost { generated: generated.clone(), position, sent_ms, steps: *steps });
+                        self.request(generated, "response lost", None)
                     }
-                    Duplicate::No => self.ask(asked, "", Some(place)),
+                    Duplicate::No => self.request(generated, "", Some(position)),
                 }
             }
             Step::Wait { wait, is_late } => {
                 let (ms, is_late, before_ms) = (steps::seconds(*wait) * 1_000, *is_late, self.host.context.time_ms);
-                let result = pass(&mut self.host, ms, is_late);
+                let result = advance_clock(&mut self.host, ms, is_late);
                 let ms = if result.is_ok() { self.host.context.time_ms - before_ms } else { ms };
                 self.events.push(Event::Waited { ms, is_late });
                 result
@@ -229,56 +234,57 @@ impl<'a, M: Machine> Run<'a, M> {
             Step::Upgrade => {
                 self.was_upgraded = true;
                 self.events.push(Event::Upgraded);
-                upgrade(&mut self.host, self.first)
+                upgrade(&mut self.host, self.initial)
             }
         }
     }
 
     /// Sends a request. `history_index` is where to record the response, or `None` if it doesn't reach the client.
-    fn ask(&mut self, asked: Sent, note: &'static str, history_index: Option<usize>) -> Result<(), String> {
+    fn request(&mut self, generated: Sent, note: &'static str, history_index: Option<usize>) -> Result<(), String> {
         let host = &mut self.host;
-        let request = asked
+        let request = generated
             .caller
             .iter()
-            .fold(asked.request.clone(), |request, caller| request.with_header(CALLER, caller.as_str()));
+            .fold(generated.request.clone(), |request, caller| request.with_header(CALLER, caller.as_str()));
         let (index, number) = (host.context.log_index, host.context.first_command);
-        let (sent, reply) = caught(|| host.send_from(asked.browser.as_deref(), request))?;
+        let (sent, reply) = catch_panic(|| host.send_from(generated.browser.as_deref(), request))?;
         // The replay puts all commands between two waits into one batch, which has a single log index.
         host.context.log_index = index;
         let was_run = host.is_query(&sent) || host.context.first_command > number;
-        let answer = Answer(reply.clone());
-        let failure = (reply.status == 500)
-            .then(|| format!("The request failed with status 500: {}{}", answer.text().trim_end(), panics::place()));
-        if let Some(place) = history_index {
-            if self.lines.iter().any(Line::has_fields) {
-                objects(serde_json::from_slice(&reply.body).unwrap_or_default(), &mut self.answers);
+        let response = Answer(reply.clone());
+        let failure = (reply.status == 500).then(|| {
+            format!("The request failed with status 500: {}{}", response.text().trim_end(), panics::location())
+        });
+        if let Some(location) = history_index {
+            if self.templates.iter().any(Template::has_fields) {
+                objects(serde_json::from_slice(&reply.body).unwrap_or_default(), &mut self.responses);
             }
-            host.clients.history[place].1 = Some(answer);
+            host.clients.history[location].1 = Some(response);
         }
-        self.events.push(Event::Sent(Box::new(Exchange { asked, sent, reply, was_run, note })));
+        self.events.push(Event::Sent(Box::new(Exchange { generated, sent, reply, was_run, note })));
         failure.map_or(Ok(()), Err)
     }
 
     fn check(&self, invariant: &mut impl FnMut(&mut TestHost<M>)) -> Result<(), String> {
-        let mut host = self.host.copy(self.first.caller.as_ref());
-        caught(|| invariant(&mut host)).map_err(|why| format!("{why}{}", panics::place()))
+        let mut host = self.host.copy(self.initial.caller.as_ref());
+        catch_panic(|| invariant(&mut host)).map_err(|reason| format!("{reason}{}", panics::location()))
     }
 }
 
 /// Advances the clock. With `is_late`, scheduled requests that become due wait until the next advance.
-fn pass<M: Machine>(host: &mut TestHost<M>, ms: u64, is_late: bool) -> Result<(), String> {
+fn advance_clock<M: Machine>(host: &mut TestHost<M>, ms: u64, is_late: bool) -> Result<(), String> {
     host.context.log_index += 1;
     let until_ms = host.context.time_ms + ms;
     if is_late {
         host.context.time_ms = until_ms;
         return Ok(());
     }
-    caught(|| host.run_due(until_ms, DUE_MAX))
+    catch_panic(|| host.run_due(until_ms, DUE_MAX))
 }
 
 fn upgrade<M: Machine>(host: &mut TestHost<M>, to: &TestHost<M>) -> Result<(), String> {
-    let result = caught(|| host.take_over(to.version)).and_then(|migrated| migrated);
-    result.map_err(|why| format!("The migration to the new version failed: {why}"))
+    let result = catch_panic(|| host.migrate_to(to.version)).and_then(|migrated| migrated);
+    result.map_err(|reason| format!("The migration to the new version failed: {reason}"))
 }
 
 fn objects(value: Value, found: &mut Vec<Value>) {
@@ -300,9 +306,9 @@ impl Event {
     fn code<M>(&self) -> String {
         match self {
             Event::Sent(exchange) => {
-                let Exchange { asked, reply, note, .. } = &**exchange;
+                let Exchange { generated, reply, note, .. } = &**exchange;
                 let comma = if note.is_empty() { "" } else { ", " };
-                format!("{} // {}{comma}{note}", asked.code(), reply.status)
+                format!("{} // {}{comma}{note}", generated.code(), reply.status)
             }
             Event::Waited { ms, is_late: false } => {
                 let duration =

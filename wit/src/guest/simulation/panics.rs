@@ -8,24 +8,24 @@ use std::sync::Once;
 thread_local! {
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
     /// Where this thread has panicked last.
-    static PLACE: RefCell<Option<String>> = const { RefCell::new(None) };
+    static LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// # Errors
 /// The panic's message, without its place.
-pub fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let others = take_hook();
+        let previous_hook = take_hook();
         set_hook(Box::new(move |panic| {
             if IS_QUIET.get() {
-                PLACE.set(panic.location().map(|place| format!(" ({}:{})", place.file(), place.line())));
+                LOCATION.set(panic.location().map(|location| format!(" ({}:{})", location.file(), location.line())));
             } else {
-                others(panic);
+                previous_hook(panic);
             }
         }));
     });
-    PLACE.take();
+    LOCATION.take();
     let before = IS_QUIET.replace(true);
     let result = catch_unwind(AssertUnwindSafe(run));
     IS_QUIET.set(before);
@@ -37,10 +37,10 @@ pub fn is_quiet() -> bool {
     IS_QUIET.get()
 }
 
-/// Returns the location of the last panic inside [`caught`], even if the test host caught it first. Empty if there was
+/// Returns the location of the last panic inside [`catch_panic`], even if the test host caught it first. Empty if there was
 /// none.
-pub fn place() -> String {
-    PLACE.take().unwrap_or_default()
+pub fn location() -> String {
+    LOCATION.take().unwrap_or_default()
 }
 
 fn message(panic: &(dyn Any + Send)) -> &str {

@@ -3,50 +3,54 @@
 
 use std::thread;
 
-use super::panics::caught;
-use super::{Event, Exchange, Run, pass, upgrade};
+use super::panics::catch_panic;
+use super::{Event, Exchange, Run, advance_clock, upgrade};
 use crate::guest::test_host::SETTINGS;
 use crate::guest::{Answer, Machine, TestHost};
 use crate::{Batch, Reply, Request};
 
-const WHY: &str = "Does the module keep state outside the store?";
+const HINT: &str = "Does the module keep state outside the store?";
 
 /// # Errors
 /// A description of the first difference.
-pub fn replay<M: Machine>(first: &TestHost<M>, events: &[Event], here: &TestHost<M>) -> Result<(), String> {
-    let Run { mut host, .. } = Run::begin(first, &[]);
+pub fn replay<M: Machine>(initial: &TestHost<M>, events: &[Event], original: &TestHost<M>) -> Result<(), String> {
+    let Run { mut host, .. } = Run::begin(initial, &[]);
     let mut batch: Vec<&Exchange> = Vec::new();
     for event in events {
         match event {
             Event::Sent(exchange) if !exchange.was_run => {}
             Event::Sent(exchange) if !host.is_query(&exchange.sent) => batch.push(exchange),
             Event::Sent(exchange) => {
-                together(&mut host, &mut batch, false)?;
-                together(&mut host, &mut vec![exchange], true)?;
+                replay_batch(&mut host, &mut batch, false)?;
+                replay_batch(&mut host, &mut vec![exchange], true)?;
                 let index = host.context.log_index;
                 host.run_deferred_write(&exchange.reply);
                 host.context.log_index = index;
             }
             Event::Waited { ms, is_late } => {
-                together(&mut host, &mut batch, false)?;
-                pass(&mut host, *ms, *is_late)?;
+                replay_batch(&mut host, &mut batch, false)?;
+                advance_clock(&mut host, *ms, *is_late)?;
             }
             Event::Upgraded => {
-                together(&mut host, &mut batch, false)?;
-                upgrade(&mut host, first)?;
+                replay_batch(&mut host, &mut batch, false)?;
+                upgrade(&mut host, initial)?;
             }
         }
     }
-    together(&mut host, &mut batch, false)?;
-    match host.store.difference(&here.store) {
-        Some(what) => {
-            Err(format!("A replay on new instances of the module produced different data: {what} differs. {WHY}"))
-        }
+    replay_batch(&mut host, &mut batch, false)?;
+    match host.store.difference(&original.store) {
+        Some(difference) => Err(format!(
+            "A replay on new instances of the module produced different data: {difference} differs. {HINT}"
+        )),
         None => Ok(()),
     }
 }
 
-fn together<M: Machine>(host: &mut TestHost<M>, batch: &mut Vec<&Exchange>, are_queries: bool) -> Result<(), String> {
+fn replay_batch<M: Machine>(
+    host: &mut TestHost<M>,
+    batch: &mut Vec<&Exchange>,
+    are_queries: bool,
+) -> Result<(), String> {
     if batch.is_empty() {
         return Ok(());
     }
@@ -54,12 +58,12 @@ fn together<M: Machine>(host: &mut TestHost<M>, batch: &mut Vec<&Exchange>, are_
     let replies = run(host, requests, are_queries)?;
     for (Exchange { sent, reply: before, .. }, now) in batch.drain(..).zip(replies) {
         if now != *before {
-            let said = |reply: &Reply| format!("{} {}", reply.status, Answer(reply.clone()).text());
+            let describe = |reply: &Reply| format!("{} {}", reply.status, Answer(reply.clone()).text());
             let (name, path) = (sent.method.name(), &sent.path);
             return Err(format!(
-                "On a new instance of the module, {name} {path} returned {} instead of {}. {WHY}",
-                said(&now),
-                said(before)
+                "On a new instance of the module, {name} {path} returned {} instead of {}. {HINT}",
+                describe(&now),
+                describe(before)
             ));
         }
     }
@@ -76,7 +80,7 @@ fn run<M: Machine>(host: &mut TestHost<M>, requests: Vec<Request>, are_queries: 
     let instance = || {
         SETTINGS.set(settings);
         let batch = Batch::access(&bytes).expect("a batch just archived is valid");
-        caught(|| export(&context, batch, &[], store).replies)
+        catch_panic(|| export(&context, batch, &[], store).replies)
     };
     let replies = thread::scope(|scope| scope.spawn(instance).join()).expect("panics are caught in it");
     host.store.forbid_writes(false);

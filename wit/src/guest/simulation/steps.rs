@@ -21,10 +21,10 @@ impl Rng {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// `choices`: for each random part of the request.
-    Ask {
+    Request {
         request: usize,
         choices: Vec<u32>,
-        again: Duplicate,
+        duplicate: Duplicate,
     },
     /// `wait`: one of `WAITS`. `is_late`: what is scheduled runs at the next wait.
     Wait {
@@ -59,12 +59,12 @@ pub fn any(rng: &mut Rng, requests: &[Vec<u32>], upgrades: bool, count: u32) -> 
         };
         let choices: Vec<u32> = requests[request].iter().enumerate().map(&mut choose).collect();
         last.clone_from(&choices);
-        let again = match rng.below(6) {
+        let duplicate = match rng.below(6) {
             0 => Duplicate::Twice,
             1 => Duplicate::Lost(1 + rng.below(4)),
             _ => Duplicate::No,
         };
-        Step::Ask { request, choices, again }
+        Step::Request { request, choices, duplicate }
     };
     let mut steps: Vec<Step> = (0..count).map(|_| step()).collect();
     if upgrades {
@@ -78,14 +78,14 @@ pub fn seconds(wait: usize) -> u64 {
 }
 
 /// Shrinks a failing sequence, and returns the failure of the shortest one found.
-pub fn shortest<T>(
+pub fn shrink<T>(
     mut steps: Vec<Step>,
     mut failure: T,
     mut fails: impl FnMut(&[Step]) -> Option<T>,
     rng: &mut Rng,
 ) -> T {
     loop {
-        (steps, failure) = simplest(steps, failure, &mut fails);
+        (steps, failure) = simplify(steps, failure, &mut fails);
         // The same requests in another order may need fewer. If there are few orders, all are tried.
         let count = steps.iter().map(|step| if *step == step.once() { 1 } else { 2 }).sum::<u32>().saturating_sub(1);
         let mut parts: Vec<Step> = Vec::new();
@@ -113,8 +113,8 @@ pub fn shortest<T>(
 }
 
 /// Removes and simplifies steps as long as the sequence still fails.
-fn simplest<T>(mut steps: Vec<Step>, mut failure: T, fails: &mut impl FnMut(&[Step]) -> Option<T>) -> (Vec<Step>, T) {
-    let mut try_it = |steps: &mut Vec<Step>, changed: Vec<Step>| match fails(&changed) {
+fn simplify<T>(mut steps: Vec<Step>, mut failure: T, fails: &mut impl FnMut(&[Step]) -> Option<T>) -> (Vec<Step>, T) {
+    let mut try_candidate = |steps: &mut Vec<Step>, changed: Vec<Step>| match fails(&changed) {
         Some(new) => {
             (*steps, failure) = (changed, new);
             true
@@ -130,7 +130,7 @@ fn simplest<T>(mut steps: Vec<Step>, mut failure: T, fails: &mut impl FnMut(&[St
             while end > 0 {
                 let start = end.saturating_sub(size);
                 let changed = [&steps[..start], &steps[end..]].concat();
-                try_it(&mut steps, changed);
+                try_candidate(&mut steps, changed);
                 end = start;
             }
             size /= 2;
@@ -139,7 +139,7 @@ fn simplest<T>(mut steps: Vec<Step>, mut failure: T, fails: &mut impl FnMut(&[St
             while steps[at].simpler().into_iter().any(|step| {
                 let mut changed = steps.clone();
                 changed[at] = step;
-                try_it(&mut steps, changed)
+                try_candidate(&mut steps, changed)
             }) {}
         }
         if steps == before {
@@ -151,8 +151,8 @@ fn simplest<T>(mut steps: Vec<Step>, mut failure: T, fails: &mut impl FnMut(&[St
 impl Step {
     fn once(&self) -> Step {
         match self {
-            Step::Ask { request, choices, .. } => {
-                Step::Ask { request: *request, choices: choices.clone(), again: Duplicate::No }
+            Step::Request { request, choices, .. } => {
+                Step::Request { request: *request, choices: choices.clone(), duplicate: Duplicate::No }
             }
             other => other.clone(),
         }
@@ -162,20 +162,20 @@ impl Step {
     fn simpler(&self) -> Vec<Step> {
         let mut all = Vec::new();
         match self {
-            Step::Ask { request, choices, again } => {
-                let others = match again {
+            Step::Request { request, choices, duplicate } => {
+                let others = match duplicate {
                     Duplicate::No => &[][..],
                     Duplicate::Twice => &[Duplicate::No],
                     Duplicate::Lost(1) => &[Duplicate::No, Duplicate::Twice],
                     Duplicate::Lost(_) => &[Duplicate::No, Duplicate::Twice, Duplicate::Lost(1)],
                 };
-                let ask = |choices, again| Step::Ask { request: *request, choices, again };
-                all.extend(others.iter().map(|again| ask(choices.clone(), *again)));
+                let request_step = |choices, duplicate| Step::Request { request: *request, choices, duplicate };
+                all.extend(others.iter().map(|duplicate| request_step(choices.clone(), *duplicate)));
                 for (at, choice) in choices.iter().enumerate().filter(|(_, choice)| **choice > 0) {
                     for smaller in [0, choice / 2, choice - 1] {
                         let mut choices = choices.clone();
                         choices[at] = smaller;
-                        all.push(ask(choices, *again));
+                        all.push(request_step(choices, *duplicate));
                     }
                 }
             }
@@ -196,25 +196,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_needed_is_left() {
-        let ask = |request, choice, again| Step::Ask { request, choices: vec![choice], again };
+    fn shrinking_leaves_only_necessary_steps() {
+        let request_step = |request, choice, duplicate| Step::Request { request, choices: vec![choice], duplicate };
         let has = |steps: &[Step], found: fn(&Step) -> bool| steps.iter().any(found);
         let fails = |steps: &[Step]| {
-            let jumps = has(steps, |step| matches!(step, Step::Wait { wait: 3.., .. }));
-            let asks = has(
+            let has_wait = has(steps, |step| matches!(step, Step::Wait { wait: 3.., .. }));
+            let has_request = has(
                 steps,
-                |step| matches!(step, Step::Ask { request: 1, choices, again: Duplicate::Lost(_) | Duplicate::Twice } if choices[0] >= 5),
+                |step| matches!(step, Step::Request { request: 1, choices, duplicate: Duplicate::Lost(_) | Duplicate::Twice } if choices[0] >= 5),
             );
-            (jumps && asks).then(|| steps.to_vec())
+            (has_wait && has_request).then(|| steps.to_vec())
         };
         let mut found = 0;
         for seed in 0..200 {
             let steps = any(&mut Rng(seed << 32), &[vec![9], vec![9]], false, 20);
             let Some(failure) = fails(&steps) else { continue };
             found += 1;
-            let mut least = shortest(steps, failure, fails, &mut Rng(seed));
-            least.sort_by_key(|step| matches!(step, Step::Ask { .. }));
-            assert_eq!(least, [Step::Wait { wait: 3, is_late: false }, ask(1, 5, Duplicate::Twice)]);
+            let mut minimal = shrink(steps, failure, fails, &mut Rng(seed));
+            minimal.sort_by_key(|step| matches!(step, Step::Request { .. }));
+            assert_eq!(minimal, [Step::Wait { wait: 3, is_late: false }, request_step(1, 5, Duplicate::Twice)]);
         }
         assert!(found > 20, "{found}");
     }

@@ -14,18 +14,19 @@ use crate::web::prelude::*;
 const SEEDS: Range<u64> = 0..5;
 
 /// The lines of the test that shows it, and what is wrong.
-fn faults<M: Machine>(
+fn failures<M: Machine>(
     host: &TestHost<M>,
     requests: &[&str],
-    mut always: impl FnMut(&mut TestHost<M>),
+    mut invariant: impl FnMut(&mut TestHost<M>),
 ) -> Vec<(Vec<String>, String)> {
-    let fault = |seed| {
-        let fault = host.find_fault(requests, &mut always, seed).unwrap_or_else(|| panic!("seed {seed} finds nothing"));
-        println!("seed {seed}: {fault}\n");
-        let (code, why) = fault.split_once(":\n\n").unwrap().1.split_once("\n\n").unwrap();
-        (code.lines().map(|line| line.trim().to_owned()).collect(), why.to_owned())
+    let failure = |seed| {
+        let failure =
+            host.find_failure(requests, &mut invariant, seed).unwrap_or_else(|| panic!("seed {seed} finds nothing"));
+        println!("seed {seed}: {failure}\n");
+        let (code, reason) = failure.split_once(":\n\n").unwrap().1.split_once("\n\n").unwrap();
+        (code.lines().map(|line| line.trim().to_owned()).collect(), reason.to_owned())
     };
-    SEEDS.map(fault).collect()
+    SEEDS.map(failure).collect()
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,11 +51,11 @@ struct By {
     customer: String,
 }
 
-type Place = (Path<u32>, Query<By>);
+type SeatParams = (Path<u32>, Query<By>);
 
 async fn hold(
     (mut store, ctx, mut schedule): (Store, Context, Schedule),
-    (Path(number), Query(By { customer })): Place,
+    (Path(number), Query(By { customer })): SeatParams,
 ) -> Result<Json<Seat>, Problem> {
     if store.load::<Seat>(number).is_some_and(|seat| seat.is_sold || seat.held_until_ms > ctx.time_ms) {
         return Err(Problem::conflict("this seat is taken"));
@@ -66,7 +67,7 @@ async fn hold(
 }
 
 /// Forgets that the hold may have ended, and somebody else may have the seat.
-async fn buy(mut store: Store, (Path(number), Query(By { customer })): Place) -> Result<Json<Seat>, Problem> {
+async fn buy(mut store: Store, (Path(number), Query(By { customer })): SeatParams) -> Result<Json<Seat>, Problem> {
     let seat = Seat { customer, is_sold: true, ..store.require(number)? };
     store.save(&seat)?;
     Ok(Json(seat))
@@ -91,30 +92,30 @@ mod seats {
 const SEATS: [&str; 2] = ["POST /seats/{1-3}?customer={ann|bob}", "PUT /seats/{1-3}?customer={ann|bob}"];
 
 #[test]
-fn a_seat_is_sold_twice() {
+fn finds_seat_sold_twice() {
     let host = TestHost::<seats::Service>::default();
     let bought_stays = |host: &mut TestHost<seats::Service>| {
-        for (line, answer) in host.history().iter().filter(|(line, _)| line.starts_with("PUT")) {
-            let Some(bought) = answer.as_ref().filter(|answer| answer.status() == 200) else { continue };
+        for (line, response) in host.history().iter().filter(|(line, _)| line.starts_with("PUT")) {
+            let Some(bought) = response.as_ref().filter(|response| response.status() == 200) else { continue };
             let seat: Seat = host.store().load(bought.json()["number"].as_u64().unwrap() as u32).unwrap();
             assert!(line.ends_with(&seat.customer), "{line}, but now {} has it", seat.customer);
         }
     };
-    for (code, why) in faults(&host, &SEATS, bought_stays) {
+    for (code, reason) in failures(&host, &SEATS, bought_stays) {
         assert_eq!(code.len(), 3, "hold, buy, buy");
         assert!(code.iter().all(|line| line.ends_with("// 200")));
-        assert!(why.contains("but now") && why.contains("tests.rs:"), "{why}");
+        assert!(reason.contains("but now") && reason.contains("tests.rs:"), "{reason}");
     }
 }
 
 #[test]
-fn the_schedule_is_late() {
+fn finds_bug_caused_by_late_schedule() {
     let host = TestHost::<seats::Service>::default();
     let holds_end = |host: &mut TestHost<seats::Service>| {
         let is_over = |seat: &Seat| !seat.is_sold && seat.held_until_ms < host.context.time_ms;
         assert!(!host.store().list::<Seat>().all().iter().any(is_over), "a hold is over, and still there");
     };
-    for (code, _) in faults(&host, &SEATS[..1], holds_end) {
+    for (code, _) in failures(&host, &SEATS[..1], holds_end) {
         let wait = "host.context.time_ms += 300000; // 5 minutes later, and scheduled requests are late";
         assert_eq!(code, [r#"host.call("POST /seats/1?customer=ann", ()); // 200"#, wait]);
     }
@@ -136,20 +137,20 @@ mod tickets {
 }
 
 #[test]
-fn only_a_key_keeps_a_request_from_happening_twice() {
+fn only_idempotency_key_prevents_duplicates() {
     let host = TestHost::<tickets::Service>::default();
     let nobody_has_more = |host: &mut TestHost<tickets::Service>| {
         let sold = host.store().scan(&crate::guest::KeyRange::all(), 1_000, u32::MAX).len();
         assert!(sold <= host.history().len(), "{sold} tickets are sold");
     };
-    for (code, why) in faults(&host, &["POST /tickets"], nobody_has_more) {
+    for (code, reason) in failures(&host, &["POST /tickets"], nobody_has_more) {
         let call = r#"host.call("POST /tickets", ()); // 200"#;
         assert_eq!(code, [call.to_owned(), format!("{call}, sent twice")]);
-        assert!(why.starts_with("2 tickets are sold"), "{why}");
+        assert!(reason.starts_with("2 tickets are sold"), "{reason}");
     }
     for seed in SEEDS {
         let with_key = ["POST /tickets\nidempotency-key:"];
-        assert_eq!(host.find_fault(&with_key, nobody_has_more, seed), None);
+        assert_eq!(host.find_failure(&with_key, nobody_has_more, seed), None);
     }
 }
 
@@ -193,7 +194,7 @@ mod forgetful {
 }
 
 #[test]
-fn memory_and_panics_are_found_without_any_rule() {
+fn finds_hidden_state_and_panics_without_invariant() {
     let host = TestHost::<forgetful::Service>::default();
     for (requests, lines, expected) in [
         (&["POST /sold"][..], 1, "outside the store"),
@@ -201,8 +202,8 @@ fn memory_and_panics_are_found_without_any_rule() {
         (&["POST /note"], 1, "produced different data"),
         (&["GET /fail"], 1, "the module panicked: this isn't written yet (wit/src/guest/simulation/tests.rs:"),
     ] {
-        for (code, why) in faults(&host, requests, |_| {}) {
-            assert!(code.len() <= lines && why.contains(expected), "{why}");
+        for (code, reason) in failures(&host, requests, |_| {}) {
+            assert!(code.len() <= lines && reason.contains(expected), "{reason}");
         }
     }
 }
@@ -225,13 +226,13 @@ mod polite {
 }
 
 #[test]
-fn a_request_says_who_asks() {
+fn template_selects_browser_and_caller() {
     let mut host = TestHost::<polite::Service>::default();
     host.browser("ann").call("POST /in", ());
-    for (code, _) in faults(&host, &["{cid|ann}: GET /"], |_| {}) {
+    for (code, _) in failures(&host, &["{cid|ann}: GET /"], |_| {}) {
         assert_eq!(code, [r#"host.browser("ann").call("GET /", ()); // 500"#]);
     }
-    for (code, _) in faults(&host, &["GET /\nraftlet-caller: {ann|bob}"], |_| {}) {
+    for (code, _) in failures(&host, &["GET /\nraftlet-caller: {ann|bob}"], |_| {}) {
         assert_eq!(code, [r#"host.caller = Some("bob".into());"#, r#"host.call("GET /", ()); // 500"#]);
     }
 }
@@ -275,12 +276,12 @@ mod newer {
 }
 
 #[test]
-fn a_new_version_cant_read_the_old_data() {
+fn finds_failing_migration() {
     let host: TestHost<newer::Service> = TestHost::<seats::Service>::default().upgrade().unwrap();
-    for (code, why) in faults(&host, &SEATS, |_| {}) {
+    for (code, reason) in failures(&host, &SEATS, |_| {}) {
         let upgrade = "let mut host: TestHost<Service> = host.upgrade().unwrap(); // new version";
         assert_eq!(code, [r#"host.call("POST /seats/1?customer=ann", ()); // 200"#, upgrade]);
-        assert!(why.starts_with("The migration to the new version failed: seat 1 isn't sold"), "{why}");
+        assert!(reason.starts_with("The migration to the new version failed: seat 1 isn't sold"), "{reason}");
     }
 }
 
@@ -300,16 +301,16 @@ mod clock {
 }
 
 #[test]
-fn a_day_is_short_if_much_is_scheduled() {
+fn wait_is_bounded_by_scheduled_requests() {
     let few = |host: &mut TestHost<clock::Service>| {
         let events = 2 * u64::from(STEPS_MAX);
         assert!(host.context.first_command <= events * u64::from(DUE_MAX), "{}", host.context.first_command);
     };
-    assert_eq!(TestHost::<clock::Service>::default().find_fault(&["POST /tick"], few, 1), None);
+    assert_eq!(TestHost::<clock::Service>::default().find_failure(&["POST /tick"], few, 1), None);
 }
 
 #[test]
-fn a_good_service_has_no_simulation() {
+fn correct_service_passes_and_host_is_unchanged() {
     let mut host = TestHost::<tickets::Service>::default();
     host.call("POST /tickets", json!({}));
     host.simulate(&["POST /tickets", "POST /nowhere/{id}"], |host| {

@@ -44,7 +44,7 @@ fn rebuilding_tables_keeps_the_rows_that_refer_to_them_whatever_the_pragmas_are(
 }
 
 #[test]
-fn a_migration_deletes_only_what_it_asks_for() {
+fn migration_deletes_no_rows_implicitly() {
     for (file, expected) in [
         ("create temp table b (id); drop table a", Err("it leaves a row in b")),
         (
@@ -60,7 +60,7 @@ fn a_migration_deletes_only_what_it_asks_for() {
         migrate(&mut store, &[&schema]).unwrap();
         let error = migrate(&mut store, &[&schema, file]).err();
         assert!(
-            expected.err().map_or(error.is_none(), |why| error.iter().any(|error| error.contains(why))),
+            expected.err().map_or(error.is_none(), |reason| error.iter().any(|error| error.contains(reason))),
             "{error:?}"
         );
         assert_eq!(linked_rows(&store), expected.unwrap_or(2), "{file}");
@@ -88,7 +88,7 @@ fn a_rebuild_neither_loses_a_trigger_nor_copies_a_missing_column() {
     let trigger = "create trigger tell after insert on T begin select 1; end";
     let rebuild =
         "create table new (v, w); insert into new select \"v\", null from t; drop table t; alter table new rename to t";
-    for (file, why) in [
+    for (file, reason) in [
         (rebuild.into(), Some("rebuilds the table t without its trigger tell")),
         (format!("{rebuild}; {trigger}").replace("null", "\"w\""), Some("no such column: \"w\"")),
         (format!("{rebuild}; {trigger}"), None),
@@ -96,6 +96,9 @@ fn a_rebuild_neither_loses_a_trigger_nor_copies_a_missing_column() {
         ("drop table t".into(), None),
     ] {
         let error = migrate(&mut Store::new(), &[&format!("create table t (v); {trigger}"), &file]).err();
-        assert!(why.map_or(error.is_none(), |why| error.iter().any(|error| error.contains(why))), "{file}: {error:?}");
+        assert!(
+            reason.map_or(error.is_none(), |reason| error.iter().any(|error| error.contains(reason))),
+            "{file}: {error:?}"
+        );
     }
 }

@@ -72,13 +72,13 @@ fn values_survive_the_round_trip_or_get_an_error() {
     assert_eq!(sql.query_one("select ?, ?, ?, ?, ?, ?, ?", values.clone()), Ok(values));
     let nested = sql.query_one("select 'Small', ?, ?", (Json(Size::Exact(3)), Json([Size::Small])));
     assert_eq!(nested, Ok((Size::Small, Size::Exact(3), vec![Size::Small])));
-    for (result, why) in [
+    for (result, reason) in [
         (sql.query_one::<u8>("select ?", [u64::MAX]), "too large for SQLite"),
         (sql.query_one("select 256 as n", ()), "column n: invalid value"),
         (sql.query_one("select null as n", ()), "column n: invalid type"),
         (sql.query_one("select 1, 2", ()), "2 columns instead of one"),
         (sql.query_one("select 1 where false", ()), "not found"),
     ] {
-        assert!(result.as_ref().is_err_and(|error| error.message.contains(why)), "{result:?}");
+        assert!(result.as_ref().is_err_and(|error| error.message.contains(reason)), "{result:?}");
     }
 }

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 
-use super::{Problem, refused};
+use super::{Problem, unauthorized};
 use crate::crypto::{self, Curve, Hash, RsaPadding, Verdict};
 
 #[derive(Deserialize)]
@@ -38,25 +38,25 @@ struct Key {
 }
 
 /// Returns the token's payload if one of the keys has signed it. `keys` is the issuer's JSON Web Key Set.
-pub(super) fn signed(keys: &str, token: &str) -> Result<Vec<u8>, Problem> {
+pub(super) fn verify_signature(keys: &str, token: &str) -> Result<Vec<u8>, Problem> {
     let Keys { keys } =
         serde_json::from_str(keys).unwrap_or_else(|error| panic!("the issuer's keys can't be read: {error}"));
-    let no_token = || refused("the ID token is malformed");
-    let (text, signature) = token.rsplit_once('.').ok_or_else(no_token)?;
-    let (header, payload) = text.split_once('.').ok_or_else(no_token)?;
-    let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text).map_err(|_| no_token());
-    let header: Header = serde_json::from_slice(&bytes(header)?).map_err(|_| no_token())?;
+    let malformed = || unauthorized("the ID token is malformed");
+    let (text, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
+    let (header, payload) = text.split_once('.').ok_or_else(malformed)?;
+    let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text).map_err(|_| malformed());
+    let header: Header = serde_json::from_slice(&bytes(header)?).map_err(|_| malformed())?;
     // Prevents algorithm confusion: the key's type decides the algorithm, and HMAC is never accepted.
     if !["RS256", "ES256"].contains(&&*header.alg) || header.crit.is_some() {
-        return Err(refused("the token's signature algorithm is not supported: use RS256 or ES256"));
+        return Err(unauthorized("the token's signature algorithm is not supported: use RS256 or ES256"));
     }
-    let mut fitting = keys.iter().filter(|key| key.is_for(&header)).peekable();
-    if fitting.peek().is_none() {
-        return Err(refused("the token is signed with an unknown key: the issuer may have rotated its keys"));
+    let mut candidates = keys.iter().filter(|key| key.is_for(&header)).peekable();
+    if candidates.peek().is_none() {
+        return Err(unauthorized("the token is signed with an unknown key: the issuer may have rotated its keys"));
     }
     let signature = bytes(signature)?;
-    if !fitting.any(|key| key.verify(text.as_bytes(), &signature) == Some(Verdict::Valid)) {
-        return Err(refused("the token has no valid signature"));
+    if !candidates.any(|key| key.verify(text.as_bytes(), &signature) == Some(Verdict::Valid)) {
+        return Err(unauthorized("the token has no valid signature"));
     }
     bytes(payload)
 }
@@ -124,7 +124,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_standards_examples_are_signed() {
+    fn rfc_7515_examples_verify() {
         let ec = json!({
             "kty": "EC", "crv": "P-256",
             "x": "f83OJ3D2xF1Bg8vub9tLe1gHMzV76e8Tus9uPHvRVEU", "y": "x_FEzRu9m36HLN_tue659LNpXW6pCyStikYjKIWI5a0",
@@ -132,8 +132,8 @@ pub(super) mod tests {
         let keys = json!({ "keys": [ec, rsa("a"), { "kty": "OKP", "crv": "Ed25519" }] }).to_string();
         for (alg, signature) in [("RS256", RSA_SIGNATURE), ("ES256", EC_SIGNATURE)] {
             let header = URL_SAFE_NO_PAD.encode(json!({ "alg": alg }).to_string());
-            let said = signed(&keys, &format!("{header}.{PAYLOAD}.{signature}")).unwrap();
-            assert!(said.starts_with(br#"{"iss":"joe""#), "{alg}");
+            let payload = verify_signature(&keys, &format!("{header}.{PAYLOAD}.{signature}")).unwrap();
+            assert!(payload.starts_with(br#"{"iss":"joe""#), "{alg}");
             for wrong in [
                 format!("{header}.{}.{signature}", PAYLOAD.replace("MTkz", "MTk0")),
                 format!("{header}.{PAYLOAD}.{}", signature.replacen('x', "y", 1)),
@@ -141,25 +141,26 @@ pub(super) mod tests {
                 format!("{header}.{PAYLOAD}.{signature}AAAA"),
                 format!("{header}.{PAYLOAD}."),
             ] {
-                assert_eq!(signed(&keys, &wrong).unwrap_err().status, 401, "{wrong}");
+                assert_eq!(verify_signature(&keys, &wrong).unwrap_err().status, 401, "{wrong}");
             }
         }
         assert_eq!(signed_with_rsa("e30.e30").split('.').count(), 3);
     }
 
     #[test]
-    fn a_short_key_is_none() {
+    fn short_rsa_key_is_rejected() {
         let (n, signature) = (
             "vO3hR_AwIz1qyp7olM4_WceNd46Wy83SXM6y2okwIYwrZ-TyFLwnOFe39TYBjKTef8_CRkA0qWj8khSCSDkh2N3AqfT5Ky0qMtZOpzpGCoSlofPbEJoA6oQWVsZOUARmYmaQ364vEBtcJ2w9SNXSYIUi2cuyByx09OrhL4Nn_sE",
             "XxDAstN5bYlbAwAjYe-UhcsSlfGeLWsiimN5nijCoUEKfhs6zIDbp_qzZ8qokA_5aB702qTFseRIh9rxiAtZWMzZlLEpWiLE1bhK-Ln8JzGRH-cVj4JicDihQcDzmy1tBDe49IHeB32POUVyi3Z44SuxJIqO9__RJGabYSbT9ko",
         );
         let keys = json!({ "keys": [{ "kty": "RSA", "n": n, "e": "AQAB" }] }).to_string();
-        let refused = signed(&keys, &format!("{}.e30.{signature}", URL_SAFE_NO_PAD.encode(r#"{"alg":"RS256"}"#)));
-        assert_eq!(refused.unwrap_err().detail, "the token has no valid signature");
+        let result =
+            verify_signature(&keys, &format!("{}.e30.{signature}", URL_SAFE_NO_PAD.encode(r#"{"alg":"RS256"}"#)));
+        assert_eq!(result.unwrap_err().detail, "the token has no valid signature");
     }
 
     #[test]
-    fn a_key_is_for_one_thing() {
+    fn key_must_match_use_and_algorithm() {
         let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"RS256"}"#);
         let token = format!("{header}.{PAYLOAD}.{RSA_SIGNATURE}");
         for (name, value, is_good) in [
@@ -173,7 +174,11 @@ pub(super) mod tests {
         ] {
             let mut key = rsa("a");
             key[name] = value.into();
-            assert_eq!(signed(&json!({ "keys": [key] }).to_string(), &token).is_ok(), is_good, "{name} {value}");
+            assert_eq!(
+                verify_signature(&json!({ "keys": [key] }).to_string(), &token).is_ok(),
+                is_good,
+                "{name} {value}"
+            );
         }
     }
 }

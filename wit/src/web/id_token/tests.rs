@@ -84,8 +84,8 @@ fn host() -> TestHost<Service> {
     host.context.time_ms = 1_767_225_600_000;
     let keys = json!({ "keys": [public(&key(1), "old"), public(&key(2), "new"), super::keys::tests::rsa("rsa")] });
     for (issuer, url) in [("SHOP", "https://id.example"), ("OTHER", "https://other.example")] {
-        let about = json!({ "issuer": url, "authorization_endpoint": format!("{url}/</script>") });
-        host.settings.insert(issuer.into(), about.to_string());
+        let discovery = json!({ "issuer": url, "authorization_endpoint": format!("{url}/</script>") });
+        host.settings.insert(issuer.into(), discovery.to_string());
         host.settings.insert(format!("{issuer}_KEYS"), keys.to_string());
         host.settings.insert(format!("{issuer}_CLIENT"), "shop".into());
     }
@@ -110,21 +110,21 @@ fn request(path: &str, token: &str) -> Request {
 }
 
 /// 303 for who is logged in, and why others aren't.
-fn bring(host: &mut TestHost<Service>, token: &str) -> (u16, String) {
-    said(&host.send(request("/shop", token)))
+fn present_token(host: &mut TestHost<Service>, token: &str) -> (u16, String) {
+    status_and_detail(&host.send(request("/shop", token)))
 }
 
-fn said(reply: &Reply) -> (u16, String) {
+fn status_and_detail(reply: &Reply) -> (u16, String) {
     let problem: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
     (reply.status, problem["detail"].as_str().unwrap_or_default().into())
 }
 
 #[test]
-fn who_has_logged_in_at_the_issuer_is_a_customer() {
+fn valid_id_token_starts_session() {
     let mut host = host();
     let token = new(&host);
     let reply = host.send(request("/shop", &token));
-    assert_eq!(reply.status, 303, "{:?}", said(&reply));
+    assert_eq!(reply.status, 303, "{:?}", status_and_detail(&reply));
     let cookie = reply.headers.iter().find(|header| header.name == "set-cookie").unwrap();
     let cookie = str::from_utf8(&cookie.value).unwrap().split(';').next().unwrap().to_owned();
     let mine = host.send(Request::new(Method::Get, "/mine").with_header("cookie", cookie));
@@ -132,9 +132,9 @@ fn who_has_logged_in_at_the_issuer_is_a_customer() {
 }
 
 #[test]
-fn old_and_new_keys_are_good_side_by_side() {
+fn old_and_new_keys_are_both_accepted() {
     let claims = claims(&host());
-    for (alg, kid, signer, why) in [
+    for (alg, kid, signer, reason) in [
         ("ES256", Some("old"), 1, ""),
         ("ES256", Some("new"), 2, ""),
         ("ES256", None, 1, ""),
@@ -144,24 +144,30 @@ fn old_and_new_keys_are_good_side_by_side() {
         ("RS256", Some("new"), 2, "unknown key"),
     ] {
         let header = kid.map_or(json!({ "alg": alg }), |kid| json!({ "alg": alg, "kid": kid }));
-        let (status, said) = bring(&mut host(), &signed(&key(signer), &header, &claims));
-        assert!(status == if why.is_empty() { 303 } else { 401 } && said.contains(why), "{header}: {status} {said}");
+        let (status, detail) = present_token(&mut host(), &signed(&key(signer), &header, &claims));
+        assert!(
+            status == if reason.is_empty() { 303 } else { 401 } && detail.contains(reason),
+            "{header}: {status} {detail}"
+        );
     }
     let text = text(&json!({ "alg": "RS256", "kid": "rsa" }), &claims);
-    assert_eq!(bring(&mut host(), &super::keys::tests::signed_with_rsa(&text)).0, 303);
+    assert_eq!(present_token(&mut host(), &super::keys::tests::signed_with_rsa(&text)).0, 303);
 }
 
 #[test]
-fn a_token_is_the_issuers_for_this_module_and_new() {
+fn issuer_audience_and_age_are_checked() {
     let mut vectors: Value = serde_json::from_str(include_str!("claims.json")).unwrap();
     let cases: Vec<(Value, String)> = serde_json::from_value(vectors["cases"].take()).unwrap();
-    for ((changes, why), keeps_nulls) in cases.iter().flat_map(|case| [(case, true), (case, false)]) {
+    for ((changes, reason), keeps_nulls) in cases.iter().flat_map(|case| [(case, true), (case, false)]) {
         let mut host = host();
         let mut claims = claims(&host);
         claims.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         claims.as_object_mut().unwrap().retain(|_, claim| keeps_nulls || !claim.is_null());
-        let (status, said) = bring(&mut host, &signed(&key(1), &json!({ "alg": "ES256" }), &claims));
-        assert!(status == if why.is_empty() { 303 } else { 401 } && said.contains(why), "{changes}: {status} {said}");
+        let (status, detail) = present_token(&mut host, &signed(&key(1), &json!({ "alg": "ES256" }), &claims));
+        assert!(
+            status == if reason.is_empty() { 303 } else { 401 } && detail.contains(reason),
+            "{changes}: {status} {detail}"
+        );
     }
 }
 
@@ -170,7 +176,7 @@ fn other_cookies_break_neither_the_login_nor_the_session() {
     let others: [&[u8]; 7] = ["city=München".as_bytes(), b"city=M\xfcnchen", b"\xff", b"a=\"b", b"=", b";;", b"a=1,2"];
     for other in others {
         let mut host = host();
-        let beside = |own: &[u8]| [other, b"; ", own, b";", other].concat();
+        let beside = |cookie: &[u8]| [other, b"; ", cookie, b";", other].concat();
         let mut request = request("/shop", &new(&host));
         request.headers.retain(|header| header.name != "cookie");
         let reply = host.send(request.with_header("cookie", beside(format!("__Host-login={VERIFIER}").as_bytes())));
@@ -183,35 +189,35 @@ fn other_cookies_break_neither_the_login_nor_the_session() {
 }
 
 #[test]
-fn a_token_doesnt_choose_how_it_is_checked() {
+fn unsupported_algorithms_and_malformed_tokens_are_rejected() {
     let mut host = host();
     let claims = claims(&host);
     for header in [json!({ "alg": "none" }), json!({ "alg": "HS256" }), json!({ "alg": "ES256", "crit": ["b64"] })] {
         for token in [signed(&key(1), &header, &claims), format!("{}.", text(&header, &claims))] {
-            let (status, said) = bring(&mut host, &token);
-            assert!(status == 401 && said.contains("is not supported"), "{header}: {status} {said}");
+            let (status, detail) = present_token(&mut host, &token);
+            assert!(status == 401 && detail.contains("is not supported"), "{header}: {status} {detail}");
         }
     }
     for token in ["", "a", "a.b", "a.b.c", "e30.e30.", "ä.ä.ä"] {
-        assert_eq!(bring(&mut host, token).0, 401, "{token}");
+        assert_eq!(present_token(&mut host, token).0, 401, "{token}");
     }
 }
 
 #[test]
-fn a_nonce_is_good_once() {
+fn nonce_is_single_use() {
     let mut host = host();
     let token = new(&host);
-    assert_eq!(bring(&mut host, &token).0, 303);
-    assert_eq!(bring(&mut host, &token), (401, "the token was used already; log in again".into()));
+    assert_eq!(present_token(&mut host, &token).0, 303);
+    assert_eq!(present_token(&mut host, &token), (401, "the token was used already; log in again".into()));
     host.advance(Duration::from_secs(600));
-    assert_eq!(bring(&mut host, &token), (401, "the token has expired; log in again".into()));
+    assert_eq!(present_token(&mut host, &token), (401, "the token has expired; log in again".into()));
     let token = new(&host);
-    assert_eq!(bring(&mut host, &token).0, 303);
+    assert_eq!(present_token(&mut host, &token).0, 303);
     assert_eq!(host.store().list::<Used>().all().len(), 1, "old ones are forgotten");
 }
 
 #[test]
-fn a_token_is_for_the_browser_that_has_asked() {
+fn token_is_bound_to_requesting_browser() {
     let mut host = host();
     let token = new(&host);
     let local = ("origin", "http://localhost:8080");
@@ -230,7 +236,7 @@ fn a_token_is_for_the_browser_that_has_asked() {
 }
 
 #[test]
-fn the_log_has_what_the_module_asks_for_and_only_its_path_takes_that() {
+fn log_has_only_needed_claims_and_is_bound_to_path() {
     let mut host = host();
     let token = new(&host);
     let checked = host.query(vec![request("/shop", &token).with_header(BEFORE, "")]).remove(0);
@@ -247,10 +253,10 @@ fn the_log_has_what_the_module_asks_for_and_only_its_path_takes_that() {
 }
 
 #[test]
-fn the_page_knows_the_issuer() {
+fn login_page_embeds_issuer_config() {
     let mut host = host();
     let page = host.call("GET /shop", ());
-    let own = r#"{"authorization_endpoint":"https://id.example/\u003c/script>","client_id":"shop","scope":"openid email","token_endpoint":null}"#;
-    assert!(page.text().contains(&format!("= {own};")), "{}", page.text());
+    let config = r#"{"authorization_endpoint":"https://id.example/\u003c/script>","client_id":"shop","scope":"openid email","token_endpoint":null}"#;
+    assert!(page.text().contains(&format!("= {config};")), "{}", page.text());
     assert_eq!(page.0.content_type, "text/html; charset=utf-8");
 }

@@ -40,12 +40,12 @@ pub(super) fn step(
 fn converted(table: &Table, key: &[u8], json: &[u8], change: Change<'_>) -> Result<Option<Converted>, String> {
     match change(json) {
         Err(_) if (table.derive)(json).is_ok_and(|own| own.key == key) => Ok(None),
-        result => result.map(Some).map_err(|why| format!("{} can't be read: {why}", table.record_name(key))),
+        result => result.map(Some).map_err(|reason| format!("{} can't be read: {reason}", table.record_name(key))),
     }
 }
 
 fn save(store: &mut Store, table: &'static Table, (new, json): Converted) -> Result<(), String> {
-    store.put(table, &new, json).map_err(|why| why.message(table, &new.key))
+    store.put(table, &new, json).map_err(|reason| reason.message(table, &new.key))
 }
 
 /// Moves a record: its key, its JSON, and what it becomes. If a record that has yet to move is in its way, that one is
@@ -62,8 +62,8 @@ fn move_record(
     take_out(store, &first.0, &first.1);
     let mut next = Some(first);
     while let Some((key, json, (new, new_json))) = next.take() {
-        let cannot = |why: &str| {
-            format!("{} can't be moved to the key {}, {why}", table.record_name(&key), table.shown(&new.key))
+        let cannot = |reason: &str| {
+            format!("{} can't be moved to the key {}, {reason}", table.record_name(&key), table.format_key(&new.key))
         };
         if new_json.as_ref().is_ok_and(|json| change(json).is_ok_and(|(again, _)| again.key != new.key)) {
             return Err(cannot(

@@ -72,8 +72,8 @@ pub(super) static OPERATIONS: Operations = Operations {
         let mut store = begin();
         let rejection = |(position, Change { table, key, json }): (u32, &Change)| {
             let change = (&*String::from_utf8_lossy(table.items()), key.items(), json.items());
-            let why = super::operator::change(&mut store, tables, change, force).err()?;
-            Some(Rejection { position, reason: List::new(why.into()) })
+            let reason = super::operator::change(&mut store, tables, change, force).err()?;
+            Some(Rejection { position, reason: List::new(reason.into()) })
         };
         (0..).zip(changes).filter_map(rejection).collect()
     },
@@ -82,8 +82,9 @@ pub(super) static OPERATIONS: Operations = Operations {
 fn begin() -> Store {
     std::panic::set_hook(Box::new(|panic| {
         let record = CURRENT_RECORD.take().map(|(table, key)| format!("{}: ", table.record_name(&key)));
-        let why = panic.payload().downcast_ref().map_or_else(|| panic.to_string(), |Unindexable(why)| why.clone());
-        log(Level::Error, &format!("{}{why}", record.unwrap_or_default()));
+        let reason =
+            panic.payload().downcast_ref().map_or_else(|| panic.to_string(), |Unindexable(reason)| reason.clone());
+        log(Level::Error, &format!("{}{reason}", record.unwrap_or_default()));
     }));
     Store::new()
 }

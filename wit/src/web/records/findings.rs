@@ -91,14 +91,14 @@ impl Findings {
             self.indexes.iter().filter(|own| own.is_affected())
         {
             let entries = |count: &u64| counted(*count, "entry", "entries");
-            let what = match (added, removed) {
+            let action = match (added, removed) {
                 (0, 0) => "rebuild it".into(),
                 (0, _) if !is_defined => format!("drop it, with {}", entries(removed)),
                 (0, _) => format!("remove {}", entries(removed)),
                 (_, 0) => format!("add {}", entries(added)),
                 _ => format!("add {}, remove {}", entries(added), entries(removed)),
             };
-            changes.push(format!("index {name:?} of table {table:?}: {what}"));
+            changes.push(format!("index {name:?} of table {table:?}: {action}"));
         }
         changes
     }

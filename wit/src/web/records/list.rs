@@ -90,7 +90,7 @@ impl<'a, T: Record> List<'a, T> {
         let table = Table::read::<T>();
         store.verify_for_test(table);
         let (prefix, readiness) = (table.record_key(&[]), Readiness::of(store, table));
-        readiness.check_table(table).unwrap_or_else(|why| not_ready(why));
+        readiness.check_table(table).unwrap_or_else(|reason| not_ready(reason));
         List { store, table, readiness, range: KeyRange::prefix(&prefix), prefix, index: None, record: PhantomData }
     }
 
@@ -101,10 +101,10 @@ impl<'a, T: Record> List<'a, T> {
     /// isn't one of them.
     #[must_use]
     pub fn by(self, index: &'static str) -> Self {
-        let whole = KeyRange::prefix(&self.table.record_key(&[]));
-        assert!(self.range == whole, "by({index:?}) must follow directly after list()");
-        self.table.check_declared(index).unwrap_or_else(|why| panic!("{why}"));
-        self.readiness.check_index(self.table, index).unwrap_or_else(|why| not_ready(why));
+        let all_records = KeyRange::prefix(&self.table.record_key(&[]));
+        assert!(self.range == all_records, "by({index:?}) must follow directly after list()");
+        self.table.check_declared(index).unwrap_or_else(|reason| panic!("{reason}"));
+        self.readiness.check_index(self.table, index).unwrap_or_else(|reason| not_ready(reason));
         let prefix = self.table.index_prefix(index);
         List { range: KeyRange::prefix(&prefix), prefix, index: Some(index), ..self }
     }
@@ -115,7 +115,7 @@ impl<'a, T: Record> List<'a, T> {
     pub fn under(mut self, prefix: impl Encode) -> Self {
         self.prefix.extend(encode(&prefix));
         let KeyRange { start, end, .. } = KeyRange::prefix(&self.prefix);
-        self.within(start, end)
+        self.narrow_to(start, end)
     }
 
     /// Selects a range of keys or index values, such as `from..to` or `from..=to`. For tuples, the leading parts are
@@ -133,7 +133,7 @@ impl<'a, T: Record> List<'a, T> {
             Bound::Excluded(value) => at(value).start,
             Bound::Unbounded => None,
         };
-        self.within(start, end)
+        self.narrow_to(start, end)
     }
 
     /// Selects keys or index values that are strings with this prefix. For tuples, it applies to the first part, or to
@@ -143,7 +143,7 @@ impl<'a, T: Record> List<'a, T> {
         let mut text = encode(&prefix);
         assert_eq!(text.pop(), Some(0), "a text ends with a zero");
         let KeyRange { start, end, .. } = KeyRange::prefix(&[&self.prefix[..], &text].concat());
-        self.within(start, end)
+        self.narrow_to(start, end)
     }
 
     /// Reverses the order.
@@ -168,7 +168,7 @@ impl<'a, T: Record> List<'a, T> {
         self
     }
 
-    fn within(mut self, start: Option<Vec<u8>>, end: Option<Vec<u8>>) -> Self {
+    fn narrow_to(mut self, start: Option<Vec<u8>>, end: Option<Vec<u8>>) -> Self {
         self.range.start = self.range.start.max(start);
         self.range.end = [self.range.end, end].into_iter().flatten().min();
         self
@@ -206,7 +206,8 @@ impl<'a, T: Record> List<'a, T> {
         let entries = chunks(self.range.clone(), move |range| store.scan_heads(range, CHUNK, CHUNK_BYTES, head_bytes));
         entries.map(move |entry| {
             let key = table.key_of(if is_index { &entry.value } else { &entry.key }).unwrap_or_default();
-            storekey::decode(key).unwrap_or_else(|why| panic!("{} has an invalid key: {why}", table.record_name(key)))
+            storekey::decode(key)
+                .unwrap_or_else(|reason| panic!("{} has an invalid key: {reason}", table.record_name(key)))
         })
     }
 
@@ -215,7 +216,7 @@ impl<'a, T: Record> List<'a, T> {
     /// # Errors
     /// Status 400 if `paging.after` is not a valid cursor.
     pub fn page(&self, paging: &Paging) -> Result<Page<T>, Problem> {
-        let (items, has_more) = self.part(paging)?;
+        let (items, has_more) = self.read_page(paging)?;
         let next = items.last().filter(|_| has_more).map(|(after, _)| after.clone());
         Ok(Page { items: items.into_iter().map(|(_, item)| item).collect(), next })
     }
@@ -230,14 +231,14 @@ impl<'a, T: Record> List<'a, T> {
     /// If the list is reversed.
     pub fn feed(&self, paging: &Paging) -> Result<(Follow, Vec<T>), Problem> {
         assert!(!self.range.descending, "a feed can't be reversed");
-        let (items, _) = self.part(paging)?;
+        let (items, _) = self.read_page(paging)?;
         let last = items.last().map(|(after, _)| after).or(paging.after.as_ref());
         let follow = Follow(format!("after={}", last.map_or("", |after| after)));
         Ok((follow, items.into_iter().map(|(_, item)| item).collect()))
     }
 
     /// Returns a page's records, each with its cursor, and whether more follow.
-    fn part(&self, paging: &Paging) -> Result<(Vec<(String, T)>, bool), Problem> {
+    fn read_page(&self, paging: &Paging) -> Result<(Vec<(String, T)>, bool), Problem> {
         let limit = paging.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
         let mut range = self.range.clone();
         // An empty feed has an empty cursor.

@@ -220,7 +220,7 @@ impl Run {
         } else {
             let json = serde_json::to_vec(&data).unwrap();
             match operator::change(&mut self.node.store, &tables, ("items", &[], &json), false) {
-                Err(why) if why.contains(" being ") => None,
+                Err(reason) if reason.contains(" being ") => None,
                 result => Some(result.is_ok()),
             }
         };
@@ -266,7 +266,7 @@ impl Run {
             expected.reverse();
         }
         expected.drain(..skipped.min(expected.len()));
-        let answered = self.node.request(|store| {
+        let served = self.node.request(|store| {
             in_version!(version, T => {
                 let list = index.into_iter().fold(store.list::<T>(), List::by);
                 let list = prefix.iter().fold(list, |list, prefix| list.starting_with(prefix));
@@ -279,8 +279,8 @@ impl Run {
                 (data(list.all()), data(paged), list.count(), list.keys().map(|key| key.1).collect::<Vec<_>>())
             })
         });
-        self.counts[usize::from(answered.is_none())] += u32::from(self.node.maintenance.is_some());
-        let Some((all, paged, count, ids)) = answered else { return self.expect_affected(index.unwrap_or_default()) };
+        self.counts[usize::from(served.is_none())] += u32::from(self.node.maintenance.is_some());
+        let Some((all, paged, count, ids)) = served else { return self.expect_affected(index.unwrap_or_default()) };
         assert_eq!((&all, &paged, count), (&expected, &expected, expected.len() as u64), "{index:?} {prefix:?}");
         assert!(ids.iter().eq(expected.iter().map(|data| &data.id)));
     }
@@ -429,13 +429,13 @@ fn run(seed: u64) -> [u32; 2] {
 
 #[test]
 fn queries_equal_a_filter_over_a_map_through_deployments_and_rollbacks() {
-    let given = std::env::var("RAFTLET_SEED").ok().map(|seed| seed.parse().unwrap());
-    let first: u64 = given.unwrap_or_else(|| RandomState::new().hash_one(0) >> 1);
+    let fixed_seed = std::env::var("RAFTLET_SEED").ok().map(|seed| seed.parse().unwrap());
+    let first: u64 = fixed_seed.unwrap_or_else(|| RandomState::new().hash_one(0) >> 1);
     let mut counts = [0; 2];
     for seed in first..first + 40 {
         println!("RAFTLET_SEED={seed}");
-        let [answered, delayed] = run(seed);
-        counts = [counts[0] + answered, counts[1] + delayed];
+        let [served, delayed] = run(seed);
+        counts = [counts[0] + served, counts[1] + delayed];
     }
     assert!(counts.iter().all(|count| *count > 100), "too few queries ran during maintenance: {counts:?}");
 }

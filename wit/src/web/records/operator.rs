@@ -23,7 +23,7 @@ pub(super) fn change(
         crate::web::session::accounts::removed(store, first, key);
         return Ok(());
     }
-    let invalid = |why: String| Rejection::Invalid(why).message(first, key);
+    let invalid = |reason: String| Rejection::Invalid(reason).message(first, key);
     let (table, derived) = match derive(&types, key, json) {
         Ok((table, derived)) if derived.has_lost_floats && !force => {
             return Err(Rejection::Invalid("it has null in place of a float".into()).message(table, &derived.key));
@@ -31,13 +31,13 @@ pub(super) fn change(
         Ok((table, derived)) if key.is_empty() || derived.key == key => (table, derived),
         Ok((table, derived)) if force => (table, Derived { key: key.to_vec(), ..derived }),
         Ok((table, derived)) => {
-            return Err(invalid(format!("its fields give it the key {}", table.shown(&derived.key))));
+            return Err(invalid(format!("its fields give it the key {}", table.format_key(&derived.key))));
         }
-        Err(why) if key.is_empty() => return Err(format!("this is not a valid record of table {name:?}: {why}")),
+        Err(reason) if key.is_empty() => return Err(format!("this is not a valid record of table {name:?}: {reason}")),
         Err(_) if force => (first, Derived { key: key.to_vec(), indexes: Vec::new(), has_lost_floats: false }),
-        Err(why) => return Err(invalid(why)),
+        Err(reason) => return Err(invalid(reason)),
     };
-    write::put(store, table, &derived, json, force).map(drop).map_err(|why| why.message(table, &derived.key))
+    write::put(store, table, &derived, json, force).map(drop).map_err(|reason| reason.message(table, &derived.key))
 }
 
 /// Reads a record with the type that gives it this key, or else with the first one that can read it.

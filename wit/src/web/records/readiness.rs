@@ -83,8 +83,8 @@ pub(super) fn note_rekeying(store: &mut Store, table: &Table, indexes: &[Index])
 }
 
 /// Ends the request with the host's error `index-not-ready`, which rolls it back and is safe to retry.
-pub(super) fn not_ready(why: String) -> ! {
+pub(super) fn not_ready(reason: String) -> ! {
     #[cfg(target_arch = "wasm32")]
-    crate::guest::bindings::raftlet::machine::settings::get(&format!("raftlet:not-ready/{why}"));
-    std::panic::resume_unwind(Box::new(why))
+    crate::guest::bindings::raftlet::machine::settings::get(&format!("raftlet:not-ready/{reason}"));
+    std::panic::resume_unwind(Box::new(reason))
 }

@@ -121,7 +121,7 @@ impl Table {
     }
 
     /// Formats a primary key for a message.
-    pub fn shown(&self, key: &[u8]) -> String {
+    pub fn format_key(&self, key: &[u8]) -> String {
         let mut json = key_json(KeyType::of((self.key_type)()).as_ref(), key);
         if let Some((end, _)) = json.char_indices().nth(KEY_CHARS_SHOWN) {
             json.replace_range(end.., "…");
@@ -131,7 +131,7 @@ impl Table {
 
     /// Names a record in a message.
     pub fn record_name(&self, key: &[u8]) -> String {
-        format!("record {} of table {:?}", self.shown(key), self.name)
+        format!("record {} of table {:?}", self.format_key(key), self.name)
     }
 }
 
@@ -149,15 +149,15 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<(T, bool), Strin
 }
 
 fn replace_lost_float(json: &[u8], patched: &mut Vec<u8>, error: &serde_json::Error) -> Result<(), String> {
-    let (why, place) = (error.to_string(), error.column().saturating_sub(4)..error.column());
+    let (reason, span) = (error.to_string(), error.column().saturating_sub(4)..error.column());
     let is_float =
-        ["f32", "f64"].iter().any(|float| why.starts_with(&format!("invalid type: null, expected {float} ")));
-    if !is_float || error.line() != 1 || json.get(place.clone()) != Some(b"null") {
-        return Err(why);
+        ["f32", "f64"].iter().any(|float| reason.starts_with(&format!("invalid type: null, expected {float} ")));
+    if !is_float || error.line() != 1 || json.get(span.clone()) != Some(b"null") {
+        return Err(reason);
     }
     if patched.is_empty() {
         patched.extend(json);
     }
-    patched[place].copy_from_slice(b" 0.0");
+    patched[span].copy_from_slice(b" 0.0");
     Ok(())
 }

@@ -149,8 +149,8 @@ pub(super) fn start(
 
 /// Continues a verification. Any migration has ended.
 pub(super) fn step(store: &mut Store, tables: &[&'static Table], cursor: &mut Cursor, mut budget: Budget) {
-    if let Some(why) = cursor.failure.take_if(|_| cursor.done == cursor.tables.len()) {
-        std::panic::panic_any(Unindexable(why));
+    if let Some(reason) = cursor.failure.take_if(|_| cursor.done == cursor.tables.len()) {
+        std::panic::panic_any(Unindexable(reason));
     }
     if !std::mem::replace(&mut cursor.has_begun, true) {
         for findings in &mut cursor.tables {
@@ -280,7 +280,7 @@ impl Pass<'_> {
         for table in self.types {
             match (table.derive)(json) {
                 Ok(derived) => all.push(derived),
-                Err(why) => failure = why,
+                Err(reason) => failure = reason,
             }
         }
         if all.iter().any(|derived| derived.key == key) {
@@ -294,12 +294,12 @@ impl Pass<'_> {
         self.findings.records += 1;
         let all = match self.derive(key, json) {
             Ok(all) => all,
-            Err(why) => {
-                let why: String = why.chars().take(200).collect();
-                return self.findings.unreadable.add(|| format!("key {}: {why}", table.shown(key)));
+            Err(reason) => {
+                let reason: String = reason.chars().take(200).collect();
+                return self.findings.unreadable.add(|| format!("key {}: {reason}", table.format_key(key)));
             }
         };
-        let example = || format!("key {}", table.shown(key));
+        let example = || format!("key {}", table.format_key(key));
         if all[0].key != key {
             if self.is_copy(&all[0].key, json) {
                 self.findings.copies_removed += 1;
@@ -324,8 +324,8 @@ impl Pass<'_> {
             let first = checked.next().expect("a table has a type");
             let entry = match checked.fold(first, Result::or) {
                 Ok(entry) => entry,
-                Err(why) => {
-                    self.failure.get_or_insert_with(|| format!("{}: {why}", table.record_name(key)));
+                Err(reason) => {
+                    self.failure.get_or_insert_with(|| format!("{}: {reason}", table.record_name(key)));
                     findings.has_failed = true;
                     self.readiness.block(index.name);
                     continue;
@@ -403,7 +403,7 @@ impl Pass<'_> {
     fn check_duplicate(&mut self, name: &str, own: (Vec<u8>, Vec<u8>), previous: &mut Option<(Vec<u8>, Vec<u8>)>) {
         match previous {
             Some((value, first)) if *value == own.0 && self.store.get(&[&value[..], first].concat()).is_some() => {
-                let example = || format!("key {} as {}", self.table.shown(&own.1), self.table.shown(first));
+                let example = || format!("key {} as {}", self.table.format_key(&own.1), self.table.format_key(first));
                 self.findings.index(name).duplicates.add(example);
             }
             _ => *previous = Some(own),

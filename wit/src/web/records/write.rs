@@ -52,24 +52,24 @@ pub(super) enum Rejection {
 impl Rejection {
     /// For operators: it names the other record of a unique-constraint violation.
     pub fn message(&self, table: &Table, key: &[u8]) -> String {
-        let why = match self {
+        let reason = match self {
             Rejection::Taken(index, other) => {
-                &format!("record {} has the same value in the unique index {index:?}", table.shown(other))
+                &format!("record {} has the same value in the unique index {index:?}", table.format_key(other))
             }
-            Rejection::Invalid(why) | Rejection::NotReady(why) => why,
+            Rejection::Invalid(reason) | Rejection::NotReady(reason) => reason,
         };
-        format!("{} can't be saved: {why}", table.record_name(key))
+        format!("{} can't be saved: {reason}", table.record_name(key))
     }
 
     /// For handlers, which may show the error to a client that must not learn another record's key.
     pub fn into_error(self, table: &Table, key: &[u8]) -> SaveError {
         match self {
             Rejection::Taken(index, _) => {
-                let why = format!("another record has the same value in the unique index {index:?}");
-                SaveError { message: Rejection::Invalid(why).message(table, key), taken: Some(Taken { index }) }
+                let reason = format!("another record has the same value in the unique index {index:?}");
+                SaveError { message: Rejection::Invalid(reason).message(table, key), taken: Some(Taken { index }) }
             }
             Rejection::Invalid(_) => SaveError { message: self.message(table, key), taken: None },
-            Rejection::NotReady(why) => not_ready(why),
+            Rejection::NotReady(reason) => not_ready(reason),
         }
     }
 }
@@ -103,7 +103,7 @@ pub(super) fn put(
             match readiness.check_index(table, index.name) {
                 Ok(()) => check_unique(store, table, index, key)?,
                 Err(_) if had(index) => {}
-                Err(why) => return Err(Rejection::NotReady(why)),
+                Err(reason) => return Err(Rejection::NotReady(reason)),
             }
         }
     }
@@ -155,13 +155,13 @@ pub(super) fn checked_entry_key(table: &Table, index: &Index, key: &[u8]) -> Res
 }
 
 /// An operator may have raised the limit. If the host doesn't tell it, or it is lower, the host's own check applies.
-fn check_key_size(bytes: usize, what: impl FnOnce() -> String) -> Result<(), String> {
-    check_size(bytes, (bytes > KEY_BYTES_MAX).then(sizes_max).flatten().map(|(key, _)| key), what)
+fn check_key_size(bytes: usize, subject: impl FnOnce() -> String) -> Result<(), String> {
+    check_size(bytes, (bytes > KEY_BYTES_MAX).then(sizes_max).flatten().map(|(key, _)| key), subject)
 }
 
-fn check_size(bytes: usize, bytes_max: Option<usize>, what: impl FnOnce() -> String) -> Result<(), String> {
+fn check_size(bytes: usize, bytes_max: Option<usize>, subject: impl FnOnce() -> String) -> Result<(), String> {
     let exceeded = bytes_max.filter(|max| bytes > *max);
-    exceeded.map_or(Ok(()), |max| Err(format!("{} has {bytes} bytes, but the limit is {max}", what())))
+    exceeded.map_or(Ok(()), |max| Err(format!("{} has {bytes} bytes, but the limit is {max}", subject())))
 }
 
 fn check_unique(store: &StoreView, table: &Table, index: &Index, key: &[u8]) -> Result<(), Rejection> {

@@ -8,23 +8,23 @@ use crate::Request;
 use crate::guest::TestHost;
 
 fn router() -> Router {
-    let keep = async |mut store: Store, made: String| {
-        store.set(b"made", made.as_bytes());
-        made
+    let keep = async |mut store: Store, body: String| {
+        store.set(b"made", body.as_bytes());
+        body
     };
-    let step = async |password: String| match &*password {
+    let hook = async |password: String| match &*password {
         "" => Err(StatusCode::BAD_REQUEST),
         _ => Ok(format!("hash of {} bytes", password.len())),
     };
     Router::new()
         .route("/other", post(keep))
-        .nest("/users", Router::new().route("/{name}", post(keep)).before("/{name}", step))
+        .nest("/users", Router::new().route("/{name}", post(keep)).before("/{name}", hook))
 }
 
 crate::serve!(router);
 
 #[test]
-fn a_step_makes_what_the_command_gets() {
+fn hook_output_becomes_command_body() {
     let mut host = TestHost::<Service>::default();
     let post = |path: &str, body: &str| Request::new(Method::Post, path).with_body(body);
     let text = |reply: Reply| (reply.status, String::from_utf8(reply.body).unwrap());
@@ -32,8 +32,8 @@ fn a_step_makes_what_the_command_gets() {
     assert_eq!(text(host.send(post("/users/ann", "secret"))), hash, "without the host's help");
     assert_eq!(host.send(post("/users/ann", "")).status, 400);
     assert_eq!(text(host.send(post("/other", "as it is"))), (200, "as it is".into()));
-    let asked = host.query(vec![post("/users/ann", "secret").with_header(BEFORE, "")]).remove(0);
-    assert_eq!(text(asked), hash);
+    let hook_reply = host.query(vec![post("/users/ann", "secret").with_header(BEFORE, "")]).remove(0);
+    assert_eq!(text(hook_reply), hash);
     let logged = post("/users/ann", "made before").with_header(BEFORE, "mark");
     assert_eq!(text(host.send(logged)), (200, "made before".into()));
     assert_eq!(<Service as crate::guest::Machine>::steps(), ["/users/{name}"]);

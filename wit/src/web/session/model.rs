@@ -55,13 +55,13 @@ async fn act<T: Account>(
     mut sessions: Sessions,
     Path((action, name)): Path<(String, String)>,
 ) -> Response {
-    let (account, lives) = (T::named(name), Duration::from_secs(60 * LIVES_MINUTES));
+    let (account, lifetime) = (T::named(name), Duration::from_secs(60 * LIVES_MINUTES));
     match &*action {
         "save" => store.save(&account).unwrap(),
-        "cookie" => return (sessions.begin(&account, lives), ()).into_response(),
-        "bearer" => return sessions.begin_bearer(&account, lives).into_response(),
+        "cookie" => return (sessions.begin(&account, lifetime), ()).into_response(),
+        "bearer" => return sessions.begin_bearer(&account, lifetime).into_response(),
         "begin-and-save" => {
-            let cookie = sessions.begin(&account, lives);
+            let cookie = sessions.begin(&account, lifetime);
             store.save(&account).unwrap();
             return (cookie, ()).into_response();
         }
@@ -192,7 +192,7 @@ proptest! {
 }
 
 #[test]
-fn a_bearer_token_counts_only_as_it_was_issued() {
+fn altered_bearer_token_is_rejected() {
     let mut host = TestHost::<Service>::default();
     let [ann, bob] = [("ann", "bearer"), ("bob", "cookie")].map(|(name, kind)| {
         send(&mut host, Method::Post, &format!("/simple/save/{name}"), &[]);
@@ -220,7 +220,7 @@ fn a_bearer_token_counts_only_as_it_was_issued() {
 
 /// So the model also covers sessions that 0.3.0 began, and a module built with 0.3.0 reads the new ones.
 #[test]
-fn a_cookies_session_is_stored_as_in_0_3_0() {
+fn cookie_session_is_stored_as_in_0_3_0() {
     let mut host = TestHost::<Service>::default();
     send(&mut host, Method::Post, "/simple/save/ann", &[]);
     send(&mut host, Method::Post, "/simple/cookie/ann", &[]);

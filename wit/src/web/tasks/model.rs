@@ -299,9 +299,9 @@ impl Model {
 
 #[test]
 fn a_queue_keeps_its_invariants() {
-    let given = std::env::var("RAFTLET_SEED").ok().map(|seed| seed.parse::<u64>().expect("a number"));
-    for run in 0..given.map_or(20, |_| 1) {
-        let seed = given.unwrap_or_else(|| RandomState::new().hash_one(run));
+    let fixed_seed = std::env::var("RAFTLET_SEED").ok().map(|seed| seed.parse::<u64>().expect("a number"));
+    for run in 0..fixed_seed.map_or(20, |_| 1) {
+        let seed = fixed_seed.unwrap_or_else(|| RandomState::new().hash_one(run));
         println!("RAFTLET_SEED={seed}");
         let mut host = TestHost::<Service>::default();
         (host.caller, host.context.time_ms) = (Some("worker".repeat(10)), 1_800_000_000_000);

@@ -144,7 +144,7 @@ impl Queue {
             }
             let Ok(entry) = self.first_due(&after) else { break };
             after.clone_from(&entry.key);
-            let Some(mut task) = self.load_or_set_aside(&entry) else { continue };
+            let Some(mut task) = self.load_or_repair(&entry) else { continue };
             if bytes > 0 && bytes + task.bytes() > CLAIM_BYTES_MAX {
                 break;
             }
@@ -176,9 +176,9 @@ impl Queue {
     }
 
     /// Loads the task of an index entry. If the store was damaged, it repairs the index, so that the queue moves on.
-    fn load_or_set_aside(&mut self, entry: &IndexEntry) -> Option<StoredTask> {
+    fn load_or_repair(&mut self, entry: &IndexEntry) -> Option<StoredTask> {
         let Ok(task) = self.table.load(&entry.id) else {
-            self.table.set_aside(entry);
+            self.table.mark_unreadable(entry);
             return None;
         };
         match task {

@@ -84,8 +84,8 @@ impl State {
         }
         while text.len() > bytes_max {
             if let Some(error) = state.error.take() {
-                let kept = error.len().saturating_sub(text.len() - bytes_max);
-                let end = (1..=kept).rfind(|&end| error.is_char_boundary(end));
+                let error_bytes_max = error.len().saturating_sub(text.len() - bytes_max);
+                let end = (1..=error_bytes_max).rfind(|&end| error.is_char_boundary(end));
                 state.error = end.map(|end| error[..end].to_owned());
             } else if state.worker.take().is_none() && std::mem::take(&mut state.excused) == 0 {
                 break;
@@ -265,7 +265,7 @@ impl Table {
     }
 
     /// Lists an unreadable task as failed, and leaves its record as it is.
-    pub(super) fn set_aside(&mut self, entry: &IndexEntry) {
+    pub(super) fn mark_unreadable(&mut self, entry: &IndexEntry) {
         self.remove_entry(entry);
         self.store.set(&self.index_key(&entry.id, None), &self.key(RECORDS, &entry.id));
     }

@@ -58,10 +58,10 @@ impl Shop {
         self.0.call(&format!("POST /mail/{}/done", task.id), "me").status()
     }
 
-    /// `how`: failed, release
-    fn give(&mut self, task: &ClaimedTask, how: &str) -> Answer {
+    /// `action`: failed, release
+    fn report(&mut self, task: &ClaimedTask, action: &str) -> Answer {
         let by = &task.claim;
-        self.0.call(&format!("POST /mail/{}/{how}?claim={by}", task.id), json!({ "error": "no route" }))
+        self.0.call(&format!("POST /mail/{}/{action}?claim={by}", task.id), json!({ "error": "no route" }))
     }
 
     fn next(&mut self) -> Answer {
@@ -95,7 +95,7 @@ fn workers_share_tasks_and_the_oldest_come_first() {
 }
 
 #[test]
-fn a_task_comes_back_when_its_lease_ends_and_the_first_result_counts() {
+fn expired_lease_requeues_task_and_first_result_wins() {
     let (mut shop, ids) = Shop::with(&["a"]);
     let lost = shop.claim("one", 1).remove(0);
     shop.0.advance(LEASE - SECOND);
@@ -107,10 +107,10 @@ fn a_task_comes_back_when_its_lease_ends_and_the_first_result_counts() {
     let again = shop.claim("two", 1).remove(0);
     assert_eq!((&again.id, again.attempts), (&lost.id, 2));
     // Only the present holder can say what is to become of it.
-    assert_eq!((shop.give(&lost, "failed").status(), shop.give(&lost, "release").status()), (409, 409));
+    assert_eq!((shop.report(&lost, "failed").status(), shop.report(&lost, "release").status()), (409, 409));
     assert_eq!((shop.done(&again), shop.done(&lost)), (200, 410));
     assert_eq!(shop.sent("a"), 1);
-    assert_eq!(shop.give(&lost, "failed").status(), 410);
+    assert_eq!(shop.report(&lost, "failed").status(), 410);
 }
 
 #[test]
@@ -142,11 +142,11 @@ fn no_lease_ends_while_there_is_no_leader() {
 }
 
 #[test]
-fn what_fails_comes_again_later_and_in_the_end_stays() {
+fn failed_task_is_retried_with_backoff_until_attempts_run_out() {
     let (mut shop, ids) = Shop::with(&["a"]);
     for pause in [SECOND, SECOND * 2] {
         let task = shop.claim("one", 1).remove(0);
-        assert_eq!(shop.give(&task, "failed").status(), 200);
+        assert_eq!(shop.report(&task, "failed").status(), 200);
         shop.0.advance(pause - Duration::from_millis(1));
         assert!(shop.claim("one", 1).is_empty());
         shop.0.advance(Duration::from_millis(1));
@@ -170,19 +170,19 @@ fn what_fails_comes_again_later_and_in_the_end_stays() {
 }
 
 #[test]
-fn a_result_and_the_end_of_its_task_are_one() {
+fn result_and_task_removal_are_atomic() {
     let (mut shop, ids) = Shop::with(&["a"]);
     let task = shop.claim("one", 1).remove(0);
-    let refused = shop.0.call(&format!("POST /mail/{}/done", ids[0]), "nobody");
-    assert_eq!((refused.status(), shop.sent("a")), (409, 0));
+    let rejected = shop.0.call(&format!("POST /mail/{}/done", ids[0]), "nobody");
+    assert_eq!((rejected.status(), shop.sent("a")), (409, 0));
     assert_eq!((shop.done(&task), shop.done(&task), shop.sent("a")), (200, 410, 1));
 }
 
 #[test]
-fn a_worker_that_stops_gives_back_what_it_has() {
+fn released_task_is_claimable_and_cancelled_task_is_gone() {
     let (mut shop, ids) = Shop::with(&["a", "b"]);
     let task = shop.claim("one", 1).remove(0);
-    assert_eq!(shop.give(&task, "release").status(), 200);
+    assert_eq!(shop.report(&task, "release").status(), 200);
     assert_eq!(shop.claim("two", 2).len(), 2);
     assert_eq!(shop.0.call(&format!("POST /unsend/{}", ids[1]), ()).status(), 204);
     assert_eq!(shop.0.call(&format!("POST /mail/{}/done", ids[1]), "two").status(), 410);
@@ -190,11 +190,11 @@ fn a_worker_that_stops_gives_back_what_it_has() {
 }
 
 #[test]
-fn customers_see_and_claim_nothing() {
+fn anonymous_callers_cannot_use_queue() {
     let (Shop(mut host), ids) = Shop::with(&["a"]);
     host.caller = None;
     let own =
-        ["done", "failed?claim=1", "release?claim=1", "retry"].map(|what| format!("POST /mail/{}/{what}", ids[0]));
+        ["done", "failed?claim=1", "release?claim=1", "retry"].map(|action| format!("POST /mail/{}/{action}", ids[0]));
     let others = ["GET /mail", "GET /mail/next", "GET /mail/failed", "POST /mail/claim", "POST /mail/renew"];
     for line in others.into_iter().chain(own.iter().map(|line| &**line)) {
         assert_eq!(host.call(line, json!({ "most": 1, "error": "" })).status(), 401, "{line}");
@@ -206,7 +206,7 @@ fn customers_see_and_claim_nothing() {
 }
 
 #[test]
-fn damaged_tasks_are_set_aside() {
+fn damaged_tasks_are_listed_as_failed() {
     let (mut shop, ids) = Shop::with(&["a", "b", "c"]);
     shop.0.caller = Some("operator".into());
     assert_eq!(shop.0.call("POST /damage", json!([ids[0], "{"])).status(), 200);

@@ -48,11 +48,11 @@ impl<M: Machine> TestHost<M> {
                 }
                 continue;
             };
-            let task = Task::parse(&id, attempts, data.get().as_bytes()).unwrap_or_else(|why| panic!("{why}"));
+            let task = Task::parse(&id, attempts, data.get().as_bytes()).unwrap_or_else(|reason| panic!("{reason}"));
             let report = match work(task) {
                 Ok(result) => self.call(&format!("POST {path}/{id}/done?claim={claim}"), result),
-                Err(why) => {
-                    self.call(&format!("POST {path}/{id}/failed?claim={claim}"), json!({ "error": why.to_string() }))
+                Err(reason) => {
+                    self.call(&format!("POST {path}/{id}/failed?claim={claim}"), json!({ "error": reason.to_string() }))
                 }
             };
             assert!(report.status() < 400, "the report on {id} was rejected: {}", report.text());

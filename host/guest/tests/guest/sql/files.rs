@@ -23,25 +23,26 @@ fn a_file_with_any_settings_is_imported_changed_and_exported() {
         ["page_size = 512", "page_size = 65536", "journal_mode = wal", "encoding = 'utf-16be'", "auto_vacuum = full"]
     {
         let directory = tempfile::tempdir().unwrap();
-        let [theirs, ours] = ["theirs", "ours"].map(|name| directory.path().join(name));
-        Connection::open(&theirs).unwrap().execute_batch(&format!("pragma {settings}; {FILL}")).unwrap();
-        let (file, mut shelf) = (std::fs::read(&theirs).unwrap(), Shelf::default());
-        shelf.run(json!(["create table replaced (v)", "insert into replaced values (randomblob(900000))"]));
-        let truncated = database::replace(&mut shelf.clone(), &[&file[..file.len() - 1]]);
-        assert!(truncated.is_err_and(|why| why.contains("truncated")), "{settings}");
-        database::replace(&mut shelf, &Vec::from_iter(file.chunks(1_000))).unwrap();
-        shelf.job(&SQL, write(CHANGE)).unwrap();
-        assert!(shelf.bytes() <= database::file_bytes(&shelf) * 11 / 10 + 5_000, "{settings}: blocks are left over");
+        let [native, sandboxed] = ["theirs", "ours"].map(|name| directory.path().join(name));
+        Connection::open(&native).unwrap().execute_batch(&format!("pragma {settings}; {FILL}")).unwrap();
+        let (file, mut model) = (std::fs::read(&native).unwrap(), ModelStore::default());
+        model.run(json!(["create table replaced (v)", "insert into replaced values (randomblob(900000))"]));
+        let truncated = database::replace(&mut model.clone(), &[&file[..file.len() - 1]]);
+        assert!(truncated.is_err_and(|reason| reason.contains("truncated")), "{settings}");
+        database::replace(&mut model, &Vec::from_iter(file.chunks(1_000))).unwrap();
+        model.job(&SQL, write(CHANGE)).unwrap();
+        assert!(model.bytes() <= database::file_bytes(&model) * 11 / 10 + 5_000, "{settings}: blocks are left over");
 
-        std::fs::write(&ours, [database::read(&shelf, 0, 3), database::read(&shelf, 3, u32::MAX)].concat()).unwrap();
-        let [theirs, ours] = [theirs, ours].map(|file| Connection::open(file).unwrap());
-        theirs.execute_batch(CHANGE).unwrap();
+        std::fs::write(&sandboxed, [database::read(&model, 0, 3), database::read(&model, 3, u32::MAX)].concat())
+            .unwrap();
+        let [native, sandboxed] = [native, sandboxed].map(|file| Connection::open(file).unwrap());
+        native.execute_batch(CHANGE).unwrap();
         for statement in [READ, "pragma integrity_check"] {
             let [expected, exported] =
-                [&theirs, &ours].map(|db| db.query_one(statement, [], |row| row.get::<_, String>(0)).unwrap());
+                [&native, &sandboxed].map(|db| db.query_one(statement, [], |row| row.get::<_, String>(0)).unwrap());
             assert!(exported == expected, "{settings}: {statement}");
             assert!(
-                shelf.job(&SQL, SqlJob::Read { statements: statement, more_fuel: 0 }) == Ok(vec![expected]),
+                model.job(&SQL, SqlJob::Read { statements: statement, more_fuel: 0 }) == Ok(vec![expected]),
                 "{settings}"
             );
         }

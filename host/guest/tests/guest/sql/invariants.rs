@@ -58,8 +58,8 @@ fn native_request(db: &Connection, list: &[String], is_transaction: bool) -> Vec
 fn results_are_those_of_native_sqlite() {
     let mut counts = [0; 2];
     for seed in seeds() {
-        let (mut random, db, mut shelf) =
-            (Generator(Rng::with_seed(seed)), Connection::open_in_memory().unwrap(), Shelf::default());
+        let (mut random, db, mut model) =
+            (Generator(Rng::with_seed(seed)), Connection::open_in_memory().unwrap(), ModelStore::default());
         let mut requests = vec![(random.schema(), false)];
         requests
             .extend((0..150).map(|_| ((0..random.0.u8(1..5)).map(|_| random.statement()).collect(), random.0.bool())));
@@ -75,17 +75,17 @@ fn results_are_those_of_native_sqlite() {
             let request = |(list, is_transaction): &(Vec<String>, bool)| {
                 statements(if *is_transaction { "blob_array&transaction" } else { "blob_array" }, json!(list))
             };
-            for (ours, (list, is_transaction)) in
-                shelf.apply(&context(1), &Vec::from_iter(batch.iter().map(request))).iter().zip(batch)
+            for (actual, (list, is_transaction)) in
+                model.apply(&context(1), &Vec::from_iter(batch.iter().map(request))).iter().zip(batch)
             {
                 let read = |result: &Value| match result["error"].as_str() {
                     Some(error) => Err(error.to_owned()),
                     None => Ok(result.get("values").cloned().unwrap_or(json!([]))),
                 };
-                let ours =
-                    Vec::from_iter(ours.as_array().unwrap_or_else(|| panic!("{list:?}: {ours}")).iter().map(read));
-                assert_eq!(ours, native_request(&db, list, *is_transaction), "seed {seed}: {list:#?}");
-                ours.iter().for_each(|result| counts[usize::from(result.is_ok())] += 1);
+                let actual =
+                    Vec::from_iter(actual.as_array().unwrap_or_else(|| panic!("{list:?}: {actual}")).iter().map(read));
+                assert_eq!(actual, native_request(&db, list, *is_transaction), "seed {seed}: {list:#?}");
+                actual.iter().for_each(|result| counts[usize::from(result.is_ok())] += 1);
             }
         }
     }
@@ -105,9 +105,9 @@ fn responses_and_stored_bytes_do_not_depend_on_batching() {
             requests.push(statements(if random.0.bool() { "transaction" } else { "" }, json!(list)));
         }
         let run = |size: usize| {
-            let mut shelf = Shelf::default();
+            let mut model = ModelStore::default();
             let batches = (1..).step_by(size).zip(requests.chunks(size));
-            (Vec::from_iter(batches.flat_map(|(first, batch)| shelf.apply(&context(first), batch))), shelf)
+            (Vec::from_iter(batches.flat_map(|(first, batch)| model.apply(&context(first), batch))), model)
         };
         let alone = run(1);
         for size in [7, requests.len()] {
@@ -122,30 +122,34 @@ fn responses_and_stored_bytes_do_not_depend_on_batching() {
 
 #[test]
 fn running_out_of_fuel_does_not_depend_on_batching() {
-    let mut shelf = Shelf::default();
+    let mut model = ModelStore::default();
     // Opening this database takes much more fuel than a row of the count below.
-    shelf.run(Value::from_iter((0..10).map(|number| format!("create table t{number} (a, b, c)"))));
+    model.run(Value::from_iter((0..10).map(|number| format!("create table t{number} (a, b, c)"))));
     let count = |rows: u32| {
         let select =
             "with recursive n(i) as (select 1 union all select i + 1 from n where i < ?) select count(*) from n";
         statements("", json!([[select, rows]]))
     };
     let mut succeeds = |before: usize, rows, after: usize| {
-        shelf.apply(&context(1), &[vec![count(1); before], vec![count(rows)], vec![count(1); after]].concat())[before]
+        model.apply(&context(1), &[vec![count(1); before], vec![count(rows)], vec![count(1); after]].concat())[before]
             .is_array()
     };
-    let (mut most, mut too_many) = (1, 1 << 16);
-    while most + 1 < too_many {
-        let middle = (most + too_many) / 2;
-        *(if succeeds(0, middle, 0) { &mut most } else { &mut too_many }) = middle;
+    let (mut max_rows, mut too_many) = (1, 1 << 16);
+    while max_rows + 1 < too_many {
+        let middle = (max_rows + too_many) / 2;
+        *(if succeeds(0, middle, 0) { &mut max_rows } else { &mut too_many }) = middle;
     }
     for (before, after) in [(0, 0), (1, 0), (0, 1), (2, 2)] {
-        assert_eq!([most, too_many].map(|rows| succeeds(before, rows, after)), [true, false], "{before} and {after}");
+        assert_eq!(
+            [max_rows, too_many].map(|rows| succeeds(before, rows, after)),
+            [true, false],
+            "{before} and {after}"
+        );
     }
 }
 
 /// Records which keys each query reads.
-struct Recording(Shelf, Arc<Mutex<Vec<BTreeSet<Vec<u8>>>>>);
+struct Recording(ModelStore, Arc<Mutex<Vec<BTreeSet<Vec<u8>>>>>);
 
 impl ReadStore for Recording {
     fn get(&self, key: &[u8]) -> Option<&[u8]> {
@@ -166,26 +170,26 @@ impl ReadStore for Recording {
 fn a_result_changes_only_with_a_key_that_its_query_has_read() {
     let (mut changed, mut undisturbed) = (0, 0);
     for seed in seeds() {
-        let (mut random, mut shelf) = (Generator(Rng::with_seed(seed)), Shelf::default());
-        shelf.run(json!(random.schema()));
+        let (mut random, mut model) = (Generator(Rng::with_seed(seed)), ModelStore::default());
+        model.run(json!(random.schema()));
         // Twice, because the second time follows a query that has read the same pages.
         let queries = Vec::from_iter((0..5).map(|_| statements("", json!([random.read()]))));
         let queries = [queries.clone(), queries].concat();
-        let observe = |shelf: &Shelf| {
+        let observe = |model: &ModelStore| {
             let read_sets = Arc::default();
-            let results = query(Box::new(Recording(shelf.clone(), Arc::clone(&read_sets))), &queries);
+            let results = query(Box::new(Recording(model.clone(), Arc::clone(&read_sets))), &queries);
             Vec::from_iter(results.into_iter().zip(std::mem::take(&mut *read_sets.lock().unwrap())))
         };
-        let mut seen = observe(&shelf);
+        let mut seen = observe(&model);
         for _ in 0..40 {
-            let (before, statement) = (shelf.clone(), random.statement());
-            shelf.run(json!([statement]));
-            let seen_before = std::mem::replace(&mut seen, observe(&shelf));
+            let (before, statement) = (model.clone(), random.statement());
+            model.run(json!([statement]));
+            let seen_before = std::mem::replace(&mut seen, observe(&model));
             for ((old, read_set), (new, _)) in seen_before.iter().zip(&seen) {
-                let is_woken = read_set.iter().any(|key| before.get(key) != shelf.get(key));
+                let is_woken = read_set.iter().any(|key| before.get(key) != model.get(key));
                 assert!(is_woken || old == new, "seed {seed}: {statement} has changed {old} to {new}");
                 changed += u32::from(old != new);
-                undisturbed += u32::from(!is_woken && before != shelf);
+                undisturbed += u32::from(!is_woken && before != model);
             }
         }
     }

@@ -13,11 +13,13 @@ use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, Proposal, Upgrade};
 use raftlet_machine::{Batch, Method, Replies, Reply, Request};
 use raftlet_program::schedule::{self, ScheduledRequest};
-use raftlet_program::{BatchReplies, CommandStore, Compiler, Context, Limits, Migrated, Program, ValidBatch};
+use raftlet_program::{
+    BatchReplies, CommandStore, CompiledModule, Compiler, Context, Limits, MigrationStepResult, ValidBatch,
+};
 
-use crate::divergence::gate::Pass;
-use crate::testing::{Script, program};
-use crate::{Activation, Backlog, ConsistentState, Replica, Tools};
+use crate::divergence::gate::GateDecision;
+use crate::testing::{Script, scripted_module};
+use crate::{Activation, Backlog, ConsistentState, Replica, TaskContext};
 
 /// Compiles any bytes to a [`Counter`]. The last digit of the bytes is its schema. The hook gets the bytes before
 /// each compilation and each batch.
@@ -33,8 +35,8 @@ impl Default for TestCompiler {
 }
 
 impl TestCompiler {
-    fn tools(self) -> Tools {
-        Tools { compiler: Arc::new(self), metrics: METRICS.with(Arc::clone), last_before: 0 }
+    fn task_context(self) -> TaskContext {
+        TaskContext { compiler: Arc::new(self), metrics: METRICS.with(Arc::clone), last_index_at_start: 0 }
     }
 }
 
@@ -52,10 +54,10 @@ impl Compiler for TestCompiler {
         12
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn Program>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
         self.0(&[b"compile ", module].concat());
         let schema = module.last().and_then(|last| char::from(*last).to_digit(10)).unwrap_or(0);
-        Ok(program(module, limits, schema, Counter { hook: self.0.clone(), module: module.to_vec(), schema }))
+        Ok(scripted_module(module, limits, schema, Counter { hook: self.0.clone(), module: module.to_vec(), schema }))
     }
 }
 
@@ -76,16 +78,16 @@ impl Script for Counter {
             store.begin();
             store.set(&command.body, &number.to_le_bytes());
             for n in (0..3).filter(|_| *command.body == *b"later") {
-                let later = ScheduledRequest::new(format!("{number}-{n}"), request("/", "now"));
-                schedule::put(store, context.time_ms + 3, &later);
+                let scheduled = ScheduledRequest::new(format!("{number}-{n}"), request("/", "now"));
+                schedule::put(store, context.time_ms + 3, &scheduled);
             }
             let body = format!("{number} at {} in {} for {}", context.time_ms, context.log_index, command.path).into();
             replies.push(Reply { status: 200, content_type: String::new(), headers: Vec::new(), body });
         }
-        BatchReplies::whole(Replies { replies }.to_bytes().into()).unwrap()
+        BatchReplies::from_archive(Replies { replies }.to_bytes().into()).unwrap()
     }
 
-    fn migrate(&self, cursor: &[u8], store: &mut dyn CommandStore) -> Migrated {
+    fn migrate(&self, cursor: &[u8], store: &mut dyn CommandStore) -> MigrationStepResult {
         let next = [cursor, b"."].concat();
         store.set(b"migrated", &next);
         match self.schema {
@@ -122,10 +124,10 @@ struct Logged {
 
 struct Expected {
     entry: Entry,
-    pass: Pass,
+    decision: GateDecision,
     state: ConsistentState,
     responses: Option<Vec<String>>,
-    change: Option<crate::Deployed>,
+    change: Option<crate::ChangeResult>,
 }
 
 impl Backlog for Log {
@@ -136,7 +138,7 @@ impl Backlog for Log {
 
 impl Log {
     fn at_level(level: u32) -> Log {
-        let Tools { compiler, metrics, .. } = TestCompiler::default().tools();
+        let TaskContext { compiler, metrics, .. } = TestCompiler::default().task_context();
         let logged = Logged { term: 1, reference: Replica::new(compiler, metrics), entries: Vec::new() };
         let log = Log(Arc::new(Mutex::new(logged)));
         log.upgrade(level);
@@ -157,18 +159,18 @@ impl Log {
 
     /// Returns the entry's index.
     fn append(&self, kind: Kind, bytes: Bytes) -> u64 {
-        self.append_as(kind, bytes, Pass::Apply)
+        self.append_as(kind, bytes, GateDecision::Apply)
     }
 
-    fn append_as(&self, kind: Kind, bytes: Bytes, pass: Pass) -> u64 {
+    fn append_as(&self, kind: Kind, bytes: Bytes, decision: GateDecision) -> u64 {
         let (index, mut log) = (self.len(), self.lock());
         let id = BatchId { node: 1, boot: 1, sequence: index };
         let header = EntryHeader { kind, id, time_ms: 1_000 + index, digest_index: 0, digest: [0; 16] };
         let entry =
             Entry { log_id: log_id(log.term, index), payload: EntryPayload::Normal(Proposal { header, bytes }) };
-        let responses = log.reference.apply_or_skip(&entry, pass).unwrap().map(|response| texts(response.replies));
+        let responses = log.reference.apply_or_skip(&entry, decision).unwrap().map(|response| texts(response.replies));
         let (state, change) = (log.reference.state(), log.reference.change.clone());
-        log.entries.push(Expected { entry, pass, state, responses, change });
+        log.entries.push(Expected { entry, decision, state, responses, change });
         index
     }
 

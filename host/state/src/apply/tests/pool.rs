@@ -8,16 +8,16 @@ use raftlet_entry::{LEVEL, LogId};
 
 use super::*;
 use crate::snapshot::Snapshots;
-use crate::{Applied, ApplyControl, Gate, StateHandles, StateMachine, digest};
+use crate::{ApplyControl, ApplyObserver, Gate, StateHandles, StateMachine, digest};
 
 struct Sink(Sender<(u64, Vec<String>)>);
 
-impl Applied for Sink {
+impl ApplyObserver for Sink {
     fn applied(&self, id: BatchId, _: LogId, replies: BatchReplies) {
         let _ = self.0.send((id.sequence, texts(replies)));
     }
 
-    fn changed(&self, _: crate::Deployed) {}
+    fn changed(&self, _: crate::ChangeResult) {}
 
     fn term_began(&self, _: u64, _: &[BatchId]) {}
 
@@ -43,13 +43,13 @@ impl Node {
         let (dir, log, (respond, responses)) = (tempfile::tempdir().unwrap(), Log::at_level(LEVEL), channel());
         let (block, unblocked) = channel();
         let unblocked = Mutex::new(unblocked);
-        let hook = move |what: &[u8]| {
-            if what.starts_with(blocked.as_bytes()) {
+        let hook = move |input: &[u8]| {
+            if input.starts_with(blocked.as_bytes()) {
                 let _ = unblocked.lock().unwrap().recv();
             }
         };
         let gate = Gate::open(dir.path(), &[], None).unwrap();
-        let control = ApplyControl { gate, backlog: Box::new(log.clone()), last_before: 0 };
+        let control = ApplyControl { gate, backlog: Box::new(log.clone()), last_index_at_start: 0 };
         let (compiler, snapshots) = (Arc::new(TestCompiler(Arc::new(hook))), Snapshots::open(dir.path()).unwrap());
         let (machine, handles) =
             StateMachine::start(compiler, snapshots, Arc::new(Sink(respond)), Arc::default(), control).unwrap();
@@ -110,7 +110,7 @@ async fn a_module_is_served_while_a_new_one_compiles() {
 }
 
 #[tokio::test]
-async fn no_job_is_forgotten_while_modules_come_and_go() {
+async fn no_job_is_lost_while_modules_are_deployed_and_removed() {
     let mut node = Node::new("none");
     let mut rng = fastrand::Rng::with_seed(1);
     for _ in 0..300 {

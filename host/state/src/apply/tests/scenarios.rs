@@ -31,7 +31,7 @@ fn a_slow_module_delays_only_its_own_responses_and_the_digest_chain() {
 }
 
 #[test]
-fn a_new_term_is_announced_at_once_with_the_batches_that_still_wait() {
+fn new_term_is_announced_immediately_with_unfinished_batches() {
     let (log, mut node) = fast_and_slow(LEVEL);
     let slow = log.batch(&[("/slow", "a")]);
     node.run();
@@ -109,12 +109,12 @@ fn skipped_commands_consume_their_numbers_and_have_no_other_effect() {
     let log = Log::at_level(LEVEL);
     let before = log.state(log.deploy("/", "module"));
     let batch = Batch { commands: vec![request("/", "a"), request("/", "b")] }.to_bytes();
-    let skipped = log.append_as(Kind::Batch, batch.into(), Pass::Skip);
+    let skipped = log.append_as(Kind::Batch, batch.into(), GateDecision::Skip);
     assert_eq!(log.lock().entries[skipped as usize].responses, Some(vec!["Skipped".into(); 2]));
     let after = log.state(skipped);
     assert!((after.first_command, after.keys()) == (3, 0) && after.digest != before.digest);
     for kind in [Kind::ModuleChunk, Kind::ActivateModule, Kind::Batch] {
-        let last = log.state(log.append_as(kind, "x".into(), Pass::Skip));
+        let last = log.state(log.append_as(kind, "x".into(), GateDecision::Skip));
         assert!(last.uploads.0.is_empty() && last.digest == after.digest && log.lock().reference.change.is_none());
     }
 }
@@ -134,5 +134,5 @@ fn an_upgrade_never_lowers_the_level_and_moves_modules_to_the_new_engine() {
     let EntryPayload::Normal(proposal) = &mut entry.payload else { unreachable!() };
     proposal.bytes = upgrade(LEVEL + 1);
     let applied = Replica::new(Arc::new(TestCompiler::default()), Arc::default()).apply(&entry);
-    assert!(matches!(applied, Err(LocalFault(why)) if why.contains("install a newer release")));
+    assert!(matches!(applied, Err(LocalFault(reason)) if reason.contains("install a newer release")));
 }

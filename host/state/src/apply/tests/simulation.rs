@@ -14,7 +14,7 @@ use fastrand::Rng;
 use raftlet_entry::{LEVEL, LogId};
 use raftlet_program::{Access, Caller, Feature};
 
-use super::super::Response;
+use super::super::AppliedBatch;
 use super::super::job::Job;
 use super::super::scheduler::{Action, Budgets, Scheduler};
 use super::*;
@@ -22,8 +22,8 @@ use crate::query::subscribers::Written;
 use crate::snapshot::write_module;
 use crate::{Creation, Reach};
 use crate::{
-    DataChange, DataOrder, Mount, NumberBound, Removal, RestoreOrder, State, Step, TaskId, TokenChange, TrackOrder,
-    digest,
+    DataChange, DataChangePayload, Mount, NumberBound, Removal, RestorePayload, State, Step, TaskId, TokenChange,
+    TrackWritesPayload, digest,
 };
 
 const SEEDS: u64 = 2_000;
@@ -37,7 +37,7 @@ const BATCH_BYTES_MAX: usize = 200;
 pub(super) struct Node {
     log: Log,
     scheduler: Scheduler,
-    tools: Tools,
+    task_context: TaskContext,
     epoch: Instant,
     jobs: Vec<Job>,
     /// The jobs of the modules at these paths don't end.
@@ -55,11 +55,11 @@ pub(super) struct Node {
 
 impl Node {
     pub fn new(log: &Log, budgets: Budgets) -> Node {
-        let tools = TestCompiler::default().tools();
-        let (scheduler, epoch) = (Scheduler::new(tools.clone(), budgets), Instant::now());
+        let task_context = TestCompiler::default().task_context();
+        let (scheduler, epoch) = (Scheduler::new(task_context.clone(), budgets), Instant::now());
         let (jobs, stuck, view, awaited, settled, comparable, term, barriers) = Default::default();
         let log = log.clone();
-        Node { log, scheduler, tools, epoch, jobs, stuck, view, awaited, settled, comparable, term, barriers }
+        Node { log, scheduler, task_context, epoch, jobs, stuck, view, awaited, settled, comparable, term, barriers }
     }
 
     /// Commits up to this many entries.
@@ -70,8 +70,8 @@ impl Node {
                 break;
             }
             let log = self.log.lock();
-            let Expected { entry, pass, responses, change, .. } = &log.entries[index as usize];
-            self.scheduler.commit(entry, *pass, self.epoch).unwrap();
+            let Expected { entry, decision, responses, change, .. } = &log.entries[index as usize];
+            self.scheduler.commit(entry, *decision, self.epoch).unwrap();
             self.awaited.extend((responses.is_some() || change.is_some()).then_some(index));
         }
         self.check();
@@ -94,7 +94,7 @@ impl Node {
         }
         let mut job = self.jobs.remove(free[choice % free.len()]);
         for _ in 0..tasks.min(job.tasks.len()) {
-            assert!(job.step(&self.tools, &self.log).unwrap());
+            assert!(job.step(&self.task_context, &self.log).unwrap());
         }
         self.scheduler.job_done(job, was_slow);
         self.check();
@@ -193,7 +193,7 @@ impl Node {
         }
     }
 
-    fn check_response(&mut self, Response { log_id: LogId { index, .. }, replies, .. }: Response) {
+    fn check_response(&mut self, AppliedBatch { log_id: LogId { index, .. }, replies, .. }: AppliedBatch) {
         assert!(self.awaited.remove(&index), "{index} is answered twice, or after it was failed");
         assert_eq!(Some(texts(replies)), self.log.lock().entries[index as usize].responses, "the responses to {index}");
         for path in self.modules_of(index) {
@@ -208,9 +208,9 @@ impl Node {
     /// The paths of the modules that run a batch.
     fn modules_of(&self, index: u64) -> Vec<String> {
         let log = self.log.lock();
-        let Expected { entry, state, pass, .. } = &log.entries[index as usize];
+        let Expected { entry, state, decision, .. } = &log.entries[index as usize];
         let EntryPayload::Normal(Proposal { bytes, .. }) = &entry.payload else { unreachable!() };
-        let batch = Batch::access(bytes).ok().filter(|_| *pass == Pass::Apply);
+        let batch = Batch::access(bytes).ok().filter(|_| *decision == GateDecision::Apply);
         let commands = batch.into_iter().flat_map(|batch| batch.commands.iter());
         commands.filter_map(|command| Some(state.mounts[state.route(&command.path)?.0].path().into())).collect()
     }
@@ -243,8 +243,11 @@ impl Node {
 }
 
 fn is_same(mount: &Mount, expected: &Mount) -> bool {
-    let facts = |mount: &Mount| (mount.first_command, mount.taken, mount.digest, *mount.module.program.digest());
-    facts(mount) == facts(expected) && mount.migration == expected.migration && mount.map.iter().eq(expected.map.iter())
+    let metadata =
+        |mount: &Mount| (mount.first_command, mount.key_epoch, mount.digest, *mount.module.compiled.digest());
+    metadata(mount) == metadata(expected)
+        && mount.migration == expected.migration
+        && mount.map.iter().eq(expected.map.iter())
 }
 
 /// Backups with a low and a high command number.
@@ -280,16 +283,19 @@ impl Proposers {
             5..10 => log.deploy(path, &format!("module {}", rng.u8(..8).saturating_sub(4))),
             10..14 => log.append(Kind::Tick, Bytes::new()),
             14..17 => {
-                let steps = now.mount(path).and_then(|mount| mount.migration.as_ref()).map_or(0, |own| own.steps);
+                let steps =
+                    now.mount(path).and_then(|mount| mount.migration.as_ref()).map_or(0, |migration| migration.steps);
                 log.append(Kind::MigrateModule, Step { path: path.into(), steps }.to_bytes())
             }
             17 if now.has(Feature::ModuleRestore) => {
                 log.append(Kind::ModuleChunk, BACKUPS[rng.usize(..2)].clone());
-                let order = RestoreOrder { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
-                log.append(Kind::RestoreModule, order.to_bytes())
+                let payload =
+                    RestorePayload { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
+                log.append(Kind::RestoreModule, payload.to_bytes())
             }
             20 if rng.u8(..3) == 0 => {
-                let order = RestoreOrder { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
+                let payload =
+                    RestorePayload { path: path.into(), name: String::new(), schema: 0, rehearsal: Vec::new() };
                 let uploaded = log.append(Kind::ModuleChunk, BACKUPS[rng.usize(..2)].clone());
                 // Sometimes the upload is missing.
                 let backup = BatchId { node: 1, boot: 1 + u64::from(rng.u8(..8) == 0), sequence: uploaded + 1 };
@@ -297,7 +303,7 @@ impl Proposers {
                 log.append(Kind::ModuleChunk, "module 0".into());
                 let activation =
                     Activation { path: path.into(), ..Activation::of(b"module 0", 7, Limits::default(), "none") };
-                let creation = Creation { activation, reach: Reach::default(), backup, order };
+                let creation = Creation { activation, reach: Reach::default(), backup, payload };
                 let index = log.append(Kind::CreateFromBackup, creation.to_bytes());
                 let is_created = now.mount(path).is_none() && backup.boot == 1 && now.has(Feature::LargeRestores);
                 let has_data =
@@ -313,17 +319,23 @@ impl Proposers {
                 log.append(Kind::ChangeTokens, TokenChange::Create([rng.u8(..); 32], caller).to_bytes())
             }
             22 if rng.bool() => log.append(Kind::Batch, "not a batch".into()),
-            22 => {
-                log.append_as(Kind::Batch, Batch { commands: vec![request(path, "x")] }.to_bytes().into(), Pass::Skip)
-            }
+            22 => log.append_as(
+                Kind::Batch,
+                Batch { commands: vec![request(path, "x")] }.to_bytes().into(),
+                GateDecision::Skip,
+            ),
             26 if rng.bool() => {
-                log.append(Kind::TrackWrites, TrackOrder { path: path.into(), for_ms: rng.u64(..4) }.to_bytes())
+                log.append(Kind::TrackWrites, TrackWritesPayload { path: path.into(), for_ms: rng.u64(..4) }.to_bytes())
             }
             26 => {
                 let changes = vec![(1, DataChange::Set { key: b"imported".into(), value: vec![rng.u8(..)] })];
-                let order =
-                    DataOrder { path: path.into(), next_command: [0, 7_000][rng.usize(..2)], force: false, changes };
-                log.append(Kind::ChangeData, order.to_bytes())
+                let payload = DataChangePayload {
+                    path: path.into(),
+                    next_command: [0, 7_000][rng.usize(..2)],
+                    force: false,
+                    changes,
+                };
+                log.append(Kind::ChangeData, payload.to_bytes())
             }
             23..26 => log.batch(&[("/a/b/c", "x"), (path, "later"), ("/c", "y")]),
             choice => log.batch(&[(path, if choice < 33 { "later" } else { "x" })]),

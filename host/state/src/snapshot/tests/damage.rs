@@ -22,16 +22,16 @@ fn blocks(file: &[u8]) -> Vec<usize> {
 }
 
 #[track_caller]
-fn assert_damaged(file: &[u8], what: &str) {
+fn assert_damaged(file: &[u8], description: &str) {
     match read(file) {
         Err(ReadError::Damaged(_)) => {}
-        Err(other) => panic!("{what}: {other:?}"),
-        Ok(_) => panic!("{what} was not noticed"),
+        Err(other) => panic!("{description}: {other:?}"),
+        Ok(_) => panic!("{description} was not noticed"),
     }
 }
 
 #[test]
-fn every_truncation_is_found() {
+fn every_truncation_is_detected() {
     let file = file_of(&sample());
     for length in 0..file.len() {
         assert_damaged(&file[..length], &format!("a cut at {length}"));
@@ -41,7 +41,7 @@ fn every_truncation_is_found() {
 }
 
 #[test]
-fn every_flipped_bit_is_found() {
+fn every_flipped_bit_is_detected() {
     let file = file_of(&sample());
     for at in 0..file.len() {
         for bit in 0..8 {
@@ -53,7 +53,7 @@ fn every_flipped_bit_is_found() {
 }
 
 #[test]
-fn moved_repeated_missing_and_foreign_blocks_are_found() {
+fn moved_repeated_missing_and_foreign_blocks_are_detected() {
     let state = full(5, 1_000, map((0..4_u8).map(|i| (vec![i], noise(DATA_BYTES_MAX, i.into())))), b"m");
     let file = file_of(&state);
     let at = blocks(&file);
@@ -83,28 +83,29 @@ fn forged(id: u32, section: u8, coding: u8, bytes: u32, position: u64, stored: &
 }
 
 #[test]
-fn lies_with_right_checksums_are_found() {
+fn invalid_blocks_with_valid_checksums_are_detected() {
     let file = file_of(&empty(1, 1));
     let id = read(&file).unwrap().header.id;
     let (start, end) = (&file[..blocks(&file)[0]], &file[blocks(&file)[0]..]);
-    let lie = |block: Vec<u8>, what: &str| assert_damaged(&[start, &block, end].concat(), what);
-    lie(forged(id, 3, 1, u32::MAX, 0, &[0; 100]), "a block of four gigabytes");
-    lie(forged(id, 3, 1, 1_000, 0, &[0; 100]), "bytes that are no LZ4");
-    lie(forged(id, 3, 0, 1_000, 0, &[0; 100]), "a length that isn't the data's");
-    lie(forged(id, 3, 2, 100, 0, &[0; 100]), "an unknown coding");
-    lie(forged(id, 9, 0, 100, 0, &[0; 100]), "an unknown section");
+    let assert_forgery_detected =
+        |block: Vec<u8>, description: &str| assert_damaged(&[start, &block, end].concat(), description);
+    assert_forgery_detected(forged(id, 3, 1, u32::MAX, 0, &[0; 100]), "a block of four gigabytes");
+    assert_forgery_detected(forged(id, 3, 1, 1_000, 0, &[0; 100]), "bytes that are no LZ4");
+    assert_forgery_detected(forged(id, 3, 0, 1_000, 0, &[0; 100]), "a length that isn't the data's");
+    assert_forgery_detected(forged(id, 3, 2, 100, 0, &[0; 100]), "an unknown coding");
+    assert_forgery_detected(forged(id, 9, 0, 100, 0, &[0; 100]), "an unknown section");
     // A key of four gigabytes.
-    lie(forged(id, 3, 0, 100, 0, &[0xff; 100]), "a record that can't be");
+    assert_forgery_detected(forged(id, 3, 0, 100, 0, &[0xff; 100]), "a record that can't be");
     let record = |key: u8| [&1_u32.to_le_bytes()[..], &0_u32.to_le_bytes(), &[key]].concat();
-    for (keys, what) in [([2, 1], "keys that fall"), ([1, 1], "a key twice")] {
-        lie(forged(id, 3, 0, 18, 0, &keys.map(record).concat()), what);
+    for (keys, description) in [([2, 1], "keys that fall"), ([1, 1], "a key twice")] {
+        assert_forgery_detected(forged(id, 3, 0, 18, 0, &keys.map(record).concat()), description);
     }
-    lie(forged(id, 3, 0, 9, 0, &record(1)), "an entry that the footer doesn't count");
-    lie(forged(id, 1, 0, 9, 0, &record(1)), "a module that the header doesn't know");
+    assert_forgery_detected(forged(id, 3, 0, 9, 0, &record(1)), "an entry that the footer doesn't count");
+    assert_forgery_detected(forged(id, 1, 0, 9, 0, &record(1)), "a module that the header doesn't know");
 }
 
 #[test]
-fn a_newer_format_is_no_damage() {
+fn newer_format_is_version_error_not_damage() {
     let mut file = file_of(&empty(1, 1));
     let header_end = blocks(&file)[0];
     file[8] = VERSION as u8 + 1;
@@ -115,7 +116,7 @@ fn a_newer_format_is_no_damage() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_no_snapshot(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         prop_assert!(read(&bytes).is_err());
         let mut begun = file_of(&empty(1, 1));
         begun.truncate(blocks(&begun)[0]);

@@ -17,7 +17,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 fn indices(snapshots: &Snapshots) -> Vec<u64> {
-    snapshots.kept().iter().map(|file| file.meta.last_log_id.unwrap().index).collect()
+    snapshots.retained().iter().map(|file| file.meta.last_log_id.unwrap().index).collect()
 }
 
 fn state(index: u64) -> ConsistentState {
@@ -32,10 +32,10 @@ fn flip(path: &Path) {
 }
 
 #[test]
-fn the_two_newest_are_kept_and_found_again() {
+fn two_newest_snapshots_are_retained_across_restart() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
-    assert!(snapshots.kept().is_empty());
+    assert!(snapshots.retained().is_empty());
     let oldest = snapshots.build(&state(10)).unwrap();
     for index in [20, 30] {
         snapshots.build(&state(index)).unwrap();
@@ -46,13 +46,13 @@ fn the_two_newest_are_kept_and_found_again() {
     assert_eq!(entries(&snapshots.load(&oldest).unwrap().stores[0].0), entries(&state(10).mounts[0].map));
     // The same state again is the same file.
     let again = snapshots.build(&state(30)).unwrap();
-    assert_eq!(again.path, snapshots.kept()[0].path);
+    assert_eq!(again.path, snapshots.retained()[0].path);
 
     let reopened = Snapshots::open(dir.path()).unwrap();
     assert_eq!(indices(&reopened), [30, 20]);
-    let loaded = reopened.load(&reopened.kept()[0]).unwrap();
+    let loaded = reopened.load(&reopened.retained()[0]).unwrap();
     assert_eq!((loaded.header.last, entries(&loaded.stores[0].0)), (log_id(2, 30), entries(&state(30).mounts[0].map)));
-    assert_eq!(reopened.kept()[0].bytes, fs::metadata(&reopened.kept()[0].path).unwrap().len());
+    assert_eq!(reopened.retained()[0].bytes, fs::metadata(&reopened.retained()[0].path).unwrap().len());
 }
 
 #[test]
@@ -65,13 +65,13 @@ fn an_empty_state_has_no_snapshot() {
 }
 
 #[test]
-fn damaged_ones_are_set_aside_and_leftovers_deleted() {
+fn damaged_snapshots_are_renamed_and_leftovers_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     for index in [20, 30] {
         snapshots.build(&state(index)).unwrap();
     }
-    let newest = snapshots.kept()[0].path.clone();
+    let newest = snapshots.retained()[0].path.clone();
     let name = newest.file_name().unwrap().to_str().unwrap().to_owned();
     flip(&newest);
     fs::write(dir.path().join(format!("snapshots/{name}.building")), "half").unwrap();
@@ -82,7 +82,7 @@ fn damaged_ones_are_set_aside_and_leftovers_deleted() {
     assert_eq!(reopened.gap(Some(20)), None);
 
     // One snapshot's bytes under another's name.
-    let (good, other) = (reopened.kept()[0].path.clone(), dir.path().join("snapshots").join(&name));
+    let (good, other) = (reopened.retained()[0].path.clone(), dir.path().join("snapshots").join(&name));
     fs::rename(good, &other).unwrap();
     let reopened = Snapshots::open(dir.path()).unwrap();
     assert!(indices(&reopened).is_empty());
@@ -93,7 +93,7 @@ fn damaged_ones_are_set_aside_and_leftovers_deleted() {
 }
 
 #[test]
-fn a_gap_is_found() {
+fn gap_between_snapshot_and_log_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     assert_eq!(snapshots.gap(None), None);
@@ -115,7 +115,7 @@ fn fetched(into: &Snapshots, index: u64) -> (String, Vec<u8>, Incoming) {
 }
 
 #[test]
-fn a_fetched_one_is_adopted_whole_and_resumed_after_a_restart() {
+fn fetched_snapshot_resumes_after_restart_and_is_adopted() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     snapshots.build(&state(20)).unwrap();
@@ -140,12 +140,12 @@ fn a_fetched_one_is_adopted_whole_and_resumed_after_a_restart() {
     let second = snapshots.adopt(incoming).unwrap();
     assert_ne!(second.path, file.path);
     assert_eq!(indices(&snapshots), [40, 20]);
-    assert_eq!(snapshots.kept()[0].path, second.path);
+    assert_eq!(snapshots.retained()[0].path, second.path);
     assert_eq!(names(dir.path()).len(), 2);
 }
 
 #[test]
-fn a_damaged_or_old_fetch_leaves_nothing() {
+fn damaged_or_obsolete_fetch_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     for index in [20, 30] {
@@ -187,13 +187,13 @@ fn names_from_peers_stay_in_the_directory() {
 }
 
 #[test]
-fn what_is_set_aside_is_not_used_again() {
+fn snapshot_marked_damaged_is_not_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     for index in [20, 30] {
         snapshots.build(&state(index)).unwrap();
     }
-    snapshots.set_aside(&snapshots.kept()[0], "a test").unwrap();
+    snapshots.mark_damaged(&snapshots.retained()[0], "a test").unwrap();
     assert_eq!(indices(&snapshots), [20]);
     assert_eq!(indices(&Snapshots::open(dir.path()).unwrap()), [20]);
 }

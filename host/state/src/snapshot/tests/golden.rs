@@ -44,7 +44,7 @@ fn state() -> ConsistentState {
 }
 
 #[test]
-fn a_snapshot_has_the_released_bytes() {
+fn snapshot_matches_golden_bytes() {
     let write = |state: &ConsistentState| {
         let header = Header { id: ID, ..Header::of(state).unwrap() };
         write_state(Vec::new(), header, state).unwrap().0
@@ -56,7 +56,7 @@ fn a_snapshot_has_the_released_bytes() {
 }
 
 #[test]
-fn a_packed_block_of_a_released_node_is_read() {
+fn compressed_block_from_released_version_is_readable() {
     const PACKED: &[u8] = b"\x03\x01\0\0d\0\0\0\x0c\0\0\0\0\0\0\0\0\0\0\0n\xc5J\xaf\x1fa\x01\0J`aaaaaa";
     let mut reader = BlockReader::new(ID);
     let (section, data) = reader.read(&mut &PACKED[..]).unwrap();

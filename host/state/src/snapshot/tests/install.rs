@@ -6,7 +6,7 @@ use openraft::storage::RaftStateMachine;
 
 use super::*;
 use crate::snapshot::Snapshots;
-use crate::{Applied, ApplyControl, ApplyFault, Backlog, Gate, StateHandles, StateMachine, View, digest};
+use crate::{ApplyControl, ApplyFault, ApplyObserver, Backlog, Gate, StateHandles, StateMachine, View, digest};
 use raftlet_entry::{BatchId as Id, Entry, LogId, SnapshotFile};
 use raftlet_program::BatchReplies;
 
@@ -18,36 +18,36 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn note(&self, what: String) {
+    fn record(&self, event: String) {
         let readable = self.view.get().map_or(0, |view| view.borrow().applied_index());
-        self.events.lock().unwrap().push((what, readable));
+        self.events.lock().unwrap().push((event, readable));
     }
 }
 
-impl Applied for Recorder {
+impl ApplyObserver for Recorder {
     fn applied(&self, id: Id, _: LogId, _: BatchReplies) {
-        self.note(format!("applied {}", id.sequence));
+        self.record(format!("applied {}", id.sequence));
     }
 
-    fn changed(&self, _: crate::Deployed) {}
+    fn changed(&self, _: crate::ChangeResult) {}
 
     fn term_began(&self, term: u64, _: &[Id]) {
-        self.note(format!("term {term}"));
+        self.record(format!("term {term}"));
     }
 
     fn withheld(&self, id: Id) {
-        self.note(format!("withheld {}", id.sequence));
+        self.record(format!("withheld {}", id.sequence));
     }
 
     fn replaced(&self) {
-        self.note("replaced".into());
+        self.record("replaced".into());
     }
 }
 
 /// An empty backlog.
-struct Nothing;
+struct EmptyBacklog;
 
-impl Backlog for Nothing {
+impl Backlog for EmptyBacklog {
     fn read(&self, _start: u64, _end: u64) -> std::io::Result<Vec<Entry>> {
         unreachable!("the gate stays open")
     }
@@ -68,7 +68,7 @@ fn setup() -> Setup {
     let snapshots = Snapshots::open(dir.path()).unwrap();
     let recorder = Arc::new(Recorder::default());
     let gate = Gate::open(dir.path(), &[], None).unwrap();
-    let control = ApplyControl { gate: gate.clone(), backlog: Box::new(Nothing), last_before: 0 };
+    let control = ApplyControl { gate: gate.clone(), backlog: Box::new(EmptyBacklog), last_index_at_start: 0 };
     let (machine, StateHandles { view, fault, .. }) = StateMachine::start(
         Arc::new(crate::testing::NoCompiler),
         snapshots.clone(),
@@ -88,12 +88,12 @@ impl Setup {
 
     /// Waits for this many events and returns them.
     async fn wait_for(&self, count: usize) -> Vec<(String, u64)> {
-        let come = async {
+        let arrived = async {
             while self.recorder.events.lock().unwrap().len() < count {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(std::time::Duration::from_secs(30), come).await.expect("it comes soon");
+        tokio::time::timeout(std::time::Duration::from_secs(30), arrived).await.expect("it comes soon");
         self.events()
     }
 
@@ -116,7 +116,7 @@ async fn pending_batches_fail_before_the_state_is_swapped_and_the_term_is_announ
     assert_eq!(setup.events(), [("replaced".into(), 0), ("term 3".into(), 40)]);
     let installed = setup.machine.loader().consistent_state().await.unwrap();
     assert_eq!(digest::content(&installed), digest::content(&wanted));
-    assert_eq!((installed.time_ms, installed.leading), (wanted.time_ms, wanted.leading));
+    assert_eq!((installed.time_ms, installed.leadership), (wanted.time_ms, wanted.leadership));
     assert_eq!(installed.first_command, wanted.first_command);
     assert_eq!(
         (installed.digest, installed.cluster_id, &installed.uploads),
@@ -148,8 +148,8 @@ async fn a_panic_of_the_apply_thread_is_reported_to_openraft_and_to_the_node() {
     // One is missing.
     let applied = setup.machine.apply(futures_util::stream::iter([Ok((entry(3, 42, 0), None))])).await;
     assert!(applied.is_err());
-    let met = tokio::time::timeout(std::time::Duration::from_secs(30), setup.fault.clone().met()).await;
-    assert!(met.expect("the node is told").contains("panicked"));
+    let wait = tokio::time::timeout(std::time::Duration::from_secs(30), setup.fault.clone().wait()).await;
+    assert!(wait.expect("the node is told").contains("panicked"));
     assert!(setup.machine.apply(futures_util::stream::iter([Ok((entry(3, 43, 0), None))])).await.is_err());
 }
 
@@ -188,7 +188,7 @@ async fn a_file_that_was_damaged_meanwhile_is_not_installed() {
 
 /// The leader's digest differs from this node's, so one of the two has diverged.
 #[tokio::test]
-async fn a_batch_that_was_applied_beside_a_wrong_stamp_is_withheld_before_the_term_is_announced() {
+async fn response_is_withheld_on_digest_mismatch_before_term_is_announced() {
     use openraft::EntryPayload;
     use raftlet_entry::testing::entry;
     let mut setup = setup();

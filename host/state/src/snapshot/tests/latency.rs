@@ -43,26 +43,28 @@ fn run(state: &mut ConsistentState, keys: u32, until: impl Fn(u32) -> bool) -> (
 }
 
 #[test]
-fn applies_beside_a_snapshot() {
+fn apply_latency_during_snapshot() {
     let keys: u32 =
         std::env::var("RAFTLET_SNAPSHOT_KEYS").map_or(20_000, |text| text.parse().expect("a number of keys"));
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     let mut state = full(1, 7, map((0..keys).map(|i| (i.to_be_bytes().to_vec(), noise(100, i.into())))), b"module");
-    let alone = run(&mut state, keys, |applies| applies == 2_000);
+    let baseline = run(&mut state, keys, |applies| applies == 2_000);
     let (done, frozen) = (AtomicBool::new(false), Arc::new(state.clone()));
-    let beside = std::thread::scope(|scope| {
+    let concurrent = std::thread::scope(|scope| {
         scope.spawn(|| {
             let started = Instant::now();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let file = runtime.block_on(snapshots.build_apart(frozen)).unwrap();
+            let file = runtime.block_on(snapshots.build_in_background(frozen)).unwrap();
             println!("{keys} keys: {} bytes in {:?}", file.bytes, started.elapsed());
             done.store(true, Ordering::Release);
         });
         run(&mut state, keys, |_| done.load(Ordering::Acquire))
     });
-    println!("applies of {WRITES} writes alone: {alone:?} (number, p50, p99, max); beside the snapshot: {beside:?}");
+    println!(
+        "applies of {WRITES} writes alone: {baseline:?} (number, p50, p99, max); beside the snapshot: {concurrent:?}"
+    );
     let started = Instant::now();
-    let loaded = snapshots.load(&snapshots.kept()[0]).unwrap();
+    let loaded = snapshots.load(&snapshots.retained()[0]).unwrap();
     println!("loaded {} keys in {:?}", loaded.stores[0].0.len(), started.elapsed());
 }

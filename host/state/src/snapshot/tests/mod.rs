@@ -19,7 +19,7 @@ use raftlet_entry::codec::log_id;
 
 use super::read::{ReadError, Reader};
 use super::write::write_state;
-use super::{Header, Loaded, Summary, load};
+use super::{Header, LoadedSnapshot, Summary, load};
 
 pub(super) fn empty(term: u64, index: u64) -> ConsistentState {
     let cluster = ClusterState { applied: Some(log_id(term, index)), highest_node: 7, ..ClusterState::default() };
@@ -30,9 +30,10 @@ pub(super) fn empty(term: u64, index: u64) -> ConsistentState {
 pub(super) fn full(term: u64, index: u64, map: Map, module: &[u8]) -> ConsistentState {
     let members = [(1, Default::default()), (2, Default::default())];
     let membership = openraft::Membership::new(vec![[1, 2].into()], std::collections::BTreeMap::from(members)).unwrap();
-    let piece = BatchId { node: 2, boot: 77, sequence: 5 };
-    let upload =
-        |bytes: Vec<u8>| Arc::new(Upload { first: piece, next_sequence: 8, time_ms: 6, chunks: vec![bytes.into()] });
+    let first_chunk = BatchId { node: 2, boot: 77, sequence: 5 };
+    let upload = |bytes: Vec<u8>| {
+        Arc::new(Upload { first: first_chunk, next_sequence: 8, time_ms: 6, chunks: vec![bytes.into()] })
+    };
     let old = installed("/", b"older").active;
     let first = Mount {
         map,
@@ -48,7 +49,7 @@ pub(super) fn full(term: u64, index: u64, map: Map, module: &[u8]) -> Consistent
     let cluster = ClusterState {
         membership: raftlet_entry::StoredMembership::new(Some(log_id(1, 3)), membership).into(),
         time_ms: 1_700_000_000_123,
-        leading: crate::Leading { term: 1, since_ms: 1_700_000_000_001 },
+        leadership: crate::Leadership { term: 1, since_ms: 1_700_000_000_001 },
         first_command: 99,
         cluster_id: 0xc1,
         uploads: Uploads(vec![upload(module.repeat(2)), upload(b"another".to_vec())]),
@@ -77,8 +78,8 @@ pub(super) fn file_of(state: &ConsistentState) -> Vec<u8> {
     write_state(Vec::new(), Header::of(state).unwrap(), state).unwrap().0
 }
 
-pub(super) fn read(bytes: &[u8]) -> Result<Loaded, ReadError> {
-    let mut loading = load::Loading::default();
+pub(super) fn read(bytes: &[u8]) -> Result<LoadedSnapshot, ReadError> {
+    let mut loading = load::LoadSink::default();
     let summary = Reader::open(bytes)?.walk(&mut loading)?;
     Ok(loading.finish(summary))
 }

@@ -63,7 +63,7 @@ fn unchanged_modules_are_reused_and_the_two_snapshots_stay_independent() {
     // For each module, how many snapshots in a row have had its present content.
     let (mut unchanged, mut reused) = (BTreeMap::new(), 0);
     for _ in 0..30 {
-        match (rng.u8(..10), &snapshots.kept()[..]) {
+        match (rng.u8(..10), &snapshots.retained()[..]) {
             (0, [newest, ..]) => {
                 snapshots = Snapshots::open(dir.path()).unwrap();
                 state =
@@ -87,7 +87,7 @@ fn unchanged_modules_are_reused_and_the_two_snapshots_stay_independent() {
             _ => {}
         }
         advance(&mut state);
-        let before = snapshots.kept();
+        let before = snapshots.retained();
         let older = before.get(1).map(|older| header(&older.path).unwrap().parts).unwrap_or_default();
         let file = snapshots.build(&state).unwrap();
         assert_same(&state, &crate::snapshot::load(&file.path).unwrap());
@@ -154,8 +154,8 @@ fn a_missing_or_foreign_part_makes_the_node_use_the_older_snapshot() {
         snapshots.build(&older).unwrap();
         damage(&parts_of(&snapshots.build(&newer).unwrap()));
         let snapshots = Snapshots::open(dir.path()).unwrap();
-        let [kept] = &snapshots.kept()[..] else { panic!("only the older one is intact") };
-        assert_same(&older, &snapshots.load(kept).unwrap());
+        let [retained] = &snapshots.retained()[..] else { panic!("only the older one is intact") };
+        assert_same(&older, &snapshots.load(retained).unwrap());
     }
 }
 

@@ -15,7 +15,7 @@ fn at_level(level: u32) -> ConsistentState {
     state
 }
 
-pub(super) fn assert_same(state: &ConsistentState, loaded: &Loaded) {
+pub(super) fn assert_same(state: &ConsistentState, loaded: &LoadedSnapshot) {
     let header = Header { id: loaded.header.id, parts: loaded.header.parts.clone(), ..Header::of(state).unwrap() };
     assert_eq!(loaded.header, header);
     assert_eq!(loaded.stores.len(), state.mounts.len());
@@ -27,8 +27,8 @@ pub(super) fn assert_same(state: &ConsistentState, loaded: &Loaded) {
         std::iter::once(&mount.module.active).chain(&mount.module.previous).cloned().collect::<Vec<_>>()
     };
     state.mounts.iter().flat_map(of).for_each(|active| assert_eq!(loaded.module(&active.activation), active.module));
-    let pieces: Vec<u8> = state.uploads.0.iter().flat_map(|pieces| pieces.chunks.concat()).collect();
-    assert_eq!(loaded.pieces, pieces);
+    let upload_data: Vec<u8> = state.uploads.0.iter().flat_map(|upload_data| upload_data.chunks.concat()).collect();
+    assert_eq!(loaded.upload_data, upload_data);
 }
 
 fn check(state: &ConsistentState) {
@@ -42,13 +42,13 @@ fn check(state: &ConsistentState) {
 }
 
 #[test]
-fn an_empty_state_survives() {
+fn empty_state_round_trips() {
     check(&empty(1, 1));
 }
 
 /// An older binary can read the snapshots of a cluster whose feature level has not been raised.
 #[test]
-fn only_a_raised_level_needs_a_newer_program() {
+fn format_version_follows_feature_level() {
     for level in 1..=LEVEL {
         let mut state = at_level(level);
         if level > 1 {
@@ -72,7 +72,7 @@ fn only_a_raised_level_needs_a_newer_program() {
 }
 
 #[test]
-fn a_header_of_several_mebibytes_survives() {
+fn header_of_several_mebibytes_round_trips() {
     let token = |number: u16| {
         let caller = Caller::new("ann", Access::Read, &format!("/{}", "x".repeat(300))).unwrap();
         (*blake3::hash(&number.to_le_bytes()).as_bytes(), Token { caller, created_ms: 1, used_ms: None })
@@ -83,14 +83,14 @@ fn a_header_of_several_mebibytes_survives() {
 }
 
 #[test]
-fn a_header_may_say_nothing_of_host_names() {
+fn header_without_host_names_is_decoded() {
     let header = Header::of(&at_level(2)).unwrap();
     let bytes = [postcard::to_allocvec(&header).unwrap(), vec![2]].concat();
     assert_eq!(Header::decode(2, &bytes), Ok((header, &[][..])));
 }
 
 #[test]
-fn large_values_and_many_keys_survive() {
+fn large_values_and_many_keys_round_trip() {
     // Records begin and end anywhere in a block, and go over many of them.
     let large = (0..4).map(|i| (vec![i], noise(1_500_000 + usize::from(i) * 77_777, i.into())));
     let small = (0..30_000_u32).map(|i| (i.to_be_bytes().to_vec(), vec![b'v'; (i % 50) as usize]));
@@ -99,7 +99,7 @@ fn large_values_and_many_keys_survive() {
 }
 
 #[test]
-fn a_block_that_is_just_full_is_no_special_case() {
+fn data_at_block_boundary_round_trips() {
     use crate::snapshot::block::DATA_BYTES_MAX;
     for bytes in [DATA_BYTES_MAX - 1, DATA_BYTES_MAX, DATA_BYTES_MAX + 1, 2 * DATA_BYTES_MAX] {
         // 8 bytes of lengths and 1 of the key.
@@ -134,7 +134,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn any_state_survives(
+    fn arbitrary_state_round_trips(
         entries in prop::collection::btree_map(prop::collection::vec(any::<u8>(), 0..20), prop::collection::vec(any::<u8>(), 0..3_000), 0..300),
         module in prop::collection::vec(any::<u8>(), 1..2_000),
     ) {

@@ -46,9 +46,12 @@ impl Builder {
                 let size = least + usize::from(at < more);
                 let mut children = Vec::with_capacity(NODE_MAX + 1);
                 children.extend(below.by_ref().take(size));
-                let mut own = Packed::new();
-                between.by_ref().take(size - 1).for_each(|separator| own.push(Entry::new(&separator, b"")));
-                nodes.push(Arc::new(Node::Branch(Branch::new(own, children))));
+                let mut branch_separators = Packed::new();
+                between
+                    .by_ref()
+                    .take(size - 1)
+                    .for_each(|separator| branch_separators.push(Entry::new(&separator, b"")));
+                nodes.push(Arc::new(Node::Branch(Branch::new(branch_separators, children))));
                 separators.extend(between.next());
             }
         }

@@ -18,10 +18,10 @@ const PACKED_BYTES_MAX: usize = 256;
 /// A node's buffer is compacted when it has more unused bytes than this.
 const DEAD_BYTES_MAX: usize = 1_024;
 /// In [`Slot::value`], marks an entry that has its own allocation.
-const ALONE: u16 = u16::MAX;
+const OUT_OF_LINE: u16 = u16::MAX;
 
 // Offsets have 16 bits.
-const _: () = assert!(CAPACITY * PACKED_BYTES_MAX + DEAD_BYTES_MAX + PACKED_BYTES_MAX < ALONE as usize);
+const _: () = assert!(CAPACITY * PACKED_BYTES_MAX + DEAD_BYTES_MAX + PACKED_BYTES_MAX < OUT_OF_LINE as usize);
 
 /// A borrowed key and value.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl Old<'_> {
 /// The location of an entry.
 #[derive(Clone, Copy, Default)]
 struct Slot {
-    /// For a packed entry, the offset of the key in `bytes`; the value follows it. Otherwise, the index in `alone`.
+    /// For a packed entry, the offset of the key in `bytes`; the value follows it. Otherwise, the index in `out_of_line`.
     at: u16,
     key: u16,
     value: u16,
@@ -125,7 +125,7 @@ pub(super) struct Packed {
     bytes: Vec<u8>,
     /// Bytes of `bytes` that no slot points to.
     dead: usize,
-    alone: Vec<Long>,
+    out_of_line: Vec<Long>,
     /// The index after the entry that was inserted last, to recognize ascending inserts.
     pub after_last: u8,
 }
@@ -142,7 +142,7 @@ fn head(key: &[u8], skip: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-pub(super) fn common(a: &[u8], b: &[u8]) -> usize {
+pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
@@ -159,7 +159,7 @@ impl Packed {
             slots: [Slot::default(); CAPACITY],
             bytes: Vec::with_capacity(bytes),
             dead: 0,
-            alone: Vec::new(),
+            out_of_line: Vec::new(),
             after_last: 0,
         }
     }
@@ -170,8 +170,8 @@ impl Packed {
 
     pub(super) fn get(&self, at: usize) -> Entry<'_> {
         let slot = self.slots[..self.len][at];
-        if slot.value == ALONE {
-            return self.alone[usize::from(slot.at)].get();
+        if slot.value == OUT_OF_LINE {
+            return self.out_of_line[usize::from(slot.at)].get();
         }
         let key_at = usize::from(slot.at);
         let value_at = key_at + usize::from(slot.key);
@@ -184,7 +184,11 @@ impl Packed {
 
     pub(super) fn old(&self, at: usize) -> Old<'_> {
         let slot = self.slots[..self.len][at];
-        if slot.value == ALONE { Old::Long(&self.alone[usize::from(slot.at)]) } else { Old::Short(self.get(at).value) }
+        if slot.value == OUT_OF_LINE {
+            Old::Long(&self.out_of_line[usize::from(slot.at)])
+        } else {
+            Old::Short(self.get(at).value)
+        }
     }
 
     /// Returns the key's index, or else its insertion point, like `binary_search`.
@@ -218,13 +222,13 @@ impl Packed {
             self.bytes.reserve_exact(bytes * (CAPACITY - self.len));
         }
         let slot = self.store(entry);
-        self.place(at, entry.key, slot);
+        self.insert_slot(at, entry.key, slot);
         self.after_last = at as u8 + 1;
     }
 
-    fn place(&mut self, at: usize, key: &[u8], slot: Slot) {
+    fn insert_slot(&mut self, at: usize, key: &[u8], slot: Slot) {
         assert!(self.len < CAPACITY && at <= self.len, "a node has room for one more than it may keep");
-        let skip = if self.len == 0 { key.len() } else { common(key, &self.key(0)[..self.skip]) };
+        let skip = if self.len == 0 { key.len() } else { common_prefix_len(key, &self.key(0)[..self.skip]) };
         self.skip_to(skip);
         self.heads.copy_within(at..self.len, at + 1);
         self.slots.copy_within(at..self.len, at + 1);
@@ -241,24 +245,24 @@ impl Packed {
     pub(super) fn set_value(&mut self, at: usize, entry: Entry<'_>) {
         let slot = self.slots[..self.len][at];
         let key_len = entry.key.len();
-        if slot.value != ALONE && entry.value.len() <= usize::from(slot.value) {
+        if slot.value != OUT_OF_LINE && entry.value.len() <= usize::from(slot.value) {
             let value_at = usize::from(slot.at) + key_len;
             self.bytes[value_at..value_at + entry.value.len()].copy_from_slice(entry.value);
             self.dead += usize::from(slot.value) - entry.value.len();
             self.slots[at].value = entry.value.len() as u16;
         } else {
-            self.forget(slot);
+            self.release(slot);
             self.slots[at] = self.store(entry);
         }
-        self.pack_if_loose();
+        self.compact_if_needed();
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        self.forget(self.slots[..self.len][at]);
+        self.release(self.slots[..self.len][at]);
         self.heads.copy_within(at + 1..self.len, at);
         self.slots.copy_within(at + 1..self.len, at);
         self.len -= 1;
-        self.pack_if_loose();
+        self.compact_if_needed();
     }
 
     /// Takes the entries from `cut` on.
@@ -271,12 +275,12 @@ impl Packed {
     pub(super) fn truncate(&mut self, len: usize) {
         while self.len > len {
             self.len -= 1;
-            self.forget(self.slots[self.len]);
+            self.release(self.slots[self.len]);
         }
         if len > 0 {
-            self.skip_to(common(self.key(0), self.key(len - 1)));
+            self.skip_to(common_prefix_len(self.key(0), self.key(len - 1)));
         }
-        self.pack_if_loose();
+        self.compact_if_needed();
     }
 
     fn skip_to(&mut self, skip: usize) {
@@ -292,18 +296,18 @@ impl Packed {
     pub(super) fn append(&mut self, other: &Packed, range: Range<usize>) {
         for at in range {
             let slot = self.store_of(other, at);
-            self.place(self.len, other.key(at), slot);
+            self.insert_slot(self.len, other.key(at), slot);
         }
     }
 
     /// Copies a range of entries into a new node.
     pub(super) fn part(&self, range: Range<usize>) -> Packed {
-        let packed = self.slots[range.clone()].iter().filter(|slot| slot.value != ALONE);
+        let packed = self.slots[range.clone()].iter().filter(|slot| slot.value != OUT_OF_LINE);
         let bytes: usize = packed.map(|slot| usize::from(slot.key) + usize::from(slot.value)).sum();
         let mut part = Packed::with_capacity(bytes + PACKED_BYTES_MAX);
         if !range.is_empty() {
             // In sorted keys, the common prefix of the first and the last is common to all.
-            part.skip = common(self.key(range.start), self.key(range.end - 1));
+            part.skip = common_prefix_len(self.key(range.start), self.key(range.end - 1));
         }
         for at in range {
             let slot = part.store_of(self, at);
@@ -337,24 +341,26 @@ impl Packed {
     }
 
     fn store_long(&mut self, long: Long) -> Slot {
-        self.alone.push(long);
-        Slot { at: (self.alone.len() - 1) as u16, key: 0, value: ALONE }
+        self.out_of_line.push(long);
+        Slot { at: (self.out_of_line.len() - 1) as u16, key: 0, value: OUT_OF_LINE }
     }
 
     /// Releases the storage that this slot points to.
-    fn forget(&mut self, slot: Slot) {
-        if slot.value != ALONE {
+    fn release(&mut self, slot: Slot) {
+        if slot.value != OUT_OF_LINE {
             self.dead += usize::from(slot.key) + usize::from(slot.value);
             return;
         }
-        self.alone.swap_remove(usize::from(slot.at));
-        let moved = self.alone.len() as u16;
-        if let Some(other) = self.slots[..self.len].iter_mut().find(|other| other.value == ALONE && other.at == moved) {
+        self.out_of_line.swap_remove(usize::from(slot.at));
+        let moved = self.out_of_line.len() as u16;
+        if let Some(other) =
+            self.slots[..self.len].iter_mut().find(|other| other.value == OUT_OF_LINE && other.at == moved)
+        {
             other.at = slot.at;
         }
     }
 
-    fn pack_if_loose(&mut self) {
+    fn compact_if_needed(&mut self) {
         if self.dead > DEAD_BYTES_MAX {
             *self = self.clone();
         }
@@ -369,31 +375,32 @@ impl Clone for Packed {
         if self.dead == 0 {
             bytes.extend_from_slice(&self.bytes);
         } else {
-            for slot in slots[..self.len].iter_mut().filter(|slot| slot.value != ALONE) {
+            for slot in slots[..self.len].iter_mut().filter(|slot| slot.value != OUT_OF_LINE) {
                 let at = usize::from(slot.at);
                 slot.at = bytes.len() as u16;
                 bytes.extend_from_slice(&self.bytes[at..at + usize::from(slot.key) + usize::from(slot.value)]);
             }
         }
-        Packed { bytes, slots, dead: 0, alone: self.alone.clone(), ..*self }
+        Packed { bytes, slots, dead: 0, out_of_line: self.out_of_line.clone(), ..*self }
     }
 }
 
 #[cfg(test)]
 impl Packed {
     /// Asserts the node's invariants.
-    pub(super) fn audit(&self) {
+    pub(super) fn check_invariants(&self) {
         let slots = &self.slots[..self.len];
         for at in 0..self.len {
             assert_eq!(self.heads[at], head(self.key(at), self.skip));
             assert!(at == 0 || self.key(at - 1) < self.key(at), "keys out of order");
-            assert_eq!(common(self.key(at), self.key(0)).min(self.skip), self.skip);
+            assert_eq!(common_prefix_len(self.key(at), self.key(0)).min(self.skip), self.skip);
         }
-        let live = slots.iter().filter(|slot| slot.value != ALONE).map(|slot| slot.key + slot.value);
+        let live = slots.iter().filter(|slot| slot.value != OUT_OF_LINE).map(|slot| slot.key + slot.value);
         assert_eq!(live.map(usize::from).sum::<usize>() + self.dead, self.bytes.len());
         assert!(self.dead <= DEAD_BYTES_MAX);
-        let mut alone: Vec<u16> = slots.iter().filter(|slot| slot.value == ALONE).map(|slot| slot.at).collect();
-        alone.sort_unstable();
-        assert!(alone.into_iter().map(usize::from).eq(0..self.alone.len()), "each has one slot");
+        let mut out_of_line: Vec<u16> =
+            slots.iter().filter(|slot| slot.value == OUT_OF_LINE).map(|slot| slot.at).collect();
+        out_of_line.sort_unstable();
+        assert!(out_of_line.into_iter().map(usize::from).eq(0..self.out_of_line.len()), "each has one slot");
     }
 }

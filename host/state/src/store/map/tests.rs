@@ -8,9 +8,9 @@ use super::*;
 
 impl Map {
     /// Asserts all invariants of the tree.
-    fn audit(&self) {
+    fn check_invariants(&self) {
         let mut depths = Vec::new();
-        audit(&self.root, None, None, 0, &mut depths);
+        check_invariants(&self.root, None, None, 0, &mut depths);
         assert!(depths.windows(2).all(|pair| pair[0] == pair[1]), "leaves at different depths");
         let entries: Vec<Entry> = self.iter().collect();
         assert!(entries.windows(2).all(|pair| pair[0].key() < pair[1].key()), "keys out of order");
@@ -19,38 +19,38 @@ impl Map {
     }
 }
 
-fn audit(node: &Node, lower: Option<&[u8]>, upper: Option<&[u8]>, depth: usize, depths: &mut Vec<usize>) {
+fn check_invariants(node: &Node, lower: Option<&[u8]>, upper: Option<&[u8]>, depth: usize, depths: &mut Vec<usize>) {
     assert!(node.len() <= NODE_MAX);
     match node {
         Node::Leaf(leaf) => {
-            leaf.audit();
+            leaf.check_invariants();
             assert!(depth == 0 || leaf.len() > 0, "an empty leaf");
             assert!((0..leaf.len()).all(|at| lower.is_none_or(|lower| leaf.key(at) >= lower)));
             assert!((0..leaf.len()).all(|at| upper.is_none_or(|upper| leaf.key(at) < upper)));
             depths.push(depth);
         }
         Node::Branch(Branch { separators, children, keys }) => {
-            separators.audit();
+            separators.check_invariants();
             assert_eq!(super::keys(children), *keys);
             assert!(children.len() >= 2, "a branch with one child");
             assert_eq!(separators.len() + 1, children.len());
             for (at, child) in children.iter().enumerate() {
                 let lower = if at == 0 { lower } else { Some(separators.key(at - 1)) };
                 let upper = if at == separators.len() { upper } else { Some(separators.key(at)) };
-                audit(child, lower, upper, depth + 1, depths);
+                check_invariants(child, lower, upper, depth + 1, depths);
             }
         }
     }
 }
 
 #[test]
-fn a_map_is_built_of_entries_in_order() {
+fn builder_loads_sorted_entries() {
     for count in [0, 1, NODE_MAX, NODE_MAX + 1, 2 * NODE_MAX, NODE_MAX * NODE_MAX + 1, 20_000] {
         let keys: Vec<[u8; 4]> = (0..count as u32).map(|number| (number * 3).to_be_bytes()).collect();
         let mut builder = Builder::default();
         keys.iter().for_each(|key| builder.push(Entry::new(key, &key[2..])));
         let mut map = builder.finish();
-        map.audit();
+        map.check_invariants();
         let expected: Map = keys.iter().map(|key| Entry::new(key, &key[2..])).collect();
         assert!(map.iter().map(|e| (e.key(), e.value())).eq(expected.iter().map(|e| (e.key(), e.value()))));
         // It takes more, and gives all away.
@@ -58,7 +58,7 @@ fn a_map_is_built_of_entries_in_order() {
             map.insert(Entry::new(&(number * 3 + 1).to_be_bytes(), b""));
             assert!(map.remove(&(number * 3).to_be_bytes()));
         }
-        map.audit();
+        map.check_invariants();
         assert_eq!(map.len(), count as u64);
     }
 }
@@ -129,7 +129,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn it_is_a_btree_map_and_its_clones_never_change(steps in prop::collection::vec(step(), 1..120)) {
+    fn map_matches_btree_map_and_clones_are_immutable(steps in prop::collection::vec(step(), 1..120)) {
         let (mut map, mut model) = (Map::new(), Model::new());
         let mut held: Vec<(Map, Model)> = Vec::new();
         for step in steps {
@@ -157,17 +157,17 @@ proptest! {
                 }
             }
         }
-        map.audit();
+        map.check_invariants();
         held.push((map, model));
         for (map, model) in held {
-            map.audit();
+            map.check_invariants();
             prop_assert_eq!(pairs(map.iter().map(of)), pairs(model.into_iter()));
         }
     }
 }
 
 #[test]
-fn an_empty_key_and_an_empty_value_are_kept() {
+fn empty_key_and_empty_value_are_stored() {
     let map: Map = [Entry::new(b"", b"x"), Entry::new(b"y", b"")].into_iter().collect();
     assert_eq!(map.get(b"").map(|entry| entry.value()), Some(&b"x"[..]));
     assert_eq!(map.get(b"y").map(|entry| entry.value()), Some(&b""[..]));
@@ -194,17 +194,17 @@ fn a_deleted_value_is_freed() {
 }
 
 #[test]
-fn what_is_replaced_again_and_again_takes_no_room() {
+fn repeated_overwrites_do_not_leak_space() {
     let mut map: Map = [Entry::new(b"a", b""), Entry::new(b"b", b"")].into_iter().collect();
     for turn in 0..2_000_usize {
         map.insert(Entry::new(b"a", &[turn as u8; 200][..turn % 201]));
-        map.audit();
+        map.check_invariants();
     }
     assert_eq!((map.len(), map.bytes()), (2, 2 + 1_999 % 201));
 }
 
 #[test]
-fn it_may_be_read_from_other_threads() {
+fn map_is_send_and_sync() {
     fn shared<T: Send + Sync>() {}
     shared::<Map>();
 }

@@ -70,7 +70,7 @@ fn panic_of<R>(work: impl FnOnce() -> R) -> String {
 }
 
 #[test]
-fn what_load_would_not_return_is_rejected_with_table_key_and_cause() {
+fn unloadable_record_is_rejected_with_table_key_and_cause() {
     let nested = (0..200).fold(json!(1), |inner, _| json!([inner]));
     let mut store = store_with(1..2);
     let before = entries(&store);
@@ -163,8 +163,8 @@ fn copies_under_old_keys_are_removed_and_other_misplaced_records_reported() {
 
 #[test]
 fn convert_does_not_move_a_record_onto_another() {
-    let why = store_with(1..3).convert(&[], |old: Product| Product { id: 2, ..old }).unwrap_err();
-    assert_eq!(why, "record 1 of table \"products\" can't be moved to the key 2, which another record has");
+    let reason = store_with(1..3).convert(&[], |old: Product| Product { id: 2, ..old }).unwrap_err();
+    assert_eq!(reason, "record 1 of table \"products\" can't be moved to the key 2, which another record has");
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -185,8 +185,8 @@ impl<const IS_SWAPPED: bool> Record for Follows<IS_SWAPPED> {
 
 #[test]
 fn convert_rejects_a_change_that_would_move_a_record_again_and_again() {
-    let why = store_with(1..3).convert(&[], |old: Product| Product { id: old.id + 10, ..old }).unwrap_err();
-    assert!(why.contains("would never end"), "{why}");
+    let reason = store_with(1..3).convert(&[], |old: Product| Product { id: old.id + 10, ..old }).unwrap_err();
+    assert!(reason.contains("would never end"), "{reason}");
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn queries_skip_the_entries_that_a_migration_leaves_behind() {
 }
 
 #[test]
-fn a_page_says_that_the_maximum_has_cut_it_short() {
+fn page_reports_clamped_limit() {
     let limit_of = |records, limit| {
         let page = store_with(0..records).list::<Product>().page(&Paging { limit: Some(limit), after: None });
         json!(page.unwrap()).get("limit").cloned()
@@ -268,7 +268,7 @@ proptest! {
     }
 
     #[test]
-    fn skip_leaves_out_exactly_that_many(
+    fn skip_omits_exact_count(
         keys in prop::collection::btree_set(prop::collection::vec(prop::sample::select(&[0, 1, 127, 254, 255_u8][..]), 0..5), 0..300),
         skipped in 0..220_usize,
         is_reversed in any::<bool>(),
