@@ -13,12 +13,12 @@ use raftlet_machine::{Method, Request};
 use tokio::task::AbortHandle;
 
 use crate::error::Error;
-use crate::follow::follow;
 use crate::options::Builder;
 use crate::queue::{Kind, Payload};
 use crate::reply::{Received, Replies, Reply};
 use crate::request::{check, has_key, request};
 use crate::session::with_blank_key;
+use crate::subscription::follow;
 use crate::worker::Shared;
 
 /// The maximum size of an explicit batch. No node can be configured to accept more.

@@ -1,4 +1,4 @@
-//! The task worker against a scripted module. `wit/js/worker.test.js` has the same tests.
+//! The task worker against a scripted module. `wit/js/tests/worker.test.js` has the same tests.
 #![cfg(test)]
 
 use std::collections::VecDeque;

@@ -1,23 +1,23 @@
 //! Assembles a running node: the listeners, the Wasm engine and the data directory, which belong to the [`Process`],
 //! and the Raft group (`raftlet-group`). Shuts them down in reverse order.
 
-mod before;
-mod callers;
-mod cluster;
+mod admin;
+mod authentication;
+mod cluster_header;
 mod data;
+mod deferred_writes;
 mod deployments;
 mod descriptors;
+mod hooks;
 mod joining;
-mod lines;
 mod listening;
-mod operate;
+mod log_buffer;
 mod probes;
 mod seeds;
 mod service;
-mod shown;
 mod starting;
 mod status;
-mod then;
+mod status_types;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -40,15 +40,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing_appender::non_blocking::ErrorCounter;
 
-use callers::Callers;
-use cluster::Cluster;
-use operate::AdminService;
+use admin::AdminService;
+use authentication::Callers;
+use cluster_header::Cluster;
 use service::Service;
 
 pub use deployments::{limit_names, unknown_limit};
 pub use joining::{bootstraps, resolve_membership, restore};
-pub use lines::{Lines, Logs, is_line_of};
 pub use listening::Listening;
+pub use log_buffer::{Lines, Logs, is_line_of};
 pub use probes::Health;
 pub use seeds::{discover, plan_invitations};
 pub use starting::mark_for_rejoin;
@@ -112,7 +112,8 @@ impl Node {
             None => None,
         };
         let admin_address = operators.as_ref().map(TcpListener::local_addr).transpose()?;
-        let client_certificates = callers::client_certificates(&config, [address].into_iter().chain(admin_address))?;
+        let client_certificates =
+            authentication::client_certificates(&config, [address].into_iter().chain(admin_address))?;
         let identity = Identity::open(&config.dir, config.id, &EARLY_FILES)?;
 
         let metrics = Arc::new(Metrics::new());

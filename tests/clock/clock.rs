@@ -1,6 +1,6 @@
 //! Replaces the C library's `clock_gettime` in a node that a test starts with `LD_PRELOAD`. Shifts the wall clock by
 //! the current offset in the file that `RAFTLET_TEST_CLOCK` names. Monotonic clocks are unaffected.
-//! Built by `build.rs`; the file is written by `src/clocks.rs`: nanoseconds, `i64`, in the machine's byte order.
+//! Built by `build.rs`; the file is written by `tests/src/wall_clock.rs`: nanoseconds, `i64`, in the machine's byte order.
 
 use std::ffi::{c_char, c_int, c_long, c_void};
 use std::sync::atomic::{AtomicI64, AtomicPtr, Ordering};

@@ -1,5 +1,5 @@
 // Logs in to a module through a real OpenID Connect issuer on loopback. The browser is a cookie jar that runs the login page's script.
-// `tests/tests/logins.rs` starts the node, and sets RAFTLET (the binary), ADMIN and NODE (addresses) and MODULE (a file).
+// `tests/tests/features/logins.rs` starts the node, and sets RAFTLET (the binary), ADMIN and NODE (addresses) and MODULE (a file).
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
 import { generateKeyPairSync, randomBytes } from 'node:crypto';

@@ -9,7 +9,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use serde_json::{Value, json};
 
-use crate::keyed::retry_json;
+use crate::idempotency::retry_json;
 use crate::{Cluster, paths};
 
 const ACCOUNTS: u32 = 10;

@@ -18,7 +18,7 @@ use crate::ports::Reserved;
 use crate::process::{Process, Signal, Usage, assert_no_panic, tail, usage};
 use crate::proxy::{self, Network};
 use crate::slots::{self, Slot};
-use crate::{clocks, paths, wait};
+use crate::{paths, wait, wall_clock};
 
 /// Generous, because each node compiles its module, and a JavaScript engine takes minutes on a busy machine.
 pub const START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -57,7 +57,7 @@ pub struct Options {
     pub args: Vec<OsString>,
     /// The nodes reach each other through a [`Network`] that can be cut and slowed.
     pub proxied: bool,
-    /// Each node has its own wall clock (`clocks.rs`).
+    /// Each node has its own wall clock (`wall_clock.rs`).
     pub clocks: bool,
     /// The nodes' initial binary, if it isn't the one under test.
     pub binary: Option<PathBuf>,
@@ -277,7 +277,7 @@ impl Cluster {
     pub fn restart_with_args(&mut self, id: u64, args: &[OsString]) {
         let directory = self.directory.path().to_owned();
         let log_len = self.log(id).len();
-        let clock = self.options.clocks.then(|| clocks::environment(&directory, id)).into_iter().flatten();
+        let clock = self.options.clocks.then(|| wall_clock::environment(&directory, id)).into_iter().flatten();
         let node = self.node_mut(id);
         assert!(node.process.is_none(), "node {id} runs already");
         let mut environment = std::mem::take(&mut node.environment);

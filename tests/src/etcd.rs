@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::cluster::{Cluster, Options};
-use crate::{needs, paths};
+use crate::{paths, prerequisites};
 
 /// For every Go build, so that they share Go's cache. Without inlining and debug information, compiling takes a fifth less. Stamping
 /// the commit into a binary fails in a clone that belongs to another user.
@@ -16,7 +16,7 @@ pub const GOFLAGS: &str = "'-gcflags=all=-l -dwarf=false' -ldflags=-s -buildvcs=
 pub fn bin_dir() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
-        let go = needs::binary(needs::GO, "go");
+        let go = prerequisites::binary(prerequisites::GO, "go");
         // Test binaries run at the same time. Without the lock, each would compile the same packages.
         let lock = File::create(paths::target().join("etcd.lock")).expect("the target directory is writable");
         lock.lock().expect("the file can be locked");

@@ -1,5 +1,5 @@
 //! The list of failpoints (named places where the host can be made to crash or fail), and how a test drives a node to
-//! each. `tests/failpoints.rs` fails if this list and the host's failpoints differ.
+//! each. `tests/tests/faults/failpoints.rs` fails if this list and the host's failpoints differ.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use crate::clocks;
 use crate::cluster::{Cluster, Status};
 use crate::http::Client;
 use crate::process::tail;
 use crate::proxy::Flow;
+use crate::wall_clock;
 use crate::workload::Workload;
 
 /// How long a fault lasts.
@@ -269,7 +269,7 @@ impl Nemesis {
             1 => self.rng.i64(0..540_000),
             _ => self.rng.i64(-2_000..2_000),
         };
-        clocks::set(cluster.directory(), id, milliseconds);
+        wall_clock::set(cluster.directory(), id, milliseconds);
         format!("node {id}, {milliseconds} ms from the true time")
     }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use crate::needs;
+use crate::prerequisites;
 
 /// An argument of [`Pki::issue`].
 pub const EC: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
@@ -16,7 +16,7 @@ impl Pki {
     /// With the CA `ca`, and the certificate `node` that it has issued for 127.0.0.1.
     #[expect(clippy::new_without_default, reason = "it runs OpenSSL")]
     pub fn new() -> Pki {
-        needs::require(&[needs::OPENSSL, needs::CURL]);
+        prerequisites::require(&[prerequisites::OPENSSL, prerequisites::CURL]);
         let pki = Pki(tempfile::tempdir().expect("a directory"));
         pki.root("ca");
         pki.issue("node", "raftlet", "ca", EC);

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process, set_parent_process_death_signal};
 
-use crate::lan::{self, Machine};
+use crate::netns::{self, Machine};
 use crate::{paths, wait};
 
 /// How long a signal may take to stop a process, which may be blocked in fsync.
@@ -173,7 +173,7 @@ fn on(machine: &Machine) -> impl FnMut() -> io::Result<()> + Send + Sync + 'stat
     let network = machine.network();
     move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        lan::enter(&network)
+        netns::enter(&network)
     }
 }
 

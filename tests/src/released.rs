@@ -67,7 +67,7 @@ pub fn unpack(cluster: &Path, into: &Path) {
 pub fn can_run() -> bool {
     let can = std::env::var_os(OLD_BIN).is_some() || cfg!(all(target_os = "linux", target_arch = "x86_64"));
     if !can {
-        crate::needs::skip(&format!(
+        crate::prerequisites::skip(&format!(
             "the released binary is for Linux on x86_64; {OLD_BIN} can name one for this machine"
         ));
     }

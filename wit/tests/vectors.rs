@@ -1,4 +1,4 @@
-//! The Rust SDK against `vectors.json`, which the JavaScript SDK passes too (`js/vectors.test.js`). The sections about primitives are run
+//! The Rust SDK against `vectors.json`, which the JavaScript SDK passes too (`wit/js/tests/vectors.test.js`). The sections about primitives are run
 //! through the host's imports, in `host/guest/tests/guest/crypto.rs`.
 #![cfg(feature = "auth")]
 

@@ -7,7 +7,7 @@ use xshell::{Shell, cmd};
 
 use crate::steps::Steps;
 use crate::tally::Tally;
-use crate::{api, guests, instructions, javascript, macs, references, suite};
+use crate::{api, guests, instructions, javascript, macos, references, suite};
 
 /// The lints run while the tests are built. clippy's driver leaves out some of rustc's optimisations, which is why it builds
 /// tests only.
@@ -94,7 +94,7 @@ pub fn release(sh: &Shell, only: Option<&str>, skip: Option<&str>) -> Result<boo
     let names: Vec<_> = RELEASE_STEPS.into_iter().filter(|name| Some(*name) != skip).collect();
     let mut steps = Steps::new(&names, only)?;
     steps.run("api", || api::check(sh));
-    steps.run("macs", || macs::check(sh));
+    steps.run("macs", || macos::check(sh));
     steps.run("instructions", || instructions::run(sh, false));
     print!("\n{steps}");
     Ok(steps.all_passed())

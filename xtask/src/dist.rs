@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use xshell::{Shell, cmd};
 
-use crate::{bench, proof, setup};
+use crate::{bench, setup, stress};
 
 const PROFILE: &str = "host/package/profile.xz";
 
@@ -39,7 +39,7 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
 
 /// Builds `target/dist/raftlet`, and returns its path.
 pub fn build(sh: &Shell) -> Result<PathBuf> {
-    let out = sh.create_dir(proof::target(sh).join("dist"))?;
+    let out = sh.create_dir(stress::target(sh).join("dist"))?;
     let (packed, profile) = (out.join("profile.xz"), out.join("profile"));
     // With its time, by which cargo sees whether it is another one.
     cmd!(sh, "cp --preserve=timestamps {PROFILE} {packed}").run()?;
@@ -70,7 +70,7 @@ pub fn build_static(sh: &Shell) -> Result<Option<PathBuf>> {
         return Ok(None);
     }
     println!("=== static build for systems without glibc");
-    let directory = proof::target(sh).join("dist/static");
+    let directory = stress::target(sh).join("dist/static");
     compile(sh, "build", &target, &directory, &[])?;
     Ok(Some(directory.join(target).join("dist/raftlet")))
 }
@@ -81,7 +81,7 @@ fn is_installed(sh: &Shell, program: &str) -> bool {
 
 /// Writes `PROFILE`.
 fn record_profile(sh: &Shell) -> Result<()> {
-    let directory = proof::target(sh).join("counting");
+    let directory = stress::target(sh).join("counting");
     let (raw_profiles, profile) = (directory.join("counts"), directory.join("profile"));
     let merge = llvm_profdata(sh)?;
     println!("=== instrumented build");

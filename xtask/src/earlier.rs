@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use crate::planted::copy;
-use crate::proof;
+use crate::mutations::copy;
+use crate::stress;
 
 pub struct Earlier {
     pub source: PathBuf,
@@ -18,7 +18,7 @@ pub struct Earlier {
 
 /// Gets the source of this commit. `profile` is the directory that its build will have below the target.
 pub fn check_out(sh: &Shell, commit: &str, profile: &str) -> Result<Earlier> {
-    let directory = proof::target(sh).join("earlier");
+    let directory = stress::target(sh).join("earlier");
     let (source, target) = (directory.join("source"), directory.join("target"));
     let name = format!("{commit}^{{commit}}");
     let commit = cmd!(sh, "git rev-parse --verify {name}").read().with_context(|| format!("no commit {commit}"))?;
@@ -28,7 +28,7 @@ pub fn check_out(sh: &Shell, commit: &str, profile: &str) -> Result<Earlier> {
     }
     // git updates the modification time of changed files only, so cargo rebuilds only those.
     cmd!(sh, "git -C {source} checkout --quiet --force --detach {commit}").run()?;
-    let ours = proof::target(sh).join(profile);
+    let ours = stress::target(sh).join(profile);
     if !target.join(profile).exists() && ours.join(".fingerprint").is_dir() {
         println!("reusing the workspace's compiled dependencies");
         let listed = cmd!(sh, "git -C {source} ls-files -z").quiet().read()?;
@@ -44,7 +44,7 @@ pub fn build(sh: &Shell, commit: &str, release: bool) -> Result<PathBuf> {
     let Earlier { source, target } = check_out(sh, commit, profile)?;
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let _source = sh.push_dir(&source);
-    // With the features that the workspace's own program is built with: see `proof.rs`.
+    // With the features that the workspace's own program is built with: see `stress.rs`.
     let args: &[&str] = if release { &["--package", "raftlet"] } else { &["--workspace", "--bin", "raftlet"] };
     cmd!(sh, "{cargo} build --locked {flag...} {args...}").env("CARGO_TARGET_DIR", &target).run()?;
     Ok(target.join(profile).join("raftlet"))

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use xshell::{Shell, cmd};
 
-use crate::{needs, setup};
+use crate::{prerequisites, setup};
 
 /// The baseline.
 const BASELINE: &str = "host/benches/instructions.toml";
@@ -28,7 +28,7 @@ pub fn run(sh: &Shell, accept: bool) -> Result<()> {
         println!("skipped: the baseline is for x86_64 Linux");
         return Ok(());
     }
-    setup::require(sh, needs::VALGRIND)?;
+    setup::require(sh, prerequisites::VALGRIND)?;
     let counts = count(sh, &build(sh)?)?;
     if accept {
         sh.write_file(BASELINE, to_toml(&counts))?;

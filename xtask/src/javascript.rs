@@ -6,7 +6,7 @@ use xshell::{Shell, cmd};
 
 use crate::guests::OUT_DIR;
 use crate::tally::Tally;
-use crate::{needs, proof};
+use crate::{prerequisites, stress};
 
 const PACKAGE: &str = "wit/js";
 const EXAMPLE: &str = "examples/todo-js";
@@ -14,11 +14,15 @@ const MANUAL: &str = "tests/manual";
 const SQL: &str = "tests/sql";
 /// The directories in which `npm test` runs. The SDK comes first, because the others need its dependencies.
 const TESTED: [&str; 4] = [PACKAGE, EXAMPLE, MANUAL, SQL];
-const STATUS_PAGE: &str = "host/http/src/page";
+const STATUS_PAGE: &str = "host/http/src/endpoints/status_page";
 const GUEST: &str = "tests/guests/members/js";
 /// (directory, file) of each module that tests run.
-const MODULES: [(&str, &str); 4] =
-    [(EXAMPLE, "todo-js.wasm"), (GUEST, "members-js.wasm"), ("wit/js/sample", "crypto-js.wasm"), (SQL, "sql-js.wasm")];
+const MODULES: [(&str, &str); 4] = [
+    (EXAMPLE, "todo-js.wasm"),
+    (GUEST, "members-js.wasm"),
+    ("wit/js/tests/sample", "crypto-js.wasm"),
+    (SQL, "sql-js.wasm"),
+];
 
 /// `cargo xtask javascript`, for which a missing Node.js is an error.
 pub fn run(sh: &Shell) -> Result<()> {
@@ -31,9 +35,9 @@ pub fn run(sh: &Shell) -> Result<()> {
 /// Runs the tests, then builds the modules into the directory of the other guests.
 pub fn test(sh: &Shell, tally: &mut Tally) -> Result<()> {
     let failures_before = tally.failures();
-    let target = proof::target(sh);
-    if needs::NODE.is_installed(&target) {
-        let _path = sh.push_env("PATH", needs::search_path(&target));
+    let target = stress::target(sh);
+    if prerequisites::NODE.is_installed(&target) {
+        let _path = sh.push_env("PATH", prerequisites::search_path(&target));
         for directory in TESTED {
             cmd!(sh, "npm ci --no-audit --no-fund --prefer-offline --prefix {directory}").run()?;
             let tested = cmd!(sh, "npm test --prefix {directory}").ignore_status().output()?;
@@ -51,7 +55,7 @@ pub fn test(sh: &Shell, tally: &mut Tally) -> Result<()> {
             sh.copy_file(sh.current_dir().join(directory).join("dist").join(module), out.join(module))?;
         }
     } else {
-        TESTED.iter().for_each(|directory| tally.add_missing(directory, needs::NODE));
+        TESTED.iter().for_each(|directory| tally.add_missing(directory, prerequisites::NODE));
     }
     let failures = tally.failures() - failures_before;
     ensure!(failures == 0, "failures: {failures}");

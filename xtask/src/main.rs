@@ -3,29 +3,29 @@
 //! - Tests and checks: `checks.rs` lists the steps, `suite.rs` runs the tests in Rust, `setup.rs` installs what they need.
 //! - Modules: `guests.rs` and `javascript.rs` build them, `toolchain.rs` finds their compiler, `bindings.rs` generates the SDK's bindings,
 //!   and `sqlite.rs` builds SQLite.
-//! - Long fault-injection tests: `proof.rs`, `planted.rs` and `programs.rs`. `earlier.rs` checks out another commit for them.
+//! - Long fault-injection tests: `stress.rs`, `mutations.rs` and `compatibility.rs`. `earlier.rs` checks out another commit for them.
 //! - Releases: `dist.rs` builds the binary, `package/` packages it, `bench/` compares it with etcd.
 
 mod api;
 mod bench;
 mod bindings;
 mod checks;
+mod compatibility;
 mod dist;
 mod earlier;
 mod guests;
 mod instructions;
 mod javascript;
-mod macs;
-#[path = "../../tests/src/needs/list.rs"]
-mod needs;
+mod macos;
+mod mutations;
 mod package;
-mod planted;
-mod programs;
-mod proof;
+#[path = "../../tests/src/prerequisites/list.rs"]
+mod prerequisites;
 mod references;
 mod setup;
 mod sqlite;
 mod steps;
+mod stress;
 mod suite;
 mod tally;
 mod toolchain;
@@ -78,7 +78,7 @@ enum Command {
         accept: bool,
     },
     /// Run the long form of a fault-injection, soak or mutation test
-    Proof(proof::Options),
+    Proof(stress::Options),
     /// Build target/dist/raftlet for packages and benchmarks, with profile-guided optimisation
     Dist(dist::Options),
     /// Build a Debian package, an archive and a container image into target/package
@@ -110,9 +110,9 @@ fn run(command: Command) -> Result<bool> {
         Command::Bindings => bindings::build(&sh),
         Command::Sqlite => sqlite::build(&sh),
         Command::Javascript => javascript::run(&sh),
-        Command::Tutorial => tutorial::run(&sh, &proof::target(&sh).join("debug")),
+        Command::Tutorial => tutorial::run(&sh, &stress::target(&sh).join("debug")),
         Command::Instructions { accept } => instructions::run(&sh, accept),
-        Command::Proof(options) => proof::run(&sh, &options),
+        Command::Proof(options) => stress::run(&sh, &options),
         Command::Dist(options) => dist::run(&sh, &options),
         Command::Package(options) => package::make(&sh, &options),
         Command::Bench(options) => bench::run(&sh, &options),

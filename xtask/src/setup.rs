@@ -1,16 +1,16 @@
 //! `cargo xtask setup`: installs the third-party programs that tests and release checks start. The list is shared with the tests:
-//! `tests/src/needs/list.rs`. Debian's packages go into the system, conda-forge's into `target/programs`.
+//! `tests/src/prerequisites/list.rs`. Debian's packages go into the system, conda-forge's into `target/programs`.
 
 use anyhow::{Context, Result, ensure};
 use xshell::{Shell, cmd};
 
-use crate::needs::{self, Prerequisite, Source};
-use crate::proof;
+use crate::prerequisites::{self, Prerequisite, Source};
+use crate::stress;
 
 /// Installs what is missing, with one call of each package manager. Fails if anything is still missing afterwards.
 pub fn run(sh: &Shell) -> Result<()> {
-    let target = proof::target(sh);
-    let missing = || needs::ALL.into_iter().filter(|prerequisite| !prerequisite.is_installed(&target));
+    let target = stress::target(sh);
+    let missing = || prerequisites::ALL.into_iter().filter(|prerequisite| !prerequisite.is_installed(&target));
     let (mut debian, mut conda) = (Vec::new(), Vec::new());
     for prerequisite in missing() {
         match prerequisite.source {
@@ -26,13 +26,13 @@ pub fn run(sh: &Shell) -> Result<()> {
     }
     let names: Vec<&str> = missing().map(|prerequisite| prerequisite.name).collect();
     ensure!(names.is_empty(), "still missing: {}", names.join("; "));
-    println!("all {} prerequisites are installed", needs::ALL.len());
+    println!("all {} prerequisites are installed", prerequisites::ALL.len());
     Ok(())
 }
 
 /// Fails, and says how to get it, unless it is installed.
 pub fn require(sh: &Shell, prerequisite: Prerequisite) -> Result<()> {
-    ensure!(prerequisite.is_installed(&proof::target(sh)), "this {}", prerequisite.install_hint());
+    ensure!(prerequisite.is_installed(&stress::target(sh)), "this {}", prerequisite.install_hint());
     Ok(())
 }
 
@@ -68,7 +68,7 @@ fn install_with_micromamba(sh: &Shell, packages: &[&str]) -> Result<()> {
     if packages.is_empty() {
         return Ok(());
     }
-    let prefix = proof::target(sh).join(needs::CONDA_PREFIX);
+    let prefix = stress::target(sh).join(prerequisites::CONDA_PREFIX);
     // `create` would remove what an earlier run has installed.
     let verb = if prefix.join("conda-meta").is_dir() { "install" } else { "create" };
     cmd!(sh, "micromamba {verb} --yes --quiet --prefix {prefix} --channel conda-forge {packages...}")

@@ -16,7 +16,7 @@ use xshell::{Shell, cmd};
 use crate::guests::OUT_DIR;
 use crate::tally::Tally;
 use crate::toolchain::Toolchain;
-use crate::{needs, proof, steps};
+use crate::{prerequisites, steps, stress};
 
 /// Each has threads and processes of its own.
 const AT_ONCE: usize = 3;
@@ -46,8 +46,10 @@ pub fn run(sh: &Shell, cargo: &str, names: &[String], tally: &mut Tally) -> Resu
     let failures_before = tally.failures();
     let mut environment = Toolchain::get(sh, None)?.environment();
     environment.push(("RAFTLET_GUESTS", sh.current_dir().join(OUT_DIR).into()));
-    environment.push(("PATH", needs::search_path(&proof::target(sh))));
-    let missing = [needs::CURL, needs::NODE].into_iter().find(|program| !program.is_installed(&proof::target(sh)));
+    environment.push(("PATH", prerequisites::search_path(&stress::target(sh))));
+    let missing = [prerequisites::CURL, prerequisites::NODE]
+        .into_iter()
+        .find(|program| !program.is_installed(&stress::target(sh)));
     if let Some(program) = missing.filter(|_| names.is_empty()) {
         tally.add_missing(TUTORIAL, program);
     }
@@ -77,7 +79,7 @@ fn enqueue(sh: &Shell, cargo: &str, names: &[String], with_tutorial: bool, queue
     let queued: Vec<OsString> = first.iter().map(|job| job.command.get_program().into()).collect();
     if names.is_empty() && with_tutorial {
         // Not the present program: it was built without the lints, and has been replaced since.
-        let xtask = proof::target(sh).join("debug/xtask");
+        let xtask = stress::target(sh).join("debug/xtask");
         send(Job { name: TUTORIAL.into(), command: cmd!(sh, "{xtask} tutorial").into() })?;
     }
     first.into_iter().try_for_each(send)?;

@@ -1,10 +1,10 @@
-//! Counts tests from the output of their runners, and names those that failed or were skipped. `tests/src/needs.rs` is the other
+//! Counts tests from the output of their runners, and names those that failed or were skipped. `tests/src/prerequisites.rs` is the other
 //! side: it is how a test says that it was skipped.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::needs::{MISSING, Prerequisite, SKIPPED};
+use crate::prerequisites::{MISSING, Prerequisite, SKIPPED};
 
 pub struct Tally {
     /// A missing prerequisite is a failure.

@@ -6,7 +6,7 @@ use raftlet_machine::{ArchivedRequest, CLUSTER};
 use serde::Deserialize;
 
 use crate::alarm;
-use crate::answer::Call;
+use crate::call::Call;
 use crate::errors::{self, Failure, UNIMPLEMENTED};
 use crate::history::{Position, Version};
 use crate::keys::{PAGE_BYTES, View};

@@ -6,7 +6,7 @@ use prost::Message as _;
 use raftlet_machine::FeedPart;
 use raftlet_machine::guest::{KeyRange, changes_with};
 
-use crate::answer::Response;
+use crate::call::Response;
 use crate::history::{Position, Version};
 use crate::keys::{Keys, View};
 use crate::proto::pb::{self, EventType, FilterType};

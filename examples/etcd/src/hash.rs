@@ -2,7 +2,7 @@
 
 use raftlet_machine::guest::KeyRange;
 
-use crate::answer::{Call, Response};
+use crate::call::{Call, Response};
 use crate::errors::{self, Failure};
 use crate::history::{Pointer, Position, Version};
 use crate::keys::View;

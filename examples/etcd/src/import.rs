@@ -11,7 +11,7 @@
 
 use raftlet_machine::guest::{KeyRange, StoreView};
 
-use crate::answer::Call;
+use crate::call::Call;
 use crate::errors::{self, Failure};
 use crate::history::{KEY_BYTES_MAX, Meta, Pointer, Position, Version};
 use crate::keys::PAGE_BYTES;

@@ -5,9 +5,9 @@
 
 mod alarm;
 mod aliases;
-mod answer;
 mod auth;
 mod bolt;
+mod call;
 mod cluster;
 mod compaction;
 mod errors;
@@ -15,6 +15,7 @@ mod events;
 mod gateway;
 mod hash;
 mod health;
+mod historical_range;
 mod history;
 mod holds;
 mod import;
@@ -23,10 +24,8 @@ mod lease;
 mod lifecycle;
 mod lock;
 mod metrics;
-mod pages;
-mod past;
 mod proto;
-mod queue;
+mod range_stream;
 mod retention;
 mod rules;
 mod service;
@@ -35,6 +34,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod txn;
+mod wait_queue;
 mod watch;
 mod watch_stream;
 mod write;

@@ -1,12 +1,12 @@
 //! The `Lock` and `Election` services, for clients whose library doesn't implement them. Both are built on the wait
-//! queue in `queue.rs`.
+//! queue in `wait_queue.rs`.
 
-use crate::answer::{Call, Response};
+use crate::call::{Call, Response};
 use crate::errors::{self, Failure};
 use crate::history::Pointer;
 use crate::keys::{Keys, View};
 use crate::proto::pb;
-use crate::queue::{Waiter, first};
+use crate::wait_queue::{Waiter, first};
 use crate::write::Kv;
 
 pub fn lock(kv: &mut Kv, request: &pb::LockRequest) -> Result<Response, Failure> {

@@ -3,8 +3,8 @@
 use raftlet_machine::guest::{Context, Store, StoreView};
 use raftlet_machine::{AGAIN, ArchivedRequest, BEFORE, ELECTING, OPERATOR, Reply, SCHEDULED, THEN, WITHOUT_LEADER};
 
-use crate::answer::{Call, GATEWAY, Response};
 use crate::auth::{Caller, token, users};
+use crate::call::{Call, GATEWAY, Response};
 use crate::errors::{self, Failure};
 use crate::history::Meta;
 use crate::holds::{self, Holds};
@@ -12,7 +12,9 @@ use crate::keys::View;
 use crate::proto::{METHODS, pb};
 use crate::rules::Rules;
 use crate::write::Kv;
-use crate::{cluster, compaction, hash, health, import, lease, lock, metrics, pages, retention, snapshot, watch};
+use crate::{
+    cluster, compaction, hash, health, import, lease, lock, metrics, range_stream, retention, snapshot, watch,
+};
 
 /// The request header with which clients require a leader, so that they can fail over from a node without one. They wait
 /// for a short election instead of being rejected, because they don't retry a rejected watch.
@@ -193,7 +195,7 @@ fn bind_subscriber(view: &View, call: &Call, response: Response) -> Response {
 fn response(view: &View, call: &Call) -> Result<Response, Failure> {
     Ok(match call.method {
         "/etcdserverpb.KV/Range" => view.range(&call.message()?)?.into(),
-        "/etcdserverpb.KV/RangeStream" => pages::range_stream(view, call)?,
+        "/etcdserverpb.KV/RangeStream" => range_stream::range_stream(view, call)?,
         "/etcdserverpb.Watch/Watch" => watch::watch(view, call)?,
         "/etcdserverpb.Lease/LeaseTimeToLive" => view.lease_time_to_live(&call.message()?)?.into(),
         "/etcdserverpb.Lease/LeaseLeases" => view.lease_leases()?.into(),

@@ -10,9 +10,9 @@ use raftlet_machine::guest::KeyRange;
 use sha2::compress256;
 use sha2::digest::generic_array::GenericArray;
 
-use crate::answer::{Call, Response};
 use crate::auth::users;
 use crate::bolt::{self, PAGE_BYTES, Writer, WriterState};
+use crate::call::{Call, Response};
 use crate::errors::{self, Failure};
 use crate::history::{Position, Version};
 use crate::holds::{ENDED, Holds};

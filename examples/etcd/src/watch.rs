@@ -3,7 +3,7 @@
 
 use raftlet_machine::FeedPart;
 
-use crate::answer::{Call, Response};
+use crate::call::{Call, Response};
 use crate::errors::{COMPACTED, Failure};
 use crate::events;
 use crate::keys::View;

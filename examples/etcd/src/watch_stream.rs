@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message as _;
 use raftlet_machine::{FOLLOW_PARTS, FeedPart};
 
-use crate::answer::Call;
+use crate::call::Call;
 use crate::proto::pb;
 
 const PARAMETER: &str = "watches";

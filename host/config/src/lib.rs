@@ -1,5 +1,5 @@
 //! Node configuration: each setting's flag, environment variable, default and valid range. The `///` comments on fields
-//! are the `--help` texts, and the `//` comments above them explain the defaults. `host/src/cli/sources.rs` merges in
+//! are the `--help` texts, and the `//` comments above them explain the defaults. `host/src/cli/config_sources.rs` merges in
 //! the configuration file.
 
 mod values;

@@ -1,5 +1,5 @@
 //! Proposes the entries that aren't client batches, and reports the true outcome of an operator's change. As for a client's
-//! write, `raft/src/entries/proposed.rs` decides whether a change may be proposed again.
+//! write, `host/raft/src/entries/in_flight.rs` decides whether a change may be proposed again.
 
 use std::sync::Arc;
 use std::time::Duration;

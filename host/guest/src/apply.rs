@@ -25,7 +25,7 @@ use super::engine::TICK;
 use super::fault::{Termination, classify};
 use super::host::{Backing, Quota};
 use super::module::Module;
-use super::optional::Exports;
+use super::optional_exports::Exports;
 use super::sql;
 
 /// How many times a batch is rerun without a failed command before the rest runs one by one.

@@ -8,7 +8,7 @@ use wasmtime::{AsContextMut as _, Store, WasmBacktrace};
 use super::component::EntryPoint;
 use super::fault::{Termination, classify};
 use super::host::{self, Backing, HostState, Meter};
-use super::optional::Exports;
+use super::optional_exports::Exports;
 use super::reply;
 use super::secrets::SecretSource;
 use super::sql::{self, Session};

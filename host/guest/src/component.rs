@@ -23,7 +23,7 @@ use super::host::{
     SCHEDULE, SETTINGS, STORE, TEXT,
 };
 use super::module::ModuleError;
-use super::optional::Exports;
+use super::optional_exports::Exports;
 use super::secrets;
 use super::sql::{self, Sqlite};
 

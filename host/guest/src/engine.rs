@@ -17,7 +17,7 @@ use raftlet_program::{
 };
 
 use super::code::LiveCode;
-use super::functions::FunctionCache;
+use super::function_cache::FunctionCache;
 use super::module::{Module, ModuleError};
 use super::pool::{self, Pools};
 use super::sql::Sqlite;

@@ -187,7 +187,8 @@ pub fn encode(core: &[u8]) -> Result<Vec<u8>, ModuleError> {
         describe_later(core.to_mut(), &interfaces);
     }
     let encode = |core: &[u8]| ComponentEncoder::default().module(core).and_then(|mut encoder| encoder.encode());
-    let extended = super::optional::with_types(&core, &inspect(&core)?.exports).and_then(|core| encode(&core).ok());
+    let extended =
+        super::optional_exports::with_types(&core, &inspect(&core)?.exports).and_then(|core| encode(&core).ok());
     extended.map_or_else(|| encode(&core), Ok).map_err(|error| ModuleError::NoComponent(format!("{error:#}")))
 }
 
@@ -201,7 +202,7 @@ pub(super) fn declared(module: &[u8]) -> DeclaredMetadata {
     let found = inspect(module).ok();
     let level_min = level_of_interfaces(|name| found.iter().flat_map(|found| &found.imports).any(|own| own == name));
     let has_restore =
-        found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(super::optional::RESTORE));
+        found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(super::optional_exports::RESTORE));
     DeclaredMetadata { identity, level_min: level_min.unwrap_or(1), has_restore }
 }
 

@@ -25,7 +25,7 @@ use self::template::Template;
 use super::cache;
 use super::depth;
 use super::engine::{self, Engine, compiler};
-use super::functions::FunctionCache;
+use super::function_cache::FunctionCache;
 use super::module::ModuleError;
 use raftlet_program::{Limits, LocalFault};
 
@@ -45,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The subcommand that runs the worker.
 pub const WORKER: &str = "compile-module";
-/// The environment variable with the directory for the caches of `functions.rs` and `native/template.rs`. `raftlet dev` sets it.
+/// The environment variable with the directory for the caches of `function_cache.rs` and `native/template.rs`. `raftlet dev` sets it.
 pub const FUNCTIONS: &str = "RAFTLET_FUNCTIONS";
 const BOUNDED: &str = "--bounded";
 const SMALL: &str = "--small";

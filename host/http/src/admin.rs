@@ -22,13 +22,14 @@ use tokio::sync::watch;
 
 use self::operation::Operation;
 use self::precedence::Precedence;
-use super::authentication::{Authenticator, Identity, Peer};
-use super::client_certificate::CertificateMatch;
-use super::page::{self, PAGE};
-use super::problem::Problem;
-use super::reply::{self, OPENMETRICS};
-use super::server::{Listener, Server};
-use super::{browser, openapi};
+use crate::auth::authentication::{Authenticator, Identity, Peer};
+use crate::auth::browser;
+use crate::auth::client_certificate::CertificateMatch;
+use crate::endpoints::openapi;
+use crate::endpoints::status_page::{self, PAGE};
+use crate::listener::server::{Listener, Server};
+use crate::problem::Problem;
+use crate::requests::reply::{self, OPENMETRICS};
 use raftlet_config::{HostNames, HttpLimits, Origins};
 use raftlet_machine::problems::ProblemType;
 use raftlet_metrics::HttpMetrics;
@@ -178,7 +179,7 @@ async fn handler(
 async fn execute(node: Node, operator: Operator, operation: Operation, body: Incoming) -> Result<Response, Problem> {
     let scope = operator.scope.as_ref();
     match operation {
-        Operation::Page => Ok(page::page(HeaderMap::new(), false).map(Body::from)),
+        Operation::Page => Ok(status_page::page(HeaderMap::new(), false).map(Body::from)),
         Operation::Document => Ok(json(openapi::document(env!("CARGO_PKG_VERSION"), &[], &operation::endpoints()))),
         Operation::Metrics => Ok(([(CONTENT_TYPE, OPENMETRICS)], node.metrics()).into_response()),
         Operation::Overview { as_events: false } => Ok(json(node.overview().await)),

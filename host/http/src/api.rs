@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftlet_machine::Request;
 use raftlet_program::{BatchResponse, ModuleResponse, RequestError, Scope, SubscriptionResponse};
 
-use super::status::Status;
+use crate::status::Status;
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

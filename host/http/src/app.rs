@@ -8,30 +8,30 @@ use raftlet_machine::FOLLOW_PARTS;
 use raftlet_metrics::HttpMetrics;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::api::Api;
-use super::authentication::Authenticator;
-use super::body::BodyBudget;
-use super::feed_parts::FeedParts;
-use super::problem::Problem;
-use super::shared_subscription::WaitingSubscriptions;
-use super::unread::UnreadResponses;
+use crate::api::Api;
+use crate::auth::authentication::Authenticator;
+use crate::listener::backpressure::UnreadResponses;
+use crate::problem::Problem;
+use crate::requests::body::BodyBudget;
+use crate::streaming::feed_parts::FeedParts;
+use crate::streaming::shared_subscription::WaitingSubscriptions;
 
-pub(super) struct App {
-    pub(super) api: Arc<dyn Api>,
-    pub(super) authenticator: Arc<Authenticator>,
-    pub(super) limits: HttpLimits,
-    pub(super) metrics: HttpMetrics,
-    pub(super) bodies: Arc<BodyBudget>,
-    pub(super) unread: Arc<UnreadResponses>,
-    pub(super) waiting: WaitingSubscriptions,
+pub(crate) struct App {
+    pub(crate) api: Arc<dyn Api>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) limits: HttpLimits,
+    pub(crate) metrics: HttpMetrics,
+    pub(crate) bodies: Arc<BodyBudget>,
+    pub(crate) unread: Arc<UnreadResponses>,
+    pub(crate) waiting: WaitingSubscriptions,
     /// Permits for long-lived HTTP/2 streams: `connections_max` in total, across all connections.
     open: Arc<Semaphore>,
     /// Changes when the server shuts down.
-    pub(super) shutdown: watch::Receiver<()>,
+    pub(crate) shutdown: watch::Receiver<()>,
 }
 
 impl App {
-    pub(super) fn new(
+    pub(crate) fn new(
         api: Arc<dyn Api>,
         authenticator: Arc<Authenticator>,
         limits: HttpLimits,
@@ -45,12 +45,12 @@ impl App {
     }
 
     /// Whether the module at this path splits subscriptions into parts.
-    pub(super) fn requests_parts(&self, path: &str) -> bool {
+    pub(crate) fn requests_parts(&self, path: &str) -> bool {
         self.api.request_headers(Some(path)).is_some_and(|requested| requested.iter().any(|name| name == FOLLOW_PARTS))
     }
 
     /// Ends a stream whose parts the module would ignore, after a rollback.
-    pub(super) fn check_parts(&self, parts: Option<&FeedParts>, path: &str) -> Result<(), Problem> {
+    pub(crate) fn check_parts(&self, parts: Option<&FeedParts>, path: &str) -> Result<(), Problem> {
         if parts.is_none_or(FeedParts::is_empty) || self.requests_parts(path) {
             return Ok(());
         }
@@ -61,7 +61,7 @@ impl App {
 
     /// Takes a permit for a response that the client can keep open indefinitely. HTTP/1 needs none, because the
     /// connection limit already covers it.
-    pub(super) fn stream_permit(&self, version: Version) -> Result<Option<OwnedSemaphorePermit>, Problem> {
+    pub(crate) fn stream_permit(&self, version: Version) -> Result<Option<OwnedSemaphorePermit>, Problem> {
         if version != Version::HTTP_2 {
             return Ok(None);
         }

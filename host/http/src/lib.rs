@@ -4,48 +4,20 @@
 //! authorizes it, and turns it into a command (write), a query (read) or a call of a built-in endpoint under `/_/`. It
 //! never executes a request or waits for consensus itself: the node does that, behind [`Api`] and [`Admin`].
 //!
-//! Start with `server.rs` (connections), then `route.rs` (one request), `bulk.rs` (batch requests), `problem.rs`
+//! Start with `listener/server.rs` (connections), then `requests/route.rs` (one request), `requests/bulk.rs` (batch requests), `problem.rs`
 //! (errors) and `admin.rs` (the admin port). A write continues in the crate `raftlet-batcher`.
 
 mod admin;
 mod api;
 mod app;
-mod authentication;
-mod authority;
-mod authorization;
-mod bidi_stream;
-mod body;
-mod browser;
-mod bulk;
-mod client_ca;
-mod client_certificate;
-mod connections;
-mod credentials;
-mod feed_parts;
-mod grpc;
-mod head;
-mod host_name;
-mod live;
-pub mod module_client;
-mod module_metrics;
-mod openapi;
-mod page;
-mod probes;
+mod auth;
+mod endpoints;
+mod listener;
 mod problem;
-mod reply;
-mod request;
-mod route;
-mod route_pattern;
-mod server;
-mod shared_subscription;
-mod socket;
+mod requests;
 mod status;
-mod stream;
-mod subscription;
+mod streaming;
 pub mod text;
-mod tls;
-mod unread;
-mod websocket;
 
 #[cfg(test)]
 mod tests;
@@ -55,13 +27,14 @@ pub use admin::{
     ScheduleRequest, TokenRequest,
 };
 pub use api::{Admission, Api, Client, Consistency, Signer};
-pub use authentication::{Authenticator, TOKEN_PREFIX};
-pub use client_ca::ClientCa;
-pub use client_certificate::{CertificateMatch, ClientCertificates};
-pub use probes::Probes;
-pub use server::{LAST_REQUEST_TIMEOUT, Server};
+pub use auth::authentication::{Authenticator, TOKEN_PREFIX};
+pub use auth::client_ca::ClientCa;
+pub use auth::client_certificate::{CertificateMatch, ClientCertificates};
+pub use endpoints::module_client;
+pub use endpoints::probes::Probes;
+pub use listener::server::{LAST_REQUEST_TIMEOUT, Server};
+pub use listener::tls::{CertificateAuthority, Certificates, RENEW_AFTER, certificate_expiry};
 pub use status::{
     DiskStatus, HoldStatus, IdempotencyStatus, MaintenanceStatus, Member, MemberRole, MigrationStatus, ModuleStatus,
     QuarantineStatus, Status, UnreadyStatus,
 };
-pub use tls::{CertificateAuthority, Certificates, RENEW_AFTER, certificate_expiry};

@@ -1,6 +1,6 @@
 //! Maps each error to a problem document (`application/problem+json`, RFC 9457), whose `outcome` field tells the client
 //! whether a write may have been applied. The problem types and their statuses are listed in `wit/src/problems.rs`, and
-//! `reply.rs` turns a problem into a response.
+//! `requests/reply.rs` turns a problem into a response.
 //!
 //! hyper itself rejects a request head that is malformed or too large, with 400, 414 or 431 and no body.
 
@@ -12,16 +12,16 @@ use raftlet_program::{ChangeError, Failure, Outcome, RequestError, RequestId};
 
 /// An error response from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Problem {
-    pub(super) status: StatusCode,
+pub(crate) struct Problem {
+    pub(crate) status: StatusCode,
     kind: ProblemType,
-    pub(super) detail: String,
+    pub(crate) detail: String,
     outcome: Outcome,
     /// The request can be retried unchanged. Adds `Retry-After`.
-    pub(super) retry: bool,
-    pub(super) allow: Option<String>,
+    pub(crate) retry: bool,
+    pub(crate) allow: Option<String>,
     /// The rest of the request won't be read, so the connection must be closed.
-    pub(super) close: bool,
+    pub(crate) close: bool,
     /// The request ID under which the nodes have logged the details.
     id: Option<String>,
 }
@@ -42,24 +42,24 @@ struct Document<'a> {
 }
 
 // gRPC status codes.
-pub(super) const DEADLINE_EXCEEDED: u8 = 4;
-pub(super) const UNIMPLEMENTED: u8 = 12;
+pub(crate) const DEADLINE_EXCEEDED: u8 = 4;
+pub(crate) const UNIMPLEMENTED: u8 = 12;
 const UNAVAILABLE: u8 = 14;
 
 impl Problem {
-    pub(super) fn new(kind: ProblemType, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ProblemType, detail: impl Into<String>) -> Self {
         let status = StatusCode::from_u16(kind.status()).expect("the list has statuses of HTTP");
         let outcome = if kind.is_outcome_unknown() { Outcome::Unknown } else { Outcome::Rejected };
         let retry = status == StatusCode::SERVICE_UNAVAILABLE;
         Problem { status, kind, detail: detail.into(), outcome, retry, allow: None, close: false, id: None }
     }
 
-    pub(super) fn with_id(self, id: Option<RequestId>) -> Self {
+    pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
         Problem { id: id.map(|id| id.to_string()), ..self }
     }
 
     /// The node could not execute a command, or doesn't know its outcome.
-    pub(super) fn from_command_error(error: &RequestError) -> Self {
+    pub(crate) fn from_command_error(error: &RequestError) -> Self {
         let kind = match error {
             RequestError::Overloaded { .. } => ProblemType::Overloaded,
             RequestError::NoLeader { .. } => ProblemType::NoLeader,
@@ -82,22 +82,22 @@ impl Problem {
     }
 
     /// Adds the request's position in its batch.
-    pub(super) fn with_batch_position(self, at: usize) -> Self {
+    pub(crate) fn with_batch_position(self, at: usize) -> Self {
         Problem { detail: format!("request {at}: {}", self.detail), ..self }
     }
 
-    pub(super) fn stream_ended(reason: &str) -> Self {
+    pub(crate) fn stream_ended(reason: &str) -> Self {
         Problem::new(ProblemType::StreamEnded, reason)
     }
 
     /// For an error that occurs after the command was applied, while the client waits for a streamed result. The client
     /// must not conclude that nothing happened.
-    pub(super) fn after_command(self) -> Self {
+    pub(crate) fn after_command(self) -> Self {
         Problem { status: StatusCode::GATEWAY_TIMEOUT, outcome: Outcome::Unknown, retry: false, ..self }
     }
 
     /// The node could not execute a query. Queries change nothing, so the outcome is always `rejected`.
-    pub(super) fn from_query_error(error: &RequestError) -> Self {
+    pub(crate) fn from_query_error(error: &RequestError) -> Self {
         let problem = Problem { outcome: Outcome::Rejected, ..Problem::from_command_error(error) };
         match error {
             RequestError::Timeout { waited_ms } => Problem {
@@ -109,7 +109,7 @@ impl Problem {
     }
 
     /// A command or query failed without a response from its module. Any writes were rolled back.
-    pub(super) fn failed(failure: &Failure) -> Self {
+    pub(crate) fn failed(failure: &Failure) -> Self {
         let kind = match failure {
             Failure::Trap(_) => ProblemType::ModuleTrap,
             Failure::OutOfFuel => ProblemType::OutOfFuel,
@@ -133,13 +133,13 @@ impl Problem {
     }
 
     /// The module returned a status outside 200 to 599. Its writes are kept.
-    pub(super) fn bad_module_status(status: u16) -> Self {
+    pub(crate) fn bad_module_status(status: u16) -> Self {
         let detail = format!("the module returned status {status}; it must be between 200 and 599");
         Problem::new(ProblemType::InvalidStatus, detail)
     }
 
     /// A response doesn't fit into the response to its batch. A command has already been applied.
-    pub(super) fn replies_too_large(is_query: bool) -> Self {
+    pub(crate) fn replies_too_large(is_query: bool) -> Self {
         if is_query {
             let detail = "the batch's responses have reached their size limit; send this read in another batch";
             return Problem::new(ProblemType::BatchBudget, detail);
@@ -150,134 +150,134 @@ impl Problem {
     }
 
     /// A batch contains an invalid request. None of its requests was executed.
-    pub(super) fn bad_batch(detail: impl Into<String>) -> Self {
+    pub(crate) fn bad_batch(detail: impl Into<String>) -> Self {
         Problem::new(ProblemType::BadBatch, detail)
     }
 
     /// A batch exceeds a limit. None of its requests was executed.
-    pub(super) fn batch_too_large(detail: impl Into<String>) -> Self {
+    pub(crate) fn batch_too_large(detail: impl Into<String>) -> Self {
         Problem::new(ProblemType::TooLarge, detail)
     }
 
-    pub(super) fn repeated_parameter(name: &str) -> Self {
+    pub(crate) fn repeated_parameter(name: &str) -> Self {
         Problem::new(ProblemType::RepeatedParameter, format!("the parameter {name:?} is given more than once"))
     }
 
-    pub(super) fn bad_key(reason: impl Into<String>) -> Self {
+    pub(crate) fn bad_key(reason: impl Into<String>) -> Self {
         Problem::new(ProblemType::BadIdempotencyKey, reason)
     }
 
-    pub(super) fn unsupported_media_type(detail: impl Into<String>) -> Self {
+    pub(crate) fn unsupported_media_type(detail: impl Into<String>) -> Self {
         Problem::new(ProblemType::UnsupportedMediaType, detail)
     }
 
     /// Whether a retry may succeed soon.
-    pub(super) fn is_retryable(&self) -> bool {
+    pub(crate) fn is_retryable(&self) -> bool {
         self.retry
     }
 
     /// The request has a `Content-Range`, and the module would mistake the part for the whole body.
-    pub(super) fn partial_body(detail: String) -> Self {
+    pub(crate) fn partial_body(detail: String) -> Self {
         Problem::new(ProblemType::PartialBody, detail)
     }
 
-    pub(super) fn body_too_large(limit_bytes: usize) -> Self {
+    pub(crate) fn body_too_large(limit_bytes: usize) -> Self {
         let detail = format!("the body exceeds the limit of {limit_bytes} bytes");
         Problem { close: true, ..Problem::new(ProblemType::TooLarge, detail) }
     }
 
-    pub(super) fn too_many_bodies() -> Self {
+    pub(crate) fn too_many_bodies() -> Self {
         let detail = "the node is receiving too many request bodies at once; retry later";
         Problem { close: true, ..Problem::new(ProblemType::Overloaded, detail) }
     }
 
-    pub(super) fn too_many_streams(limit: usize) -> Self {
+    pub(crate) fn too_many_streams(limit: usize) -> Self {
         let detail = format!("{limit} long-lived HTTP/2 streams are already open (--connections-max); retry later");
         Problem::new(ProblemType::Overloaded, detail)
     }
 
-    pub(super) fn body_too_slow() -> Self {
+    pub(crate) fn body_too_slow() -> Self {
         Problem {
             close: true,
             ..Problem::new(ProblemType::SlowBody, "the request body arrived too slowly; retry on a new connection")
         }
     }
 
-    pub(super) fn body_broken(reason: &str) -> Self {
+    pub(crate) fn body_broken(reason: &str) -> Self {
         let detail = format!("the request body can't be read: {reason}");
         Problem { close: true, ..Problem::new(ProblemType::BadBody, detail) }
     }
 
     /// A WebSocket text message is not UTF-8.
-    pub(super) fn invalid_text() -> Self {
+    pub(crate) fn invalid_text() -> Self {
         Problem::new(ProblemType::BadText, "the text message is not valid UTF-8; send binary data in a binary message")
     }
 
-    pub(super) fn too_many_headers(limit: usize) -> Self {
+    pub(crate) fn too_many_headers(limit: usize) -> Self {
         Problem::new(ProblemType::TooManyHeaders, format!("the request exceeds the limit of {limit} headers"))
     }
 
-    pub(super) fn method_not_allowed(method: &str, allow: impl Into<String>) -> Self {
+    pub(crate) fn method_not_allowed(method: &str, allow: impl Into<String>) -> Self {
         let allow = allow.into();
         let detail = format!("{method} is not among the allowed methods: {allow}");
         Problem { allow: Some(allow), ..Problem::new(ProblemType::MethodNotAllowed, detail) }
     }
 
-    pub(super) fn no_module(path: &str) -> Self {
+    pub(crate) fn no_module(path: &str) -> Self {
         let detail = format!("no module serves {path}; `raftlet module list` shows the path of each module");
         Problem { close: true, ..Problem::new(ProblemType::NoModule, detail) }
     }
 
-    pub(super) fn not_found(path: &str) -> Self {
+    pub(crate) fn not_found(path: &str) -> Self {
         let detail = format!("{path} is not a built-in endpoint; /_/openapi.json lists them");
         Problem::new(ProblemType::NotFound, detail)
     }
 
-    pub(super) fn not_implemented(detail: &str) -> Self {
+    pub(crate) fn not_implemented(detail: &str) -> Self {
         Problem::new(ProblemType::NotImplemented, detail)
     }
 
     /// Authentication failed.
-    pub(super) fn unauthorized(detail: impl Into<String>) -> Self {
+    pub(crate) fn unauthorized(detail: impl Into<String>) -> Self {
         Problem::new(ProblemType::UnknownCaller, detail)
     }
 
     /// The caller is authenticated, but not authorized.
-    pub(super) fn not_allowed(reason: String) -> Self {
+    pub(crate) fn not_allowed(reason: String) -> Self {
         Problem::new(ProblemType::NotAllowed, reason)
     }
 
-    pub(super) fn by_host_only(path: &str) -> Self {
+    pub(crate) fn by_host_only(path: &str) -> Self {
         let detail =
             format!("{path} belongs to a module that is only served at its own host name; see `raftlet module list`");
         Problem::new(ProblemType::ByHostOnly, detail)
     }
 
     /// A change to a module failed, and the current version stays active.
-    pub(super) fn not_deployed(reason: String) -> Self {
+    pub(crate) fn not_deployed(reason: String) -> Self {
         Problem::new(ProblemType::NotDeployed, reason)
     }
 
     /// An administrative change was rejected.
-    pub(super) fn not_changed(reason: String) -> Self {
+    pub(crate) fn not_changed(reason: String) -> Self {
         Problem::new(ProblemType::NotChanged, reason)
     }
 
     /// An administrative change didn't succeed. `rejected` builds the problem if it had no effect.
-    pub(super) fn from_change_error(error: ChangeError, rejected: fn(String) -> Problem) -> Self {
+    pub(crate) fn from_change_error(error: ChangeError, rejected: fn(String) -> Problem) -> Self {
         match error {
             ChangeError::Unknown(reason) => Problem::new(ProblemType::ChangeUnconfirmed, reason),
             ChangeError::Rejected(_) | ChangeError::Outdated => rejected(error.to_string()),
         }
     }
 
-    pub(super) fn not_ready(reason: String) -> Self {
+    pub(crate) fn not_ready(reason: String) -> Self {
         Problem::new(ProblemType::NotReady, reason)
     }
 
     /// A query that timed out gets `UNAVAILABLE` instead of `DEADLINE_EXCEEDED`, because gRPC clients such as etcd's
     /// retry only on that code.
-    pub(super) fn grpc_code(&self) -> u8 {
+    pub(crate) fn grpc_code(&self) -> u8 {
         match (self.status, self.outcome) {
             (StatusCode::GATEWAY_TIMEOUT, Outcome::Rejected) => UNAVAILABLE,
             (status, _) => code(status.as_u16()),
@@ -285,14 +285,14 @@ impl Problem {
     }
 
     /// The document's `outcome` field.
-    pub(super) fn outcome(&self) -> &'static str {
+    pub(crate) fn outcome(&self) -> &'static str {
         match self.outcome {
             Outcome::Rejected => "rejected",
             Outcome::Unknown => "unknown",
         }
     }
 
-    pub(super) fn to_json(&self) -> Vec<u8> {
+    pub(crate) fn to_json(&self) -> Vec<u8> {
         let document = Document {
             r#type: format!("{PROBLEMS}{}", self.kind.name()),
             title: self.kind.title(),
@@ -308,7 +308,7 @@ impl Problem {
 }
 
 /// The gRPC status code that corresponds to an HTTP status (`google/rpc/code.proto`).
-pub(super) fn code(status: u16) -> u8 {
+pub(crate) fn code(status: u16) -> u8 {
     match status {
         400 | 415 | 422 => 3, // INVALID_ARGUMENT
         404 | 410 => 5,       // NOT_FOUND

@@ -8,7 +8,7 @@
 //! DIR/journal     the newest commits, until sled is synced (`journal.rs`)
 //! DIR/sled/       db, conf, snap.*, and blobs/, which stays empty
 //! DIR/sled.new    only during compaction, like sled.old (`rewrite.rs`)
-//! DIR/trial/      only during the compaction of a stopped node's log (`trial.rs`)
+//! DIR/trial/      only during the compaction of a stopped node's log (`offline_compaction.rs`)
 //! ```
 
 use std::fs::{self, File, OpenOptions};

@@ -48,6 +48,7 @@ mod inspect;
 mod journal;
 mod keys;
 mod metrics;
+mod offline_compaction;
 mod open;
 mod parts;
 mod pending;
@@ -60,7 +61,6 @@ mod store;
 mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
-mod trial;
 mod view;
 mod walk;
 mod writer;
@@ -251,7 +251,7 @@ impl SledLog {
         let file_bytes = || std::fs::metadata(files::Paths::new(dir).db).map_or(0, |file| file.len());
         let before = file_bytes();
         let options = LogOptions { create: false, freed_bytes_min: 0, ..LogOptions::default() };
-        if !trial::rewrite(dir, &options)? {
+        if !offline_compaction::rewrite(dir, &options)? {
             drop(open::open(dir, &options)?);
         }
         Ok((before, file_bytes()))

@@ -11,10 +11,10 @@ pub mod exposition;
 mod grpc;
 mod histogram;
 mod http;
-#[cfg(test)]
-mod manual;
 mod memory;
 mod peers;
+#[cfg(test)]
+mod reference_page;
 mod storage;
 
 use std::collections::BTreeSet;

@@ -3,11 +3,11 @@
 //! crates avoid depending on each other. This crate does no I/O.
 
 mod caller;
+mod compiled_module;
 pub mod database;
 mod feature;
 mod limits;
 mod outcome;
-mod program;
 mod read_set;
 mod routes;
 pub mod schedule;
@@ -16,15 +16,15 @@ mod step;
 mod store;
 
 pub use caller::{Access, Caller, Credential, Scope};
+pub use compiled_module::{
+    ApplyOutput, CompiledModule, Compiler, Context, DeclaredMetadata, Description, LocalFault, MigrationStepResult,
+    OwnedBatch, PREFIX, QueryBounds, STACK_BYTES, Settings, ValidBatch,
+};
 pub use feature::Feature;
 pub use limits::{COUNTED_ENGINE_SUFFIX, InvalidLimits, Limits, MEMORY_BYTES_CAP, SHARED_LIMITS};
 pub use outcome::{
     BatchReplies, BatchResponse, ChangeError, Changed, CommandReply, Failure, ModuleReplies, ModuleReply,
     ModuleResponse, Outcome, ReplyView, RequestError, RequestId, RestoreProgress, Run, SubscriptionResponse,
-};
-pub use program::{
-    ApplyOutput, CompiledModule, Compiler, Context, DeclaredMetadata, Description, LocalFault, MigrationStepResult,
-    OwnedBatch, PREFIX, QueryBounds, STACK_BYTES, Settings, ValidBatch,
 };
 pub use read_set::{ReadSet, ReadSets, RecordedReads, RecordingStore, Span};
 pub use routes::{Route, Routes};

@@ -10,7 +10,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use crate::entries::disks::Disks;
+use crate::entries::disk_space::Disks;
 use crate::{Leader, Raft};
 use raftlet_entry::NodeId;
 

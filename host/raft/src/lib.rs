@@ -31,11 +31,11 @@ use tokio::task::JoinSet;
 
 use audit::Audit;
 use entries::clock::Clocks;
-use entries::disks::Disks;
+use entries::disk_space::Disks;
 use leadership::Leadership;
-use members::{change, newcomer};
-use network::ask::RpcClient;
+use members::{change, probes};
 use network::message::{Call, PeerResponse};
+use network::rpc::RpcClient;
 use network::{Links, Peers, ServerContext};
 use raftlet_config::{ChecksConfig, RaftTiming};
 use raftlet_disk::Space;
@@ -44,8 +44,8 @@ use raftlet_metrics::Metrics;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, Gate, Loader, StateMachine, View};
 use snapshots::compaction::Compaction;
-use snapshots::due::SnapshotHistory;
 use snapshots::install::Installer;
+use snapshots::policy::SnapshotHistory;
 use snapshots::serving::SnapshotServer;
 use snapshots::suspended::SuspendedApply;
 
@@ -53,8 +53,8 @@ pub use audit::progress::AppliedByQuorum;
 pub use audit::quarantine;
 pub use contact::Contact;
 pub use entries::clock;
+pub use entries::in_flight::{InFlightProposals, Proposed, Resolution};
 pub use entries::proposals::{Proposals, StateSummary, Stopped};
-pub use entries::proposed::{InFlightProposals, Proposed, Resolution};
 pub use entries::rounds::was_never_logged;
 pub use members::bootstrap::Bootstrap;
 pub use members::change::{Listed, MemberChange, MemberChangeError, Members};
@@ -63,7 +63,7 @@ pub use members::invitation::Invitation;
 pub use members::{joining, secret, seed};
 pub use network::{Build, REMOVED};
 pub use snapshots::compaction::reconcile;
-pub use snapshots::due::SnapshotThreshold;
+pub use snapshots::policy::SnapshotThreshold;
 pub use snapshots::reload;
 
 /// The openraft traits that a durable log must implement.
@@ -295,8 +295,8 @@ impl Consensus {
             prepare: parts.prepare,
             members: members.clone(),
         };
-        tasks.spawn(newcomer::report_why_not_joined(peers.clone()));
-        tasks.spawn(newcomer::probe_members(peers.clone(), contact.clone(), raft.clone()));
+        tasks.spawn(probes::report_why_not_joined(peers.clone()));
+        tasks.spawn(probes::probe_members(peers.clone(), contact.clone(), raft.clone()));
         tasks.spawn(network::serve(listener, Arc::new(context)));
         let compaction = Compaction {
             raft: raft.clone(),

@@ -12,10 +12,10 @@ use raftlet_config::BootstrapOptions;
 use super::cluster::dir::ClusterDir;
 use super::cluster::launcher::{Cluster, Plan, START_TIMEOUT};
 use super::cluster::ports;
+use super::config_sources::SharedSettings;
 use super::local::AccessArgs;
-use super::out::eprint_line;
+use super::output::eprint_line;
 use super::signals::ShutdownSignals;
-use super::sources::SharedSettings;
 
 /// Nodes of the temporary cluster.
 const NODES: u64 = 3;

@@ -17,8 +17,8 @@ use serde_json::value::RawValue;
 use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::out::{counted, eprint_line, print_line, print_lines, table};
 use super::outcome::partial;
+use super::output::{counted, eprint_line, print_line, print_lines, table};
 
 /// The size of one request. A single line may be twice as large.
 const PART_BYTES: usize = 32 << 20;

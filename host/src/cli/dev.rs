@@ -25,7 +25,7 @@ use super::cluster::ports::BasePorts;
 use super::local::{AccessArgs, AdminArgs};
 use super::module::logs;
 use super::module::settings::{SettingsArgs, header, to_child};
-use super::out::{eprint_line, eprint_lines, print_line};
+use super::output::{eprint_line, eprint_lines, print_line};
 use super::signals::ShutdownSignals;
 
 const TARGET: &str = "wasm32-unknown-unknown";

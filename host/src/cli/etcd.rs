@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use super::block_on;
 use super::local::AdminArgs;
-use super::out::{counted, print_line};
+use super::output::{counted, print_line};
 use check::CheckArgs;
 use mirror::MirrorArgs;
 use target::Target;

@@ -9,7 +9,7 @@ use clap::Args;
 use super::cluster::start::DIR;
 use super::local;
 use super::node_status::status;
-use super::out::print_line;
+use super::output::print_line;
 use raftlet_http::Status;
 
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use raftlet_machine::{ArchivedRequest, Batch, Method};
 use serde_json::{Value, json};
 
-use super::out::{counted, print_line, time};
+use super::output::{counted, print_line, time};
 use raftlet_entry::{Entry, Kind, LogId, Upgrade};
 use raftlet_log::{EntryLayout, LogItem, Report, inspect};
 use raftlet_state::{Activation, DataChangePayload, RestorePayload, Step, TrackWritesPayload};

@@ -1,5 +1,5 @@
 //! Writes the message and the fields of a log line. They may contain text from modules and clients, so this is where line breaks and
-//! control sequences are escaped, for all lines. `node/lines.rs` relies on that when it decides which tenant may read a line.
+//! control sequences are escaped, for all lines. `node/log_buffer.rs` relies on that when it decides which tenant may read a line.
 
 use std::fmt;
 

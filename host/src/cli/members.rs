@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::block_on;
 use super::hints::{Name, Rejected};
 use super::local::AdminArgs;
-use super::out::{eprint_line, print_line, print_lines, table};
+use super::output::{eprint_line, print_line, print_lines, table};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

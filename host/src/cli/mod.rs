@@ -18,6 +18,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 mod bench;
 mod cluster;
+mod config_sources;
 mod data;
 mod dev;
 mod etcd;
@@ -33,8 +34,8 @@ mod module;
 mod new;
 mod node;
 mod node_status;
-mod out;
 mod outcome;
+mod output;
 mod progress;
 #[cfg(test)]
 mod reference;
@@ -42,7 +43,6 @@ mod schedule;
 mod script;
 mod signals;
 mod snapshot;
-mod sources;
 mod sql;
 mod suggestions;
 mod token;
@@ -102,14 +102,14 @@ pub fn main() -> ExitCode {
     // So may memory, and containers often enable core dumps. To get one: `prlimit --core=unlimited --pid PID`.
     let core = getrlimit(Resource::Core);
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), ..core });
-    let cli =
-        sources::parse(Cli::command(), std::env::args_os()).and_then(|matches| Ok(Cli::from_arg_matches(&matches)?));
+    let cli = config_sources::parse(Cli::command(), std::env::args_os())
+        .and_then(|matches| Ok(Cli::from_arg_matches(&matches)?));
     let Err(error) = cli.and_then(|cli| cli.command.run()) else { return ExitCode::SUCCESS };
     if let Some(usage) = error.downcast_ref::<clap::Error>() {
         if usage.kind() == ErrorKind::DisplayVersion {
             let engine =
                 Engine::new().map_or_else(|error| error.to_string(), |engine| engine.identity(LEVEL).to_owned());
-            out::print_lines(version::text(&engine));
+            output::print_lines(version::text(&engine));
             return ExitCode::SUCCESS;
         }
         // `--help` also arrives here. A closed pipe is not an error.
@@ -118,7 +118,7 @@ pub fn main() -> ExitCode {
     }
     // `{:#}` prints the chain of causes. Library errors include their cause in the message and have no source, so none
     // is printed twice.
-    out::eprint_lines(format_args!("error: {error:#}"));
+    output::eprint_lines(format_args!("error: {error:#}"));
     if error.is::<ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
 }
 

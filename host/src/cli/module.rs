@@ -26,7 +26,7 @@ use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
 use super::new::NewArgs;
-use super::out::{print_line, print_lines, table};
+use super::output::{print_line, print_lines, table};
 use super::script::TestArgs;
 use crate::node::is_line_of;
 use raftlet_entry::LEVEL;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use include_dir::{Dir, DirEntry, include_dir};
 
-use super::out::{print_line, print_lines};
+use super::output::{print_line, print_lines};
 
 static SOURCE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/src");
 static CONTRACT: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/wit");

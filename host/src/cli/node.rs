@@ -13,14 +13,14 @@ use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
+use super::config_sources::cores;
 use super::health::HealthArgs;
 use super::log_fields::EscapedFields;
 use super::module::read_module_file;
 use super::module::settings::BootstrapArgs;
-use super::out::{counted, print_line, time};
+use super::output::{counted, print_line, time};
 use super::signals::ShutdownSignals;
 use super::snapshot::BackupArgs;
-use super::sources::cores;
 use super::{block_on, journal, members};
 use crate::backup::Source;
 use crate::node::{Health, Lines, Logs, Node, bootstraps, discover, plan_invitations, resolve_membership, restore};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 
-use super::out::eprint_line;
+use super::output::eprint_line;
 
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -23,7 +23,7 @@ use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, ClusterSecret, Queries, Replica};
 
 use super::module::settings::SettingsArgs;
-use super::out::{counted, print_line};
+use super::output::{counted, print_line};
 
 /// The time of all requests, in milliseconds since the Unix epoch: 2026-01-01.
 const TIME_MS: u64 = 1_767_225_600_000;

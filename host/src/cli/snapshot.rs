@@ -9,7 +9,7 @@ use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::out::{counted, eprint_line, print_line, print_lines, table, time};
+use super::output::{counted, eprint_line, print_line, print_lines, table, time};
 use crate::backup::{self, BackupDir, Source, fetch_local};
 use crate::restore::{Restore, ca_notice};
 use raftlet_state::snapshot::{MountHeader, Summary, verify};
@@ -119,7 +119,7 @@ impl SnapshotCommand {
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let backups = BackupDir::of(&args.directory, args.at.as_deref())?.list().await?;
     if backups.is_empty() && args.at.is_none() {
-        super::out::eprint_line("note: there is no backup of the whole cluster; --at PATH lists those of a module");
+        super::output::eprint_line("note: there is no backup of the whole cluster; --at PATH lists those of a module");
     }
     let row = |(name, bytes): (backup::Name, u64)| {
         [

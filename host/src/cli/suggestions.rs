@@ -67,10 +67,10 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::cli::{Cli, sources};
+    use crate::cli::{Cli, config_sources};
 
     fn error(line: &str) -> String {
-        sources::parse(Cli::command(), line.split(' ').map(Into::into)).unwrap_err().to_string()
+        config_sources::parse(Cli::command(), line.split(' ').map(Into::into)).unwrap_err().to_string()
     }
 
     #[test]

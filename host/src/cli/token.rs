@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::out::{eprint_line, print_line, print_lines, table, time};
+use super::output::{eprint_line, print_line, print_lines, table, time};
 
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {

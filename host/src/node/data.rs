@@ -11,7 +11,7 @@ use raftlet_program::{ChangeError, database};
 use raftlet_state::Mount;
 use serde_json::json;
 
-use super::operate::AdminService;
+use super::admin::AdminService;
 
 /// How many blocks of a database an export reads at once.
 const CHUNK_BLOCKS: u32 = 64;

@@ -10,7 +10,7 @@ use raftlet_state::snapshot::BACKUP_BYTES_MAX;
 use raftlet_state::{ROOT, Reach, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
-use super::shown::module_status;
+use super::status_types::module_status;
 
 /// By default, a module's store is limited to the disk quota divided by this, which leaves space for snapshots and the
 /// log.

@@ -21,8 +21,8 @@ use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
 
 use super::Process;
-use super::cluster::{Cluster, has_leader};
-use super::then::{DeferredTarget, DeferredWrites, ends_feed};
+use super::cluster_header::{Cluster, has_leader};
+use super::deferred_writes::{DeferredTarget, DeferredWrites, ends_feed};
 
 /// How long a linearizable read waits for the leader before a module that opted in may answer it without one.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);

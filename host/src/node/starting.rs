@@ -24,7 +24,7 @@ use raftlet_raft::identity::Identity;
 use raftlet_raft::reconcile;
 use raftlet_raft::reload::{self, Reload};
 
-use super::callers::certificates;
+use super::authentication::certificates;
 use crate::version;
 
 /// How long the temporary server may drain before the real one takes over.

@@ -13,7 +13,7 @@ use raftlet_state::{Mount, State};
 use sd_notify::NotifyState;
 
 use super::service::Service;
-use super::shown::{hex, hold_status, module_status, visible_mounts};
+use super::status_types::{hex, hold_status, module_status, visible_mounts};
 use crate::version;
 
 /// The apply lag, in entries, above which a node is not ready. Even at full load, a heartbeat interval has fewer entries.

@@ -40,7 +40,7 @@ pub use cluster::tokens::{Token, TokenChange, Tokens};
 pub use cluster::uploads::{CHUNK_BYTES, Upload, Uploads};
 pub use cluster::{ClusterState, EntryContext, Leadership};
 pub use divergence::gate::{ExitGuard, Gate};
-pub use divergence::modules::{ModuleDigest, ModuleHistory, TaskId};
+pub use divergence::module_digests::{ModuleDigest, ModuleHistory, TaskId};
 pub use divergence::ring::{INDICES_MAX, ShortDigest};
 pub use divergence::{crash_marker, digest, health, skips};
 pub use module::activation::{Activation, Active, Change, ChangeResult, ROOT, check_path};

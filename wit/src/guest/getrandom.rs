@@ -1,5 +1,5 @@
 //! A custom backend for the crate `getrandom`, and so for `rand` and `uuid`. It needs the compiler flag
-//! `--cfg getrandom_backend="custom"`, which new projects have in `.cargo/config.toml`.
+//! `--cfg getrandom_backend="custom"`, which new projects have in `../../../.cargo/config.toml`.
 
 use std::{ptr, slice};
 
@@ -16,6 +16,6 @@ unsafe extern "Rust" fn __getrandom_v03_custom(bytes: *mut u8, count: usize) -> 
         ptr::write_bytes(bytes, 0, count);
         slice::from_raw_parts_mut(bytes, count)
     };
-    super::own::fill_for_current(bytes);
+    super::random::fill_for_current(bytes);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The messages between SQLite's sandbox (`host/sqlite`) and what runs it: a node or a test host. `wit/js/sqlite.js` has the same
+//! The messages between SQLite's sandbox (`host/sqlite`) and what runs it: a node or a test host. `wit/js/testing/sqlite.js` has the same
 //! encoding.
 //!
 //! Numbers are little-endian. Strings, blobs and lists start with their length in 4 bytes, and enums with one byte.

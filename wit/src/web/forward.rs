@@ -2,7 +2,7 @@
 //! envelope in front of the logged body, so they apply on every release of the host, and no client can send a replacement header.
 //!
 //! The envelope is [`MAGIC`], one line for each header (`name` to remove it, `name:value` to set it), and an empty line. A hook's body that
-//! happens to begin with [`MAGIC`] gets an empty envelope, so a client can't forge one. `wit/js/before.js` does the same.
+//! happens to begin with [`MAGIC`] gets an empty envelope, so a client can't forge one. `wit/js/runtime/before.js` does the same.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, Request};

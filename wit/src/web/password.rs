@@ -1,5 +1,5 @@
 //! Sign-up and login with a password. Hashing is slow on purpose, so it happens in `before` hooks: once, on the node that received the
-//! request, and no log contains a password. `wit/js/password.js` does the same, and makes the same hashes.
+//! request, and no log contains a password. `wit/js/auth/password.js` does the same, and makes the same hashes.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Verifies the signed webhooks of Stripe and of Standard Webhooks. `wit/js/webhook.js` does the same, and `tests/vectors.json` has the
+//! Verifies the signed webhooks of Stripe and of Standard Webhooks. `wit/js/auth/webhook.js` does the same, and `tests/vectors.json` has the
 //! cases that both must pass.
 
 use axum::http::HeaderMap;

@@ -231,5 +231,5 @@ fn binary(sh: &Shell) -> Result<PathBuf> {
 fn baseline(sh: &Shell) -> Result<PathBuf> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     xshell::cmd!(sh, "{cargo} build --locked --release --package raftlet-bench --example floor").run()?;
-    Ok(crate::proof::target(sh).join("release/examples/floor"))
+    Ok(crate::stress::target(sh).join("release/examples/floor"))
 }

@@ -9,7 +9,7 @@ use raftlet_machine::{AGAIN, ArchivedRequest};
 use sha2::Sha256;
 
 use super::{ROOT, load_user};
-use crate::answer::Call;
+use crate::call::Call;
 
 /// A token's lifetime after its last use, as in etcd.
 const TOKEN_MS: u64 = 5 * 60_000;

@@ -6,7 +6,7 @@ use prost::Message as _;
 use raftlet_machine::guest::{Context, KeyRange, Level, Store, StoreView, log};
 
 use super::{Caller, ROOT, load_role, load_user, password, token};
-use crate::answer::{Call, Response};
+use crate::call::{Call, Response};
 use crate::errors::{self, Failure};
 use crate::keys::{PAGE_BYTES, View};
 use crate::proto::pb::{self, PermissionType};

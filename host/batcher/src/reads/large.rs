@@ -1,7 +1,7 @@
 //! Limits the memory that large responses take while they are computed, which is several times their size.
 //!
 //! The size isn't known in advance. So a query first runs with little memory. If that isn't enough, it waits for its turn here,
-//! without holding up smaller queries. `http/src/unread.rs` limits the responses that are then being sent.
+//! without holding up smaller queries. `host/http/src/listener/backpressure.rs` limits the responses that are then being sent.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The conversions of keys. `tests/tests/data.rs` tests exports and imports on a cluster.
+//! The conversions of keys. `tests/tests/features/data.rs` tests exports and imports on a cluster.
 
 use raftlet_machine::record_keys::{KeyType, key_json};
 

@@ -1,6 +1,6 @@
 //! Tests the sandbox with misbehaving modules: small ones in WebAssembly text, one behaviour each, and real ones.
 
-mod applying;
+mod apply_order;
 mod assemble;
 mod contract;
 mod crypto;
@@ -9,7 +9,7 @@ mod exactly_once;
 mod isolation;
 mod limits;
 mod modules;
-mod real;
+mod sdk_modules;
 mod sql;
 
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::{broadcast, watch};
 
-use crate::client_certificate::CertificateMatch;
+use crate::auth::client_certificate::CertificateMatch;
 use raftlet_program::{Caller, ChangeError, ModuleResponse, RequestError, RestoreProgress, Scope};
 
 /// A change to a module.

@@ -16,10 +16,10 @@ use raftlet_program::{Access, Caller};
 
 use super::streams::{NDJSON, SQLITE};
 use super::{DataRequest, ModuleSpec, NodeChange, ScheduleRequest};
-use crate::live::{self, LiveMode};
-use crate::openapi::{BYTES, DOCUMENT, JSON, Page, TEXT};
-use crate::page::{OVERVIEW, PAGE};
+use crate::endpoints::openapi::{BYTES, DOCUMENT, JSON, Page, TEXT};
+use crate::endpoints::status_page::{OVERVIEW, PAGE};
 use crate::problem::Problem;
+use crate::streaming::server_sent_events::{self, LiveMode};
 
 /// The default lifetime of an invitation.
 const INVITATION_TTL: Duration = Duration::from_secs(3600);
@@ -110,7 +110,7 @@ const ROUTES: &[Route] = &[
     (("GET", OVERVIEW, JSON,
         "Get the data of the status page. The response has `status`, `nodes`, `schedule` and the recent problems in \
          `log`. With `Accept: text/event-stream`, it is a stream of updates."),
-        |input| Ok(Operation::Overview { as_events: live::requested_mode(input.headers) == Some(LiveMode::Events) })),
+        |input| Ok(Operation::Overview { as_events: server_sent_events::requested_mode(input.headers) == Some(LiveMode::Events) })),
     (("GET", "/_/metrics", TEXT, "Get this node's metrics in OpenMetrics format"), |_| Ok(Operation::Metrics)),
     (("GET", "/_/store?at=&prefix=&after=", JSON,
         "Browse a module's raw keys, including index entries. Returns up to 100 `entries`, with keys and values \

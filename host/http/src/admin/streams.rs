@@ -13,10 +13,10 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use super::{Backup, ModuleLines, Node, Operator};
-use crate::live;
-use crate::page;
+use crate::endpoints::status_page;
 use crate::problem::Problem;
-use crate::reply::{RAFTLET_INDEX, RAFTLET_TERM};
+use crate::requests::reply::{RAFTLET_INDEX, RAFTLET_TERM};
+use crate::streaming::server_sent_events;
 use crate::text::counted;
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
@@ -35,11 +35,11 @@ pub(super) fn overview(node: Node, operator: Operator) -> Response {
     };
     // The admin port has no graceful shutdown for streams, so this channel never fires.
     let (shutdown_tx, shutdown) = watch::channel(());
-    let events = page::changes(render, shutdown).map(move |event| {
+    let events = status_page::changes(render, shutdown).map(move |event| {
         let _open = &shutdown_tx;
         Ok::<_, Infallible>(event)
     });
-    (live::event_headers(), Body::from_stream(events)).into_response()
+    (server_sent_events::event_headers(), Body::from_stream(events)).into_response()
 }
 
 /// The lines that modules have logged. With `follow`, the response ends when the node stops or the client goes away.

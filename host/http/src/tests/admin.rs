@@ -322,7 +322,7 @@ async fn head_matches_get_without_body() {
         assert_eq!(client.reply().await.body, b"[1]", "{path} has a body");
     }
     let (_server, mut client) = send_request(BYTES, "GET /_/metrics").await;
-    assert_eq!(client.reply().await.header("content-type"), Some(crate::reply::OPENMETRICS));
+    assert_eq!(client.reply().await.header("content-type"), Some(crate::requests::reply::OPENMETRICS));
 }
 
 #[tokio::test]

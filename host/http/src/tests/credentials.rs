@@ -108,7 +108,7 @@ async fn a_cluster_token_is_removed_in_any_scheme() {
         ("Bearer my-raftlet_1".into(), true),
     ] {
         let mut headers = vec![header("authorization", &value)];
-        crate::credentials::strip(&mut headers, "/team/x", &*rig.node);
+        crate::auth::credentials::strip(&mut headers, "/team/x", &*rig.node);
         assert_eq!(headers.len(), usize::from(is_kept), "{value}");
     }
 }

@@ -1,4 +1,4 @@
-//! gRPC at the byte level. `tests/tests/services.rs` tests it with real clients.
+//! gRPC at the byte level. `tests/tests/features/services.rs` tests it with real clients.
 
 use std::io::Write;
 

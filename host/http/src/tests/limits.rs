@@ -9,8 +9,8 @@ use hyper::body::Frame;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::task::JoinSet;
 
-use super::super::body::PROGRESS_BYTES_MIN;
 use super::*;
+use crate::requests::body::PROGRESS_BYTES_MIN;
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(150);
 

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use raftlet_machine::problems::ProblemType;
 use serde_json::Value;
 
-use crate::{admin, openapi};
+use crate::endpoints::openapi;
+
+use crate::admin;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 

@@ -3,12 +3,13 @@
 mod admin;
 mod authentication;
 mod authorization;
+mod backpressure;
 mod browser;
+mod built_in_endpoints;
 mod bulk;
-mod bulk_refusals;
+mod bulk_rejections;
 mod credentials;
 mod grpc;
-mod hosts_pages;
 mod limits;
 mod live;
 mod manual;
@@ -17,7 +18,6 @@ mod replies;
 mod sharing;
 mod shutdown;
 mod stream;
-mod unread;
 mod websocket;
 
 use std::collections::BTreeSet;

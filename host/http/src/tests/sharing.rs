@@ -9,10 +9,10 @@ use super::live::reply;
 use super::websocket::{next, open_at};
 use super::*;
 use crate::app::App;
-use crate::authentication::Peer;
+use crate::auth::authentication::Peer;
 use crate::problem::Problem;
-use crate::shared_subscription::Subscriber;
-use crate::subscription::{Step, Subscription};
+use crate::streaming::shared_subscription::Subscriber;
+use crate::streaming::subscription::{Step, Subscription};
 
 /// A subscriber to the mock node's feed, which runs only when the test polls it.
 struct Reader {

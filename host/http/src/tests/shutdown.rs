@@ -74,7 +74,7 @@ async fn every_accepted_connection_gets_a_response() {
                 let Ok(mut socket) = std::net::TcpStream::connect(address) else { break 0 };
                 let written = socket.write_all(PUT.as_bytes());
                 // On a busy machine, this thread can be suspended for longer than the server waits for a request.
-                let is_late = started.elapsed() >= crate::server::LAST_REQUEST_TIMEOUT;
+                let is_late = started.elapsed() >= crate::listener::server::LAST_REQUEST_TIMEOUT;
                 let read = written.and_then(|()| socket.read_exact(&mut [0; 12]));
                 if read.is_err() && !is_late {
                     break 1;

@@ -1,6 +1,7 @@
 //! Tests of the whole log, with a real sled database in a temporary directory.
 
 mod conformance;
+mod corruption;
 mod durability;
 mod endurance;
 mod failpoints;
@@ -12,6 +13,5 @@ mod model;
 mod parts;
 mod reopen;
 mod rewrite;
-mod rot;
 
 pub(crate) mod support;

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::Leader;
-use crate::entries::disks::Disks;
-use crate::entries::proposed::InFlightProposals;
+use crate::entries::disk_space::Disks;
+use crate::entries::in_flight::InFlightProposals;
 use crate::entries::received::{SENT_MAX, Sent};
 use crate::network::Peers;
 use crate::network::message::{Forward, Message};

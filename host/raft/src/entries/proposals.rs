@@ -2,7 +2,7 @@
 //!
 //! The leader adds the entry header and passes the proposal to openraft, together with those of other nodes
 //! (`rounds.rs`). A follower forwards the batch to the leader unchanged (`forward.rs`). Every entry takes this path,
-//! except membership changes and the tick before a read. `proposed.rs` decides when a proposal may be retried.
+//! except membership changes and the tick before a read. `in_flight.rs` decides when a proposal may be retried.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -16,9 +16,9 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::entries::clock::{self, Clocks};
-use crate::entries::disks::Disks;
+use crate::entries::disk_space::Disks;
 use crate::entries::forward::Forwarder;
-use crate::entries::proposed::{InFlightProposals, Proposed};
+use crate::entries::in_flight::{InFlightProposals, Proposed};
 use crate::entries::read_index::{self, Follower};
 use crate::entries::received::{Received, Sent};
 use crate::entries::rounds::Rounds;

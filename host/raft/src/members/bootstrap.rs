@@ -25,8 +25,8 @@ use tokio::time::timeout;
 use raftlet_disk::{create_durably, remove_durably, write_durably};
 
 use crate::network::Peers;
-use crate::network::ask::send_request;
 use crate::network::message::{Call, PeerResponse};
+use crate::network::rpc::send_request;
 use crate::{Leader, MemberChange, Members, Proposals, Raft, secret, seed};
 use raftlet_entry::{Kind, Member, NodeId, Upgrade};
 use raftlet_state::CHUNK_BYTES;

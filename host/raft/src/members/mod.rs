@@ -6,7 +6,7 @@ pub mod change;
 pub mod identity;
 pub mod invitation;
 pub mod joining;
-pub mod newcomer;
+pub mod probes;
 pub mod rekey;
 mod replacement;
 pub mod secret;

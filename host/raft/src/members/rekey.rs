@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 use crate::members::change::MemberChangeError;
 use crate::members::secret::{Key, Keys};
 use crate::network::Peers;
-use crate::network::ask::RpcClient;
 use crate::network::message::{Call, PeerResponse};
+use crate::network::rpc::RpcClient;
 use raftlet_entry::NodeId;
 
 const ATTEMPTS: u32 = 3;

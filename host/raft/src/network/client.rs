@@ -25,12 +25,12 @@ use tokio::time::Instant;
 
 use crate::contact::Contact;
 use crate::entries::clock::Clocks;
-use crate::entries::disks::Disks;
-use crate::network::ask::{Connection, send_request};
+use crate::entries::disk_space::Disks;
 use crate::network::frame::{FrameReader, FrameWriter, Outgoing};
 use crate::network::handshake::Peers;
 use crate::network::message::{Call, Message, PeerResponse, invalid};
 use crate::network::pipeline::{CloseGuard, Pipeline, Requests};
+use crate::network::rpc::{Connection, send_request};
 use crate::snapshots::serving::{Offer, SnapshotServer};
 use raftlet_entry::{LogId, Member, NodeId, SnapshotFile, TypeConfig, Vote};
 

@@ -2,7 +2,6 @@
 //! are plain HTTP (`handshake.rs`). After that it carries frames (`frame.rs`, `message.rs`).
 
 mod addresses;
-pub mod ask;
 mod builds;
 mod client;
 mod election;
@@ -12,6 +11,7 @@ mod golden;
 mod handshake;
 pub mod message;
 mod pipeline;
+pub mod rpc;
 mod server;
 pub mod tls;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::snapshots::due::{SnapshotHistory, SnapshotThreshold, Stagger};
+use crate::snapshots::policy::{SnapshotHistory, SnapshotThreshold, Stagger};
 use crate::snapshots::suspended::SuspendedApply;
 use crate::{Log, Raft};
 use raftlet_disk::{Growth, failpoint};

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::network::ask::send_request;
 use crate::network::message::{Call, Message, PeerResponse, invalid};
+use crate::network::rpc::send_request;
 use crate::network::{FrameReader, FrameWriter, Outgoing, Peers};
 use crate::snapshots::serving::{CHUNK_BYTES_MAX, Offer};
 use raftlet_entry::{NodeId, SnapshotFile};

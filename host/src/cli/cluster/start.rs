@@ -14,13 +14,13 @@ use super::launcher::{Cluster, Plan, START_TIMEOUT};
 use super::ports::{self, BasePorts, Ports};
 use super::process::DRAIN_TIMEOUT;
 use super::watch::Watch;
+use crate::cli::config_sources::SharedSettings;
 use crate::cli::local::{AccessArgs, AdminArgs};
 use crate::cli::module::read_module_file;
 use crate::cli::module::settings::BootstrapArgs;
-use crate::cli::out::{counted, eprint_line, event, print_line, print_lines, table};
+use crate::cli::output::{counted, eprint_line, event, print_line, print_lines, table};
 use crate::cli::signals::ShutdownSignals;
 use crate::cli::snapshot::BackupArgs;
-use crate::cli::sources::SharedSettings;
 use crate::restore::{Restore, Restored, ca_notice};
 use raftlet_client::Url;
 use raftlet_config::{BootstrapOptions, ConfigError};
@@ -136,7 +136,7 @@ pub async fn run(args: StartArgs) -> anyhow::Result<()> {
             summary.header.last.index,
             backup.display()
         ));
-        warnings.iter().for_each(|warning| crate::cli::out::eprint_line(format_args!("warning: {warning}")));
+        warnings.iter().for_each(|warning| crate::cli::output::eprint_line(format_args!("warning: {warning}")));
         print_line(ca_notice(&cluster_dir.node(1)));
         print_line(next_steps);
     }

@@ -11,11 +11,11 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::start::DIR;
+use crate::cli::config_sources::ValueSources;
 use crate::cli::hints::Rejected;
 use crate::cli::local::{self, AccessArgs, AdminArgs};
 use crate::cli::node_status::status;
-use crate::cli::out::{print_line, print_lines, table};
-use crate::cli::sources::ValueSources;
+use crate::cli::output::{print_line, print_lines, table};
 use crate::node::CLOCK_AHEAD_MAX;
 use crate::version::named;
 use raftlet_client::Url;

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::dir::ClusterDir;
 use super::process::DRAIN_TIMEOUT;
 use super::start::DIR;
-use crate::cli::out::print_line;
+use crate::cli::output::print_line;
 
 /// Longer than the launcher waits for its nodes.
 const STOP_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_secs(5));

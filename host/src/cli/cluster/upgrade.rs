@@ -4,7 +4,7 @@ use clap::Args;
 use hyper::{HeaderMap, Method};
 
 use crate::cli::local::AdminArgs;
-use crate::cli::out::print_line;
+use crate::cli::output::print_line;
 
 /// Raise the cluster's feature level to enable the features of a new release
 ///

@@ -1,6 +1,6 @@
 //! Builds a JavaScript project for `raftlet dev`, with `npm run build`.
 //!
-//! If that script is only `raftlet-build`, its process stays for further builds. `wit/js/build-reload.js` is the other
+//! If that script is only `raftlet-build`, its process stays for further builds. `wit/js/build/build-reload.js` is the other
 //! side. Any other script, and the SDK of an earlier release, exits after one build and is started again.
 
 use std::fs;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::cli::out::{eprint_line, print_line};
+use crate::cli::output::{eprint_line, print_line};
 
 /// The environment variable that tells `raftlet-build` to stay.
 const RELOAD_VARIABLE: &str = "RAFTLET_RELOAD";

@@ -13,7 +13,7 @@ use super::source::{RANGE, Source, SourceArgs, USERS, all_keys};
 use super::target::Target;
 use super::writers::{format_keys, written_keys};
 use super::{ModuleArgs, summarize};
-use crate::cli::out::{eprint_line, print_line};
+use crate::cli::output::{eprint_line, print_line};
 
 /// The module's limit on a key: the store's, minus its prefix.
 const KEY_BYTES_MAX: usize = raftlet_machine::limits::KEY_BYTES_MAX - 16;

@@ -11,7 +11,7 @@ use super::check::{check_quota, check_unchanged, compare};
 use super::mirror::Mirror;
 use super::source::{AUTH_STATUS, LEASES, RANGE, ROLES, Source, USERS, all_keys};
 use super::writers::{Observer, still_written};
-use crate::cli::out::{counted, print_line};
+use crate::cli::output::{counted, print_line};
 
 /// Attempts to find a moment in which no lease expires.
 const ATTEMPTS: u32 = 100;

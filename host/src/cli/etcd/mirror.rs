@@ -20,7 +20,7 @@ use super::source::{Source, SourceArgs};
 use super::target::{StoreFull, Target};
 use super::{ImportBatch, ModuleArgs, PROGRESS_INTERVAL, copy, summarize};
 use crate::cli::hints::Rejected;
-use crate::cli::out::{eprint_line, print_line};
+use crate::cli::output::{eprint_line, print_line};
 
 /// Continuously copy a running etcd into an empty etcd module, for a live migration
 ///

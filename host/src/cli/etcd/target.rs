@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::ModuleArgs;
 use crate::cli::hints::{Name, Rejected};
-use crate::cli::out::eprint_line;
+use crate::cli::output::eprint_line;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

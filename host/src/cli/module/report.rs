@@ -5,7 +5,7 @@ use indicatif::HumanBytes;
 use raftlet_http::{MaintenanceStatus, ModuleStatus};
 use serde_json::Value;
 
-use crate::cli::out::{counted, eprint_line, print_line};
+use crate::cli::output::{counted, eprint_line, print_line};
 
 /// Prints the admin API's response to a module change.
 pub fn print_change(response: &Value) -> anyhow::Result<()> {

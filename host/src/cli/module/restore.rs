@@ -14,12 +14,12 @@ use serde_json::Value;
 
 use super::{request, revoke_tokens_parameter};
 use crate::backup::{self, BackupDir, LocalBackup, fetch_local};
+use crate::cli::config_sources::ValueSources;
 use crate::cli::local::AdminArgs;
-use crate::cli::out::eprint_line;
 use crate::cli::outcome::Change;
+use crate::cli::output::eprint_line;
 use crate::cli::progress::Progress;
 use crate::cli::snapshot::BackupArgs;
-use crate::cli::sources::ValueSources;
 use crate::restore::COUNTERS_ROLLED_BACK;
 
 /// Replace one module's data with a backup of that module

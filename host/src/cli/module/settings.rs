@@ -13,7 +13,7 @@ use clap::Args;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use raftlet_config::BootstrapOptions;
 
-use crate::cli::out::eprint_line;
+use crate::cli::output::eprint_line;
 
 /// Size limit of the JSON-encoded settings of one deployment. The admin listener accepts 128 KiB of headers in total.
 const BYTES_MAX: usize = 120 << 10;

@@ -19,7 +19,7 @@ use crate::backup::exchange::{Failure, exchange};
 use crate::backup::{self, BackupDir, Name, Position, TempFile, encryption, write_error};
 use crate::cli::hints;
 use crate::cli::local::AdminArgs;
-use crate::cli::out::{eprint_line, event, print_line};
+use crate::cli::output::{eprint_line, event, print_line};
 use crate::cli::progress::Progress;
 use crate::cli::signals::ShutdownSignals;
 use raftlet_client::Url;

@@ -12,7 +12,7 @@ use raftlet_program::database::MAGIC;
 
 use super::{Target, first_row};
 use crate::cli::module::upload;
-use crate::cli::out::{eprint_line, print_line};
+use crate::cli::output::{eprint_line, print_line};
 
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;

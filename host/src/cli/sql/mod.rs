@@ -17,8 +17,8 @@ use self::statements::Splitter;
 use super::block_on;
 use super::hints::Name;
 use super::local::AdminArgs;
-use super::out::{eprint_line, eprint_lines};
 use super::outcome::partial;
+use super::output::{eprint_line, eprint_lines};
 
 const HELP: &str = "\
 .tables          list the tables and views

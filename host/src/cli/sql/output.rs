@@ -6,7 +6,7 @@ use raftlet_http::text::one_line;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::out::{counted, eprint_line, print_lines, table_of};
+use crate::cli::output::{counted, eprint_line, print_lines, table_of};
 
 #[derive(clap::ValueEnum, Debug, Clone, Copy)]
 pub enum Format {

@@ -411,7 +411,7 @@ impl Scheduler {
     /// - A digest mismatch is known before any result that it affects is visible.
     /// - A write is readable before it is acknowledged, even by a stale read.
     /// - When a term is announced, every earlier entry has had its result reported, is listed as unfinished, or was
-    ///   replaced by a snapshot. The term rule depends on this (`raft/src/entries/proposed.rs`).
+    ///   replaced by a snapshot. The term rule depends on this (`host/raft/src/entries/in_flight.rs`).
     pub fn actions(&mut self) -> Vec<Action> {
         let Output { is_replaced, is_changed, written, wakes_all, digests, responses, changes, discarded } =
             std::mem::take(&mut self.output);

@@ -6,6 +6,6 @@ pub mod crash_marker;
 pub mod digest;
 pub(crate) mod gate;
 pub mod health;
-pub(crate) mod modules;
+pub(crate) mod module_digests;
 pub(crate) mod ring;
 pub mod skips;

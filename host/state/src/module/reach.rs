@@ -1,6 +1,6 @@
 //! How clients can reach a module other than by its path: its host names, and whether it accepts unauthenticated
 //! callers. Replicated from feature level 2, and encoded after the activation in a log entry and after the level in a
-//! snapshot. `http/src/browser.rs` and `http/src/authentication.rs` enforce it.
+//! snapshot. `host/http/src/auth/browser.rs` and `host/http/src/auth/authentication.rs` enforce it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

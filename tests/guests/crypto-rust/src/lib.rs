@@ -1,4 +1,4 @@
-//! Calls every function of the interface `crypto` through the Rust SDK. Its routes are those of `wit/js/sample`.
+//! Calls every function of the interface `crypto` through the Rust SDK. Its routes are those of `wit/js/tests/sample`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

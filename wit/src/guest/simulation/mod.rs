@@ -1,10 +1,10 @@
 //! Simulation tests. `steps.rs` generates and shrinks random sequences of requests and faults from the request
-//! templates (`line.rs`). This file executes a sequence, checks the invariants, and prints a failure as test code.
+//! templates (`template.rs`). This file executes a sequence, checks the invariants, and prints a failure as test code.
 
-mod line;
 mod panics;
 mod replay;
 mod steps;
+mod template;
 #[cfg(test)]
 mod tests;
 
@@ -12,10 +12,10 @@ use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use serde_json::Value;
 
-use self::line::{Sent, Template};
 use self::panics::catch_panic;
 pub use self::panics::is_quiet;
 use self::steps::{Duplicate, Rng, Step};
+use self::template::{Sent, Template};
 use super::test_host::IDEMPOTENCY_WINDOW_MS;
 use super::{Answer, Machine, TestHost};
 use crate::{CALLER, Reply, Request};

@@ -1,6 +1,6 @@
 //! Generates the random steps of a simulation run, and shrinks a failing sequence.
 
-use crate::guest::own::mix;
+use crate::guest::random::mix;
 
 /// In seconds.
 const WAITS: [u64; 9] = [1, 10, 60, 120, 300, 900, 3_600, 86_400, 30 * 86_400];

@@ -1,5 +1,5 @@
 //! A seeded model test of the invariants in `tasks.rs`, with tasks of any size, full stores, elections, rollbacks to
-//! release 0.3.0, and workers that crash, hang and restart. `wit/js/tasks-model.test.js` is the same test.
+//! release 0.3.0, and workers that crash, hang and restart. `wit/js/tests/tasks-model.test.js` is the same test.
 //!
 //! To repeat a run, set `RAFTLET_SEED` to the seed that it has printed.
 

@@ -1,4 +1,4 @@
-//! The rules of a queue: claims, leases, failures and retries. `wit/js/tasks.js` has the same rules.
+//! The rules of a queue: claims, leases, failures and retries. `wit/js/tasks/tasks.js` has the same rules.
 //!
 //! `due_ms` is the next time at which a task can be claimed: on creation, after a backoff, or when its lease expires.
 //! So an expiring lease needs no timer.

@@ -16,7 +16,7 @@ fn limits() -> Limits {
         .of_engine(COUNTED_ENGINE_SUFFIX)
 }
 
-static SQL: LazyLock<Module> = LazyLock::new(|| real::guest_with("sql.wasm", limits()));
+static SQL: LazyLock<Module> = LazyLock::new(|| sdk_modules::guest_with("sql.wasm", limits()));
 
 fn context(first_command: u64) -> Context {
     let secrets = Some(Secrets { key: Secret([7; 32]), randomness: Randomness::Derived });
@@ -228,7 +228,7 @@ fn time_and_randomness_come_from_request_context() {
 
 #[test]
 fn a_module_declares_its_migrations_and_each_is_applied_once() {
-    let library = real::guest_with("library.wasm", limits());
+    let library = sdk_modules::guest_with("library.wasm", limits());
     let names = Vec::from_iter(library.description().migrations.iter().map(|Migration { name, .. }| name.clone()));
     assert_eq!((names.len(), library.level_min()), (3, 4));
     let (mut model, all) = (ModelStore::default(), SqlJob::Migrate { baseline: None });

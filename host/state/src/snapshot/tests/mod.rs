@@ -1,6 +1,6 @@
 //! Shared helpers for the snapshot tests: sample states and in-memory files.
 
-mod damage;
+mod corruption;
 mod dir;
 mod golden;
 mod install;

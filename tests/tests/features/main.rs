@@ -1,0 +1,34 @@
+//! What users do with a healthy cluster, and what a failover changes about it.
+
+mod admission;
+mod authorization;
+mod backups;
+mod bad_input;
+mod batch_requests;
+mod canary;
+mod cli;
+mod client;
+mod cluster;
+mod cryptography;
+mod data;
+mod deploy;
+mod exactly_once;
+mod examples;
+mod host_names;
+mod injection;
+mod isolation;
+mod logins;
+mod members;
+mod modules;
+mod noisy_neighbors;
+mod operators;
+mod restores;
+mod schedule;
+mod security;
+mod services;
+mod sql;
+mod subscriptions;
+mod tenants;
+mod tickets;
+mod tls;
+mod workers;
