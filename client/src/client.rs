@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::Stream;
-use raftlet_machine::limits::BATCH_COMMANDS_MAX;
-use raftlet_machine::{Method, Request};
+use raftlet_contract::limits::BATCH_COMMANDS_MAX;
+use raftlet_contract::{Method, Request};
 use tokio::task::AbortHandle;
 
 use crate::error::Error;

@@ -1,7 +1,7 @@
-//! Serializes borrowed requests as a [`raftlet_machine::Batch`], into a reusable buffer.
+//! Serializes borrowed requests as a [`raftlet_contract::Batch`], into a reusable buffer.
 
 use bytes::{Bytes, BytesMut};
-use raftlet_machine::{ArchivedBatch, ArchivedRequest, Request};
+use raftlet_contract::{ArchivedBatch, ArchivedRequest, Request};
 use rkyv::rancor::{Error as RancorError, Fallible};
 use rkyv::ser::allocator::Arena;
 use rkyv::ser::{Allocator, Positional, Writer};
@@ -77,7 +77,7 @@ impl<E> Writer<E> for Output<'_> {
 mod tests {
     use super::*;
     use crate::request::{archived_bytes, request, with_idempotency_key};
-    use raftlet_machine::{Batch, Method};
+    use raftlet_contract::{Batch, Method};
 
     fn requests(count: usize) -> Vec<Request> {
         let one =

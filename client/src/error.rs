@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use raftlet_machine::problems::{PROBLEMS, ProblemType};
+use raftlet_contract::problems::{PROBLEMS, ProblemType};
 use serde::Deserialize;
 
 /// The content type of problem documents.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Uri};
-use raftlet_machine::{FOLLOW, Header, IDEMPOTENCY_KEY, Method as RequestMethod, Replies, Reply, Request};
+use raftlet_contract::{FOLLOW, Header, IDEMPOTENCY_KEY, Method as RequestMethod, Replies, Reply, Request};
 
 use crate::encode::Encoder;
 use crate::error::{Problem, Refusal};

@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, HeaderMap, HeaderValue};
 use hyper_util::rt::TokioIo;
-use raftlet_machine::limits::REPLIES_BYTES_MAX;
+use raftlet_contract::limits::REPLIES_BYTES_MAX;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;

@@ -45,7 +45,7 @@ pub use access::Access;
 pub use client::{Client, Consistency, Figures, Stats};
 pub use error::{Error, Refusal};
 pub use options::Builder;
-pub use raftlet_machine::{Header, Method, Request};
+pub use raftlet_contract::{Header, Method, Request};
 pub use reply::{Replies, Reply};
 /// The former name of [`with_idempotency_key`].
 pub use request::with_idempotency_key as keyed;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlet_machine::limits::BATCH_COMMANDS_MAX;
+use raftlet_contract::limits::BATCH_COMMANDS_MAX;
 
 use crate::access::Access;
 use crate::client::Client;

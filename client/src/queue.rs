@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use raftlet_machine::Request;
+use raftlet_contract::Request;
 use slab::Slab;
 use tokio::sync::Notify;
 use tokio::time::Instant;

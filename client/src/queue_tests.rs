@@ -1,7 +1,7 @@
 //! The queue alone: order, limits, and callers that go away.
 
 use futures_util::FutureExt as _;
-use raftlet_machine::Method;
+use raftlet_contract::Method;
 
 use super::*;
 use crate::request::request;

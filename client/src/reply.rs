@@ -1,8 +1,8 @@
 //! Responses, as zero-copy views into the archive that a batch's responses share.
 
 use bytes::Bytes;
-use raftlet_machine::problems::ProblemType;
-use raftlet_machine::{ArchivedReplies, ArchivedReply, Replies as Archive};
+use raftlet_contract::problems::ProblemType;
+use raftlet_contract::{ArchivedReplies, ArchivedReply, Replies as Archive};
 
 use crate::error::{Error, Problem};
 
@@ -209,7 +209,7 @@ impl Replies {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raftlet_machine::{Header, Reply as Owned};
+    use raftlet_contract::{Header, Reply as Owned};
 
     fn archive() -> Bytes {
         let reply = |status, content_type: &str, body: &str| Owned {

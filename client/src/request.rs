@@ -1,8 +1,8 @@
 //! Builds and validates requests. They are validated here because one invalid request would make a node reject its
 //! whole batch.
 
-use raftlet_machine::limits::{IDEMPOTENCY_KEY_BYTES_MAX, REQUEST_BODY_BYTES_MAX};
-use raftlet_machine::{ArchivedHeader, ArchivedRequest, FORWARDED_HEADERS, Header, IDEMPOTENCY_KEY, Method, Request};
+use raftlet_contract::limits::{IDEMPOTENCY_KEY_BYTES_MAX, REQUEST_BODY_BYTES_MAX};
+use raftlet_contract::{ArchivedHeader, ArchivedRequest, FORWARDED_HEADERS, Header, IDEMPOTENCY_KEY, Method, Request};
 
 use crate::error::Error;
 

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raftlet_machine::{Header, IDEMPOTENCY_KEY, Request};
+use raftlet_contract::{Header, IDEMPOTENCY_KEY, Request};
 use serde::Deserialize;
 use tokio::time::Instant;
 

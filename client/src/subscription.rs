@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use futures_util::stream::unfold;
-use raftlet_machine::{FOLLOW, Header, Request};
+use raftlet_contract::{FOLLOW, Header, Request};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, Refusal};

@@ -10,9 +10,9 @@ mod common;
 use std::hint::black_box;
 
 use bytes::Bytes;
+use raftlet_contract::{Batch, Method, Request};
 use raftlet_entry::{Entry, Kind};
 use raftlet_log::round_trip;
-use raftlet_machine::{Batch, Method, Request};
 use raftlet_state::digest;
 use raftlet_state::map::Map;
 

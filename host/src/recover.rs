@@ -10,13 +10,13 @@ use anyhow::{Context as _, bail, ensure};
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::{EntryPayload, Membership};
+use raftlet_contract::Batch;
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{
     BatchId, Entry, EntryHeader, Kind, LogId, Member, NodeId, Proposal, Role, TypeConfig, Upgrade, Vote,
 };
 use raftlet_group::LOG_DIR;
 use raftlet_log::{LogItem, LogOptions, SledLog, inspect};
-use raftlet_machine::Batch;
 use raftlet_program::Feature;
 use raftlet_raft::clock::now_ms;
 use raftlet_raft::identity::{Identity, random};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raftlet_client::{Builder, Client};
-use raftlet_machine::{Batch, Header, Replies, Reply};
+use raftlet_contract::{Batch, Header, Replies, Reply};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -169,11 +169,11 @@ fn respond(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option
     let key = |value: &[u8]| String::from_utf8(value.to_vec()).unwrap();
     let requests: Vec<(String, Option<String>, bool)> = if is_batch {
         let batch = Batch::access(body).expect("a valid archive");
-        let key_of = |headers: &[raftlet_machine::ArchivedHeader]| {
+        let key_of = |headers: &[raftlet_contract::ArchivedHeader]| {
             headers.iter().find(|header| header.name == "idempotency-key").map(|header| key(&header.value))
         };
-        let one = |request: &raftlet_machine::ArchivedRequest| {
-            use raftlet_machine::ArchivedMethod::{Get, Head};
+        let one = |request: &raftlet_contract::ArchivedRequest| {
+            use raftlet_contract::ArchivedMethod::{Get, Head};
             (request.path.to_string(), key_of(&request.headers), matches!(request.method, Get | Head))
         };
         batch.commands.iter().map(one).collect()

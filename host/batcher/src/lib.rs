@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftlet_machine::Request;
+use raftlet_contract::Request;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 

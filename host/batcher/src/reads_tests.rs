@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use raftlet_machine::{Method, Replies, Reply};
+use raftlet_contract::{Method, Replies, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -225,7 +225,7 @@ async fn query_batch_response_size_is_bounded() {
 async fn equal_repeats_of_subscriptions_run_once() {
     let fixture = Fixture::new();
     let follow = |caller: &str, is_repeat| {
-        let request = Request::new(Method::Get, "/k").with_header(raftlet_machine::CALLER, caller);
+        let request = Request::new(Method::Get, "/k").with_header(raftlet_contract::CALLER, caller);
         let reads = fixture.reads.clone();
         tokio::spawn(
             async move { reads.follow(([127, 0, 0, 1], 1).into(), request, true, is_repeat).await.unwrap().id },

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftlet_config::{Batching, BatchingConfig};
-use raftlet_machine::Batch;
+use raftlet_contract::Batch;
 use raftlet_metrics::{Metrics, SealReason};
 use raftlet_program::RequestError;
 use tokio::sync::{mpsc, watch};

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use raftlet_machine::{Batch, Method, Replies, Reply};
+use raftlet_contract::{Batch, Method, Replies, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
+use raftlet_contract::{Batch, Method, Request};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, Proposal};
 use raftlet_guest::{Engine, Module};
-use raftlet_machine::{Batch, Method, Request};
 use raftlet_native_sdk::guest::{Backend, Entry as Scanned, KeyRange};
 use raftlet_program::{
     BatchReplies, CommandStore, CompiledModule as _, Compiler as _, Context, Limits, ModuleReplies, ReadStore,

@@ -188,7 +188,7 @@ pub struct BatchingConfig {
     // At this size the cost of a commit is well amortized. A larger batch would only delay the requests behind it.
     /// Maximum number of commands in a batch
     #[arg(long = "batch-max-ops", env = "RAFTLET_BATCH_MAX_OPS", value_name = "N", default_value = "1024",
-        value_parser = count(1..=raftlet_machine::limits::BATCH_COMMANDS_MAX))]
+        value_parser = count(1..=raftlet_contract::limits::BATCH_COMMANDS_MAX))]
     pub max_ops: usize,
     // Small commands never add up to a large log entry, which every peer has to hold in memory.
     /// Maximum size of a batch. Only its last command may exceed the limit
@@ -224,7 +224,7 @@ pub struct HttpLimits {
     // Raftlet is meant for small records: every body is copied into the log of every replica.
     /// Maximum size of a request body. Larger requests get status 413
     #[arg(long, env = "RAFTLET_BODY_BYTES_MAX", value_name = "SIZE", default_value = "2MiB",
-        value_parser = size(1..=raftlet_machine::limits::REQUEST_BODY_BYTES_MAX))]
+        value_parser = size(1..=raftlet_contract::limits::REQUEST_BODY_BYTES_MAX))]
     pub body_bytes_max: usize,
     // Tens of thousands of small commands; it is one log entry, which every node holds in memory.
     /// Maximum size of a batch request's body (`POST /_/batch`). Larger requests get status 413

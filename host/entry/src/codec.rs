@@ -23,7 +23,7 @@ pub const HEADER_BYTES: usize = 88;
 pub const ENTRY_VERSION: u8 = 1;
 
 // A log whose batches have a different layout must be rejected, not misread.
-const _: () = assert!(ENTRY_VERSION == raftlet_machine::FORMAT_VERSION);
+const _: () = assert!(ENTRY_VERSION == raftlet_contract::FORMAT_VERSION);
 
 const BLANK: u8 = 0;
 const MEMBERSHIP: u8 = 4;

@@ -15,8 +15,8 @@ use super::LogReader;
 use super::dry_run::{DryRun, RecentStates, Report};
 use super::propose::APPLY_TIMEOUT;
 use super::settings::{check_size, merge_settings};
+use raftlet_contract::limits::counter_floor;
 use raftlet_entry::{BatchId, Kind};
-use raftlet_machine::limits::counter_floor;
 use raftlet_program::{
     ChangeError, CompiledModule, Compiler, Credential, DeclaredMetadata, Description, Feature, Limits, Settings,
 };

@@ -13,8 +13,8 @@ use super::deploy::check;
 use super::rehearsal::{finish, on_thread, replica, time_max};
 use bytes::Bytes;
 use openraft::EntryPayload;
+use raftlet_contract::{ArchivedReply, Batch, Method};
 use raftlet_entry::{Entry, Kind, Proposal};
-use raftlet_machine::{ArchivedReply, Batch, Method};
 use raftlet_program::{Compiler, Description, Feature, LocalFault, ReplyView, Secret};
 use raftlet_state::{Activation, Active, Backlog, ConsistentState, Loader, MigrationResult, Replica, State, View};
 use serde::Serialize;
@@ -298,7 +298,7 @@ fn format_reply(reply: ReplyView<'_>, other: ReplyView<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Header, Replies, Reply};
+    use raftlet_contract::{Header, Replies, Reply};
     use raftlet_program::BatchReplies;
 
     use super::*;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_contract::sql::{Rows, Value};
 use raftlet_entry::Kind;
-use raftlet_machine::sql::{Rows, Value};
 use raftlet_program::{ChangeError, Randomness, RestoreProgress, Secret, Secrets, StepContext};
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{ChangeResult, DataChange, Mount, RestorePayload};

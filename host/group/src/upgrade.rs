@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlet_contract::CLUSTER;
 use raftlet_entry::{Kind, LEVEL, Upgrade};
-use raftlet_machine::CLUSTER;
 use raftlet_program::ChangeError;
 use raftlet_raft::Build;
 use raftlet_state::{Activation, ChangeResult, State, generate_secret};

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftlet_machine::sql::wire::{Call, Response};
-use raftlet_machine::{Batch, Method, Request};
+use raftlet_contract::sql::wire::{Call, Response};
+use raftlet_contract::{Batch, Method, Request};
 use raftlet_program::database::SqlJob;
 use raftlet_program::{
     ApplyOutput, BatchReplies, CommandReply, CommandStore, CompiledModule, Context, Description, Failure, Feature,

@@ -4,8 +4,8 @@
 use std::mem;
 use std::sync::Arc;
 
-use raftlet_machine::sql::wire::Migration;
-use raftlet_machine::{Header, Method, Replies, Reply, Request};
+use raftlet_contract::sql::wire::Migration;
+use raftlet_contract::{Header, Method, Replies, Reply, Request};
 use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{
     Component, ComponentExportIndex, ComponentType, InstancePre, Lift, Linker, Lower, WasmList, WasmStr,

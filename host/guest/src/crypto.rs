@@ -1,10 +1,10 @@
 //! The interface `crypto`: its fuel prices and its limits. The algorithms, and the rules for what they accept, are in
-//! `raftlet_machine::crypto`. Each function is paid for before it reads its arguments, and reads them in place.
+//! `raftlet_contract::crypto`. Each function is paid for before it reads its arguments, and reads them in place.
 //!
 //! The prices decide replicated results, so changing one needs a new feature level. They are rounded up from the nanoseconds that
 //! `wit/examples/crypto_costs.rs` measures.
 
-use raftlet_machine::crypto::{self, Argon2Params, Curve, Hash, INPUT_BYTES_MAX, RSA_BITS, RsaPadding, Verdict};
+use raftlet_contract::crypto::{self, Argon2Params, Curve, Hash, INPUT_BYTES_MAX, RSA_BITS, RsaPadding, Verdict};
 use wasmtime::component::{ComponentType, Lift, Linker, Lower, WasmList};
 
 use super::fault::HostError;
@@ -140,7 +140,7 @@ fn argon2id(
     Ok((crypto::argon2id(password, salt, params).map_err(|error| HostError::AllocationFailed(error.to_string()))?,))
 }
 
-/// The Rust SDK has never made such hashes, so this function is not in `raftlet_machine::crypto`.
+/// The Rust SDK has never made such hashes, so this function is not in `raftlet_contract::crypto`.
 fn legacy_scrypt(mut caller: Caller<'_>, (password, salt): (Bytes, Bytes)) -> wasmtime::Result<(Vec<u8>,)> {
     // It hashes the password twice, and the salt once for each of 32 blocks.
     let fuel = FUEL_LEGACY_SCRYPT + FUEL_BYTE * (password.len() as u64 + 31 * salt.len() as u64);

@@ -2,7 +2,8 @@
 //! valid in HTTP. The failure texts are replicated (see [`Failure`]), so don't reword them.
 
 use bytes::Bytes;
-use raftlet_machine::ArchivedReply;
+use raftlet_contract::ArchivedReply;
+use raftlet_contract::HOST_HEADERS;
 
 use raftlet_program::{Failure, Limits, ModuleReplies};
 
@@ -82,18 +83,6 @@ fn is_value(byte: u8) -> bool {
 /// The longest header name that the HTTP library supports.
 const HEADER_NAME_BYTES_MAX: usize = (1 << 16) - 1;
 
-/// Headers that only the host may set: message framing (RFC 9110 §7.6.1, RFC 9112 §6), and its own.
-const HOST_HEADERS: [&str; 9] = [
-    "connection",
-    "content-length",
-    "content-type",
-    "keep-alive",
-    "raftlet-index",
-    "raftlet-term",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 const HOST_HEADER_BYTES_MIN: usize = {
     let (mut min, mut at) = (usize::MAX, 0);
     while at < HOST_HEADERS.len() {
@@ -108,7 +97,7 @@ const HOST_HEADER_BYTES_MIN: usize = {
 #[cfg(test)]
 mod tests {
     use ::http::{HeaderName, HeaderValue};
-    use raftlet_machine::{Header, Replies, Reply};
+    use raftlet_contract::{Header, Replies, Reply};
 
     use super::*;
 

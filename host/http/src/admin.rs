@@ -31,7 +31,7 @@ use crate::listener::server::{Listener, Server};
 use crate::problem::Problem;
 use crate::requests::reply::{self, OPENMETRICS};
 use raftlet_config::{HostNames, HttpLimits, Origins};
-use raftlet_machine::problems::ProblemType;
+use raftlet_contract::problems::ProblemType;
 use raftlet_metrics::HttpMetrics;
 use raftlet_program::{ChangeError, Scope};
 

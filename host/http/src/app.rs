@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hyper::Version;
 use raftlet_config::HttpLimits;
-use raftlet_machine::FOLLOW_PARTS;
+use raftlet_contract::FOLLOW_PARTS;
 use raftlet_metrics::HttpMetrics;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 

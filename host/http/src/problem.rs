@@ -1,5 +1,5 @@
 //! Maps each error to a problem document (`application/problem+json`, RFC 9457), whose `outcome` field tells the client
-//! whether a write may have been applied. The problem types and their statuses are listed in `wit/src/problems.rs`, and
+//! whether a write may have been applied. The problem types and their statuses are listed in `wit/contract/src/problems.rs`, and
 //! `requests/reply.rs` turns a problem into a response.
 //!
 //! hyper itself rejects a request head that is malformed or too large, with 400, 414 or 431 and no body.
@@ -7,7 +7,7 @@
 use hyper::StatusCode;
 use serde::Serialize;
 
-use raftlet_machine::problems::{PROBLEMS, ProblemType};
+use raftlet_contract::problems::{PROBLEMS, ProblemType};
 use raftlet_program::{ChangeError, Failure, Outcome, RequestError, RequestId};
 
 /// An error response from the host.

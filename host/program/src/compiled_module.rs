@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftlet_machine::sql::wire::{Migration, Response};
-use raftlet_machine::{ArchivedBatch, Batch, InvalidArchive};
+use raftlet_contract::sql::wire::{Migration, Response};
+use raftlet_contract::{ArchivedBatch, Batch, InvalidArchive};
 
 use crate::database::SqlJob;
 use crate::{

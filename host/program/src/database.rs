@@ -1,7 +1,7 @@
 //! A module's SQLite database as a file in its store: blocks of 4 KiB in the reserved range. A block of zeros isn't stored, and the
 //! header has the file's size. `host/sqlite/src/vfs.rs` reads and writes this form.
 
-use raftlet_machine::sql::wire::BLOCK_BYTES;
+use raftlet_contract::sql::wire::BLOCK_BYTES;
 
 use crate::schedule::DATABASE;
 use crate::{CommandStore, KeyRange, Order, ReadStore};

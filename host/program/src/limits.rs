@@ -1,7 +1,7 @@
 //! A module's resource limits. They affect responses, so they are replicated in the entry that activates the module,
 //! and never come from a node's configuration.
 
-use raftlet_machine::limits;
+use raftlet_contract::limits;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

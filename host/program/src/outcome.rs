@@ -9,7 +9,7 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use crate::ReadSets;
 use bytes::Bytes;
-use raftlet_machine::{ArchivedReplies, ArchivedReply, InvalidArchive, Replies, Reply};
+use raftlet_contract::{ArchivedReplies, ArchivedReply, InvalidArchive, Replies, Reply};
 
 /// The result of a request that was executed.
 #[derive(Debug, Clone)]

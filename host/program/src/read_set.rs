@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raftlet_machine::{CHANGES_WITH, FOLLOW_PARTS, FeedPart};
+use raftlet_contract::{CHANGES_WITH, FOLLOW_PARTS, FeedPart};
 
 use crate::{CommandReply, KeyRange, Order, ReadStore};
 
@@ -205,7 +205,7 @@ impl Drop for Scan<'_> {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Header, Replies, Reply};
+    use raftlet_contract::{Header, Replies, Reply};
 
     use super::*;
 

@@ -40,7 +40,7 @@ impl Routes {
         let first = self.literal.partition_point(|(hash, _)| *hash < wanted);
         let literal = self.literal[first..].iter().take_while(move |(hash, _)| *hash == wanted).map(|(_, at)| at);
         let candidates = literal.chain(&self.parameterized).map(|at| &self.all[*at]);
-        candidates.filter(move |route| raftlet_machine::fits(route.pattern(), path))
+        candidates.filter(move |route| raftlet_contract::matches_route(route.pattern(), path))
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
         for path in paths(&["", "a", "b", "c", "a/b", "{id}", "a{"]) {
             let mut found: Vec<_> = routes.matching(&path).map(std::ptr::from_ref).collect();
             found.sort();
-            let scanned = routes.iter().filter(|route| raftlet_machine::fits(route.pattern(), &path));
+            let scanned = routes.iter().filter(|route| raftlet_contract::matches_route(route.pattern(), &path));
             assert_eq!(found, scanned.map(std::ptr::from_ref).collect::<Vec<_>>(), "{path}");
         }
     }

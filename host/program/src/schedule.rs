@@ -1,8 +1,8 @@
 //! Storage of scheduled requests. They live in the module's store, in a reserved range after all of the module's own
 //! keys. They are therefore rolled back with their command, and included in snapshots and digests, like any other data.
 
-use raftlet_machine::Request;
-use raftlet_machine::sql::wire::BLOCK_BYTES;
+use raftlet_contract::Request;
+use raftlet_contract::sql::wire::BLOCK_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::{CommandStore, Feature, KeyRange, Order, ReadStore};
@@ -67,11 +67,11 @@ impl ScheduleKey {
 
 impl ScheduledRequest {
     pub fn new(name: String, request: Request) -> ScheduledRequest {
-        ScheduledRequest { name, batch: raftlet_machine::Batch { commands: vec![request] }.to_bytes() }
+        ScheduledRequest { name, batch: raftlet_contract::Batch { commands: vec![request] }.to_bytes() }
     }
 
     pub fn request(&self) -> Request {
-        let batch = raftlet_machine::Batch::access(&self.batch).expect("only `new` makes one");
+        let batch = raftlet_contract::Batch::access(&self.batch).expect("only `new` makes one");
         batch.commands[0].to_request()
     }
 
@@ -146,7 +146,7 @@ pub fn is_valid<S: ReadStore + ?Sized>(store: &S, level: u32) -> bool {
         postcard::from_bytes(bytes).ok()
     }
     let is_request = |scheduled: ScheduledRequest| {
-        let batch = raftlet_machine::Batch::access(&scheduled.batch).ok()?;
+        let batch = raftlet_contract::Batch::access(&scheduled.batch).ok()?;
         let [request] = batch.commands.as_slice() else { return None };
         let request = request.to_request();
         (!request.method.is_query() && request.path.starts_with('/')).then_some(())

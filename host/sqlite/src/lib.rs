@@ -11,11 +11,11 @@ mod migrations;
 mod statement;
 // Included by path, so that the module's bytes don't depend on the rest of the SDK.
 #[expect(dead_code, reason = "the SDK uses the rest")]
-#[path = "../../../wit/src/sql/types.rs"]
+#[path = "../../../wit/contract/src/sql/types.rs"]
 mod types;
 mod vfs;
 #[expect(dead_code, reason = "the hosts use the rest")]
-#[path = "../../../wit/src/sql/wire.rs"]
+#[path = "../../../wit/contract/src/sql/wire.rs"]
 mod wire;
 
 use std::cell::RefCell;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use openraft::EntryPayload;
-use raftlet_machine::{ArchivedRequest, Batch, Method};
+use raftlet_contract::{ArchivedRequest, Batch, Method};
 use serde_json::{Value, json};
 
 use super::output::{counted, print_line, time};

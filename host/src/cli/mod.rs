@@ -41,6 +41,7 @@ mod progress;
 mod reference;
 mod schedule;
 mod script;
+mod sdk_copy;
 mod signals;
 mod snapshot;
 mod sql;

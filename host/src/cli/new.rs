@@ -1,72 +1,22 @@
 //! `raftlet module new`: creates a project from the templates in `project/`.
 //!
 //! The project needs nothing but the package registry to build. A binary that was installed from the registry refers to
-//! the SDK there; any other binary copies the SDK's source, which it embeds, into the project.
+//! the SDK there; any other binary copies the SDK's source into the project (`sdk_copy.rs`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use include_dir::{Dir, DirEntry, include_dir};
 
 use super::output::{print_line, print_lines};
+use super::sdk_copy::{self, CLIENT, SDK, write};
 
-static SOURCE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/src");
-static CONTRACT: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/wit");
-static CLIENT_SOURCE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/client");
-const SDK: &str = "raftlet-machine";
-const CLIENT: &str = "raftlet-client";
 const PUBLISHED: &str = concat!("version = \"", env!("CARGO_PKG_VERSION"), "\"");
 /// The source of the SDK dependency in a new project's manifest.
 const SDK_FROM: &str = if cfg!(published) { PUBLISHED } else { "path = \"raftlet-machine\"" };
 /// The source of the client dependency in a worker's manifest.
 const CLIENT_FROM: &str = if cfg!(published) { PUBLISHED } else { "path = \"../raftlet-client\"" };
-const WORKSPACE: &str = include_str!("../../sdk/workspace.toml");
-/// The SDK's dependencies. Their versions and features come from the workspace manifest.
-const DEPENDENCIES: [&str; 21] = [
-    "argon2",
-    "axum",
-    "base64",
-    "ed25519-dalek",
-    "getrandom",
-    "hmac",
-    "include_dir",
-    "p256",
-    "p384",
-    "prost",
-    "rkyv",
-    "rsa",
-    "serde",
-    "serde_json",
-    "sha1",
-    "sha2",
-    "storekey",
-    "subtle",
-    "tower-service",
-    "unicode-normalization",
-    "wit-bindgen",
-];
-/// The client's dependencies.
-const CLIENT_DEPENDENCIES: [&str; 17] = [
-    "bytes",
-    "futures-util",
-    "getrandom",
-    "http-body-util",
-    "hyper",
-    "hyper-util",
-    "rkyv",
-    "rustls",
-    "rustls-native-certs",
-    "serde",
-    "serde_json",
-    "slab",
-    "thiserror",
-    "tokio",
-    "tokio-rustls",
-    "tokio-util",
-    "tracing",
-];
 /// Each file's path in the project, and its content.
 type Files = [(&'static str, &'static str)];
 const RUST: &Files = &[
@@ -84,7 +34,7 @@ const JS: &Files = &[
     ("test/index.test.js", include_str!("project/js/test.js.txt")),
     ("README.md", include_str!("project/js/README.md.txt")),
     ("requests.http", include_str!("project/js/requests.http.txt")),
-    (".gitignore", "node_modules\n/dist\n"),
+    (".gitignore", "node_modules\n/dist\n!/raftlet/build\n"),
 ];
 /// Files that `--worker` adds or replaces.
 const RUST_WORKER: &Files = &[
@@ -123,21 +73,6 @@ const WITH_SQL: [(&str, &str); 4] = [
         "The tables are defined in `migrations/`. While `raftlet dev` runs, `raftlet sql --dir .raftlet-dev` opens a shell.\n\n## Deploy\n",
     ),
 ];
-/// The JavaScript SDK, which is the npm package `raftlet`: its directories, and the files in its root.
-static JS_DIRECTORIES: [(&str, Dir<'_>); 5] = [
-    ("auth", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/auth")),
-    ("build", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/build")),
-    ("runtime", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/runtime")),
-    ("tasks", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/tasks")),
-    ("testing", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/testing")),
-];
-const JS_ROOT: &Files = &[
-    ("build.js", include_str!("../../sdk/js/build.js")),
-    ("index.d.ts", include_str!("../../sdk/js/index.d.ts")),
-    ("machine.wit", include_str!("../../sdk/wit/machine.wit")),
-    ("package.json", include_str!("../../sdk/js/package.json")),
-];
-
 /// Create a project for a new module
 ///
 /// The project contains a small example service, a copy of the SDK, and tests that run without a cluster.
@@ -249,15 +184,12 @@ impl NewArgs {
                     append(&dir.join("Cargo.toml"), "members = [\"worker\"]\n")?;
                 }
                 if !cfg!(published) {
-                    vendor_crates(&dir, worker)?;
+                    sdk_copy::rust(&dir, worker)?;
                 }
                 "cargo test"
             }
             Lang::Js | Lang::Ts => {
-                let sdk = dir.join("raftlet");
-                JS_ROOT.iter().try_for_each(|(file, text)| write(&sdk.join(file), text.as_bytes()))?;
-                JS_DIRECTORIES.iter().try_for_each(|(name, files)| extract(files, &sdk.join(name)))?;
-                write(&sdk.join("sqlite.wasm"), raftlet_guest::SQLITE)?;
+                sdk_copy::javascript(&dir)?;
                 "npm install && npm test"
             }
         };
@@ -268,67 +200,6 @@ impl NewArgs {
         }
         Ok(())
     }
-}
-
-/// Copies the SDK, and optionally the client, into the project.
-fn vendor_crates(dir: &Path, with_client: bool) -> anyhow::Result<()> {
-    let sdk = dir.join(SDK);
-    write(&sdk.join("Cargo.toml"), manifest()?.as_bytes())?;
-    extract(&SOURCE, &sdk.join("src"))?;
-    extract(&CONTRACT, &sdk.join("wit"))?;
-    write(&sdk.join("sqlite/sqlite.wasm"), raftlet_guest::SQLITE)?;
-    if with_client {
-        let client = dir.join(CLIENT);
-        let manifest = with_dependencies(include_str!("project/client.toml.txt"), &CLIENT_DEPENDENCIES, |_| false)?;
-        write(&client.join("Cargo.toml"), manifest.as_bytes())?;
-        extract(&CLIENT_SOURCE, &client.join("src"))?;
-    }
-    Ok(())
-}
-
-/// The SDK's manifest for use outside this workspace.
-fn manifest() -> anyhow::Result<String> {
-    let manifest = with_dependencies(include_str!("project/sdk.toml.txt"), &DEPENDENCIES, |name| name != "rkyv")?;
-    with_dependencies(
-        &format!("{manifest}\n[target.'cfg(not(target_arch = \"wasm32\"))'.dependencies]\n"),
-        &["wasmi"],
-        |_| true,
-    )
-}
-
-/// Appends dependencies to a manifest, with the versions and features of the workspace.
-fn with_dependencies(manifest: &str, names: &[&str], is_optional: fn(&str) -> bool) -> anyhow::Result<String> {
-    let workspace: toml::Table = WORKSPACE.parse()?;
-    let mut text = manifest.to_owned();
-    for name in names {
-        let mut dependency = match workspace["workspace"]["dependencies"].get(*name) {
-            Some(toml::Value::String(version)) => toml::Table::from_iter([("version".into(), version.clone().into())]),
-            Some(toml::Value::Table(table)) => table.clone(),
-            _ => bail!("the embedded workspace manifest has no dependency {name}"),
-        };
-        if is_optional(name) {
-            dependency.insert("optional".into(), true.into());
-        }
-        text += &format!("{name} = {}\n", toml::Value::Table(dependency));
-    }
-    Ok(text)
-}
-
-fn extract(source: &Dir<'_>, to: &Path) -> anyhow::Result<()> {
-    for entry in source.entries() {
-        let path = to.join(entry.path());
-        match entry {
-            DirEntry::Dir(inner) => extract(inner, to)?,
-            DirEntry::File(file) => write(&path, file.contents())?,
-        }
-    }
-    Ok(())
-}
-
-fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let dir = path.parent().expect("a file has a parent directory");
-    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn append(path: &Path, text: &str) -> anyhow::Result<()> {

@@ -14,10 +14,10 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
 use openraft::EntryPayload;
+use raftlet_contract::{Batch, Header, Reply, Request, limits};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, Proposal};
 use raftlet_guest::Engine;
-use raftlet_machine::{Batch, Header, Reply, Request, limits};
 use raftlet_program::{BatchReplies, CommandReply, CompiledModule, Compiler, Limits, RequestId, Run, Settings};
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, ClusterSecret, Queries, Replica};
@@ -225,7 +225,7 @@ fn restored(compiler: &Arc<Unsealed>, replica: Replica) -> anyhow::Result<Replic
 fn format_replies(replies: BatchReplies) -> impl Iterator<Item = String> {
     replies.into_each().into_iter().map(|reply| match reply {
         CommandReply::Module(reply) => {
-            let decoded = raftlet_machine::Replies::from_bytes(&reply.to_archive()).expect("it was checked");
+            let decoded = raftlet_contract::Replies::from_bytes(&reply.to_archive()).expect("it was checked");
             text_of(&decoded.replies[0])
         }
         CommandReply::Failed(failure) => format!("the command failed: {failure}"),

@@ -8,12 +8,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use raftlet_contract::{Header, Method, OPERATOR, Request};
 use raftlet_group::Group;
 use raftlet_http::{
     Admin, Api as _, Backup, BackupFile, CertificateMatch, Client, ClientCertificates, Consistency, DataError,
     DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest, TOKEN_PREFIX, TokenRequest,
 };
-use raftlet_machine::{Header, Method, OPERATOR, Request};
 
 use raftlet_disk::ScratchFile;
 use raftlet_entry::{LogId, ReadAt as _};

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use raftlet_contract::{CLUSTER, Header};
 use raftlet_entry::NodeId;
 use raftlet_group::Group;
-use raftlet_machine::{CLUSTER, Header};
 use serde::Serialize;
 use serde_json::json;
 

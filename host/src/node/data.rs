@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_contract::record_keys::to_hex;
+use raftlet_contract::sql::{Rows, Value};
 use raftlet_group::data::{self, Import, Page, Selection};
 use raftlet_http::{DataError, DataRequest, DataResponse};
-use raftlet_machine::record_keys::to_hex;
-use raftlet_machine::sql::{Rows, Value};
 use raftlet_program::{ChangeError, database};
 use raftlet_state::Mount;
 use serde_json::json;

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use raftlet_machine::{AGAIN, FOLLOW, Header, Method, Request, THEN};
+use raftlet_contract::{AGAIN, FOLLOW, Header, Method, Request, THEN};
 use raftlet_program::{CommandReply, Feature, ModuleResponse, PREFIX};
 use raftlet_state::ROOT;
 

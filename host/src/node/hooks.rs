@@ -12,9 +12,10 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
-use raftlet_machine::limits::REPLIES_BYTES_MAX;
-use raftlet_machine::{
-    ArchivedReply, ArchivedRequest, BEFORE, Batch, Header, IDEMPOTENCY_KEY, Method, OMIT_HEADERS, Request, evades, fits,
+use raftlet_contract::limits::REPLIES_BYTES_MAX;
+use raftlet_contract::{
+    ArchivedReply, ArchivedRequest, BEFORE, Batch, Header, IDEMPOTENCY_KEY, Method, OMIT_HEADERS, Request, evades,
+    matches_route,
 };
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Description, Failure, Feature, ModuleResponse, PREFIX, RequestError,
@@ -53,7 +54,7 @@ fn screening_by(
     if steps.iter().any(|step| evades(step, path)) {
         return Some(Screening::NoRoute);
     }
-    if steps.iter().any(|step| fits(step, path)) {
+    if steps.iter().any(|step| matches_route(step, path)) {
         return Some(Screening::Hook);
     }
     if steps.is_empty() && !routes_complete {
@@ -67,7 +68,7 @@ fn screening_by(
         return Some(Screening::NoRoute);
     }
     let path = normalized(path);
-    steps.iter().any(|step| fits(&normalized(step), &path)).then_some(Screening::NoRoute)
+    steps.iter().any(|step| matches_route(&normalized(step), &path)).then_some(Screening::NoRoute)
 }
 
 /// The path in lower case, decoded, and without empty segments, dot segments and `;parameters`.

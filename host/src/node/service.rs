@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use raftlet_contract::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOUT_LEADER};
 use raftlet_group::Group;
 use raftlet_http::{Admission, Api, Client, Consistency, Signer, Status};
-use raftlet_machine::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOUT_LEADER};
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, RequestError, Scope, SubscriptionResponse,
 };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::Bytes;
-use raftlet_machine::Request;
+use raftlet_contract::Request;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

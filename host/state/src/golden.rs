@@ -1,7 +1,7 @@
 //! Compares entry payloads and scheduled requests with the bytes in the logs and snapshots of released versions.
 
+use raftlet_contract::{Method, Request};
 use raftlet_entry::testing::{assert_golden, case};
-use raftlet_machine::{Method, Request};
 use raftlet_program::schedule::{self, Failed, ScheduleKey, ScheduledRequest};
 use raftlet_program::{Access, Caller, Limits};
 

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlet_machine::Batch;
+use raftlet_contract::Batch;
 use raftlet_program::{MIXED_QUEUES, Route};
 use tokio::sync::watch;
 
@@ -188,7 +188,7 @@ impl State {
         // The key-value module's keys may have slashes.
         let matches_with_slashes = |route: &&Route| {
             let open = route.pattern().rsplit_once('/').filter(|(_, last)| last.starts_with('{'));
-            open.is_some_and(|(before, _)| raftlet_machine::fits(&format!("{before}/{{*}}"), path))
+            open.is_some_and(|(before, _)| raftlet_contract::matches_route(&format!("{before}/{{*}}"), path))
         };
         routes.iter().filter(matches_with_slashes).map(method).collect()
     }
@@ -218,7 +218,7 @@ fn queue_key(mount: &Mount) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Batch, Method, Request};
+    use raftlet_contract::{Batch, Method, Request};
 
     use crate::testing::with_modules;
 

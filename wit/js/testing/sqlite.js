@@ -1,4 +1,4 @@
-// Runs the SQLite of the cluster (`sqlite.wasm`) in the test host. `wit/src/sql/wire.rs` describes its messages.
+// Runs the SQLite of the cluster (`sqlite.wasm`) in the test host. `wit/contract/src/sql/wire.rs` describes its messages.
 import { Buffer } from 'node:buffer';
 import { readFileSync } from 'node:fs';
 /**

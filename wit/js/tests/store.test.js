@@ -95,6 +95,6 @@ test('a header that the cluster would remove causes one warning', async (t) => {
   const host = new TestHost({ default: machine, headers: ['Cookie'] });
   for (const path of ['/a', '/b']) await host.fetch(path, { headers: { cookie: 'a', accept: 'a', 'raftlet-groups': 'a', 'x-api-key': 'a' } });
   assert.deepEqual(mock.calls.map((call) => /header (\S+)\./.exec(call.arguments[0])[1]), ['x-api-key']);
-  const [, list] = /FORWARDED_HEADERS.* = (\[[^\]]*),\s*\]/.exec(readFileSync(new URL('../../src/lib.rs', import.meta.url), 'utf8'));
+  const [, list] = /FORWARDED_HEADERS.* = (\[[^\]]*),\s*\]/.exec(readFileSync(new URL('../../contract/src/headers.rs', import.meta.url), 'utf8'));
   assert.deepEqual(FORWARDED_HEADERS, JSON.parse(`${list.replace('IDEMPOTENCY_KEY', '"idempotency-key"')}]`));
 });

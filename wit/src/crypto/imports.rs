@@ -92,6 +92,7 @@ pub fn hmac(hash: Hash, key: &[u8], data: &[u8]) -> Vec<u8> {
 }
 
 pub fn argon2id(password: &[u8], salt: &[u8], params: Argon2Params) -> Result<Vec<u8>, Argon2Error> {
+    params.check(password.len(), salt.len())?;
     let Argon2Params { memory_kib, passes, lanes, output_bytes } = params;
     // SAFETY: the host only reads the slices, and returns at least 4 bytes.
     Ok(unsafe {

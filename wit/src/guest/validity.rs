@@ -1,19 +1,6 @@
 //! Predicts whether the host accepts a response. It fails the request and discards its writes if it doesn't.
 
-use crate::Reply;
-
-/// Response headers that only the host may set.
-const HOST_HEADERS: [&str; 9] = [
-    "connection",
-    "content-length",
-    "content-type",
-    "keep-alive",
-    "raftlet-index",
-    "raftlet-term",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
+use crate::{HOST_HEADERS, Reply};
 
 /// Returns why the host would reject this response, if it would.
 pub(crate) fn invalid_response(Reply { status, headers, .. }: &Reply) -> Option<String> {

@@ -9,7 +9,6 @@ use serde::de::DeserializeOwned;
 use super::imports as backend;
 #[cfg(not(target_arch = "wasm32"))]
 use super::interpreter as backend;
-use super::wire::Migration;
 use super::{Params, Rows, SqlError, row};
 use crate::guest::{Level, Store, StoreView, log, savepoint};
 use crate::web::Problem;
@@ -136,12 +135,6 @@ pub fn migrations_of(directory: &include_dir::Dir<'_>) -> Vec<(String, String)> 
         (!is_hidden).then(|| (name.into(), sql().into()))
     };
     directory.files().filter_map(read).chain(directory.dirs().flat_map(migrations_of)).collect()
-}
-
-impl From<(String, String)> for Migration {
-    fn from((name, sql): (String, String)) -> Migration {
-        Migration { name, sql }
-    }
 }
 
 impl<S: Sync> FromRequestParts<S> for Sql {

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use wasmi::{Caller, Engine, Instance, Linker, Memory, Module};
 
 use super::wire::{BLOCK_BYTES, Call, Response, Wire as _, is_same_schema};
-use super::{Parameter, SqlError};
+use super::{Parameter, Rows, SqlError};
 use crate::guest::Store;
 use crate::guest::memory::Map;
 
@@ -44,7 +44,7 @@ struct Host {
     schema: Vec<(u32, Option<Arc<[u8]>>)>,
 }
 
-pub(super) fn execute(store: &Store, statements: &str, parameters: Vec<Parameter>) -> Response {
+pub(super) fn execute(store: &Store, statements: &str, parameters: Vec<Parameter>) -> Result<Rows, SqlError> {
     call(store, &Call::Execute { statements: statements.into(), parameters, may_write: store.map().may_write() })
 }
 
@@ -73,13 +73,13 @@ pub(crate) fn migrate(store: &mut Store, migrations: Vec<(String, String)>) -> R
     result.map(drop).map_err(|error| error.message)
 }
 
-fn call(store: &Store, call: &Call) -> Response {
+fn call(store: &Store, call: &Call) -> Result<Rows, SqlError> {
     let map = store.map();
     let open = map.take_connection().and_then(|mut connection| connection.0.take());
     let mut sandbox = open.or_else(|| IDLE.take()?.reused_for(map)).map_or_else(|| Sandbox::open(map), Ok)?;
     let response = sandbox.exchange(map, call);
     map.put_connection(Connection(Some(sandbox)));
-    response
+    Ok(response?)
 }
 
 impl Drop for Connection {

@@ -4,6 +4,7 @@
 mod account;
 #[cfg(feature = "sql")]
 mod connection;
+mod error;
 #[cfg(all(feature = "sql", target_arch = "wasm32"))]
 mod imports;
 #[cfg(all(feature = "sql", not(target_arch = "wasm32")))]
@@ -14,9 +15,6 @@ mod params;
 mod row;
 #[cfg(all(test, feature = "sql"))]
 mod tests;
-mod types;
-#[doc(hidden)]
-pub mod wire;
 
 #[cfg(all(feature = "sql", feature = "auth"))]
 pub use account::SqlAccount;
@@ -27,9 +25,13 @@ pub use connection::Sql;
 pub use connection::migrations_of;
 #[cfg(feature = "sql")]
 pub(crate) use connection::{end_savepoint, respond};
+pub use error::SqlError;
 #[cfg(feature = "sql")]
 #[doc(hidden)]
 pub use include_dir;
 #[cfg(feature = "sql")]
 pub use params::{Params, ToSql};
-pub use types::{Column, Parameter, Rows, SqlError, Value};
+#[doc(hidden)]
+pub use raftlet_contract::sql::wire;
+#[doc(inline)]
+pub use raftlet_contract::sql::{Column, Parameter, Rows, Value};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftlet_machine::Batch;
-use raftlet_machine::limits::REPLIES_BYTES_MAX;
+use raftlet_contract::Batch;
+use raftlet_contract::limits::REPLIES_BYTES_MAX;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 

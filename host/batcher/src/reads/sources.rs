@@ -99,7 +99,7 @@ impl Drop for Share {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Method, Request};
+    use raftlet_contract::{Method, Request};
     use tokio::time::Instant;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use raftlet_machine::record_keys::{KeyType, from_hex};
+use raftlet_contract::record_keys::{KeyType, from_hex};
 use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;

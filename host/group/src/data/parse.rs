@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raftlet_machine::record_keys::{INDEX, KeyType, RECORD};
+use raftlet_contract::record_keys::{INDEX, KeyType, RECORD};
 use raftlet_program::RecordChange;
 use raftlet_state::{DataChange, Mount, ScheduledChange};
 use serde::Deserialize;

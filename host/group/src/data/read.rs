@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use raftlet_machine::record_keys::{INDEX, KeyType, RECORD, key_json, to_hex};
+use raftlet_contract::record_keys::{INDEX, KeyType, RECORD, key_json, to_hex};
 use raftlet_program::schedule::{self, RESERVED, ScheduledRequest};
 use raftlet_program::{KeyRange, Order, ReadStore, RecordChange};
 use raftlet_state::{DataChange, Mount};

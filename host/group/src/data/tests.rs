@@ -1,6 +1,6 @@
 //! The conversions of keys. `tests/tests/features/data.rs` tests exports and imports on a cluster.
 
-use raftlet_machine::record_keys::{KeyType, key_json};
+use raftlet_contract::record_keys::{KeyType, key_json};
 
 use super::keys::{as_json, bytes_json, encode, infer, json_bytes, typed};
 

@@ -3,8 +3,8 @@
 
 mod sandbox;
 
-use raftlet_machine::sql::wire::{Call, Response};
-use raftlet_machine::sql::{Column, Parameter, Rows, SqlError, Value};
+use raftlet_contract::sql::wire::{Call, Response};
+use raftlet_contract::sql::{Column, Parameter, Rows, SqlError, Value};
 use wasmtime::component::{ComponentType, Lift, Linker, Lower};
 
 pub use self::sandbox::MODULE;

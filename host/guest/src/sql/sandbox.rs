@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use raftlet_machine::sql::wire::{BLOCK_BYTES, Call, Response, Wire as _, is_same_schema};
+use raftlet_contract::sql::wire::{BLOCK_BYTES, Call, Response, Wire as _, is_same_schema};
 use raftlet_program::database::block_key;
 use raftlet_program::{Limits, LocalFault};
 use wasmparser::{DataKind, Operator, Parser, Payload};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::RaftStateMachine;
-use raftlet_machine::{Batch, Method};
+use raftlet_contract::{Batch, Method};
 
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, LogId, Proposal};

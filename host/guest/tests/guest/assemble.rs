@@ -1,7 +1,7 @@
 //! Writes modules as text. A guest does what its command says for each position of `run`; its replies are archives
 //! that were made here, one for each possible count.
 
-use raftlet_machine::{Replies, Reply};
+use raftlet_contract::{Replies, Reply};
 use wit_component::{StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use openraft::EntryPayload;
+use raftlet_contract::{Batch, Header, IDEMPOTENCY_KEY, Method, Request};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, Proposal};
-use raftlet_machine::{Batch, Header, IDEMPOTENCY_KEY, Method, Request};
 use raftlet_program::{CommandReply, Compiler as _, Limits};
 use raftlet_state::idempotency::{IdempotencyLimits, IdempotencyTable};
 use raftlet_state::map::Map;

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use raftlet_machine::{Batch, Method, Request};
+use raftlet_contract::{Batch, Method, Request};
 
 use raftlet_guest::*;
 use raftlet_program::*;

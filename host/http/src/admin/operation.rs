@@ -9,9 +9,9 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use hyper::http::request::Parts;
 use percent_encoding::percent_decode;
-use raftlet_machine::fits;
-use raftlet_machine::problems::ProblemType;
-use raftlet_machine::record_keys::from_hex;
+use raftlet_contract::matches_route;
+use raftlet_contract::problems::ProblemType;
+use raftlet_contract::record_keys::from_hex;
 use raftlet_program::{Access, Caller};
 
 use super::streams::{NDJSON, SQLITE};
@@ -233,7 +233,7 @@ impl Operation {
     pub(super) fn parse(parts: &Parts) -> Result<Operation, Problem> {
         let path = parts.uri.path();
         let pattern_of = |((_, target, ..), _): &Route| target.split('?').next().unwrap_or_default();
-        let pattern = ROUTES.iter().map(pattern_of).find(|pattern| fits(pattern, path));
+        let pattern = ROUTES.iter().map(pattern_of).find(|pattern| matches_route(pattern, path));
         let pattern = pattern.ok_or_else(|| Problem::not_found(path))?;
         let mut at_path = ROUTES.iter().filter(|route| pattern_of(route) == pattern);
         let method = if parts.method == Method::HEAD { "GET" } else { parts.method.as_str() };

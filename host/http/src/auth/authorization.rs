@@ -5,8 +5,8 @@
 //! what a token permits.
 
 use hyper::http::request::Parts;
-use raftlet_machine::Request;
-use raftlet_machine::problems::ProblemType;
+use raftlet_contract::Request;
+use raftlet_contract::problems::ProblemType;
 use raftlet_program::{Caller, ModuleResponse, RequestError};
 
 use crate::api::{Admission, Client, Consistency};

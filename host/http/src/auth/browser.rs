@@ -22,7 +22,7 @@ use crate::auth::host_name::{ModuleHost, strip_trailing_dot};
 use crate::problem::Problem;
 use crate::requests::reply::{self, Reply};
 use raftlet_config::{HostNames, Origins};
-use raftlet_machine::problems::ProblemType;
+use raftlet_contract::problems::ProblemType;
 
 /// How long a browser may cache a CORS preflight response, in seconds.
 const MAX_AGE: &str = "600";

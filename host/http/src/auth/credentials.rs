@@ -11,7 +11,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use memchr::memmem;
-use raftlet_machine::{FORWARDED_HEADERS, Header, SESSION, SESSION_TOKEN_PREFIX};
+use raftlet_contract::{FORWARDED_HEADERS, Header, SESSION, SESSION_TOKEN_PREFIX};
 
 use crate::api::{Api, Signer};
 use crate::auth::authentication::TOKEN_PREFIX;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use hyper::Uri;
 use hyper::header::HOST;
 use hyper::http::request::Parts;
-use raftlet_machine::problems::ProblemType;
+use raftlet_contract::problems::ProblemType;
 
 use crate::api::Api;
 use crate::app::App;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use raftlet_machine::METRICS;
+use raftlet_contract::METRICS;
 use raftlet_metrics::exposition::{Content, Line, family, is_label_name, is_metric_name};
 use raftlet_program::CommandReply;
 

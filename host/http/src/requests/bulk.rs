@@ -15,7 +15,7 @@ use hyper::StatusCode;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
-use raftlet_machine::{ArchivedBatch, ArchivedRequest, Batch, IDEMPOTENCY_KEY};
+use raftlet_contract::{ArchivedBatch, ArchivedRequest, Batch, IDEMPOTENCY_KEY};
 
 use self::check::{BatchError, BatchInfo, RequestLimits};
 use crate::api::{Api, Consistency};

@@ -7,8 +7,8 @@ use hyper::Version;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::http::request::Parts;
-use raftlet_machine::problems::ProblemType;
-use raftlet_machine::{CALLER, GROUPS, Header, Method, Request};
+use raftlet_contract::problems::ProblemType;
+use raftlet_contract::{CALLER, GROUPS, Header, Method, Request};
 use raftlet_program::{Caller, PREFIX};
 
 use crate::api::Consistency;

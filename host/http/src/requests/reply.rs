@@ -7,7 +7,7 @@ use hyper::header::{
 };
 use hyper::{Response, StatusCode, Version};
 
-use raftlet_machine::FOLLOW;
+use raftlet_contract::FOLLOW;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::listener::backpressure::{BodyStream, SMALL_BYTES};

@@ -2,8 +2,8 @@
 //! idempotency key, and which headers to forward. Does no I/O, and never percent-decodes.
 
 use hyper::header::{CONTENT_RANGE, HeaderMap, HeaderName, TRANSFER_ENCODING};
-use raftlet_machine::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use raftlet_machine::{Header, IDEMPOTENCY_KEY, Method};
+use raftlet_contract::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use raftlet_contract::{Header, IDEMPOTENCY_KEY, Method};
 
 use crate::api::Consistency;
 use crate::problem::Problem;
@@ -35,7 +35,7 @@ pub(crate) fn method(method: &hyper::Method) -> Option<Method> {
 
 /// Whether a client's header (in lower case) is forwarded to the module. Only the host may set `raftlet-*` headers.
 pub(crate) fn is_forwarded(name: &str, requested: &[String]) -> bool {
-    !name.starts_with("raftlet-") && raftlet_machine::is_forwarded(name, requested)
+    !name.starts_with("raftlet-") && raftlet_contract::is_forwarded(name, requested)
 }
 
 /// The headers to forward to a module that has requested the additional headers `requested`. Omits the idempotency key,
@@ -156,7 +156,7 @@ pub(crate) fn has_consistency_parameter(query: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use Consistency::{Linearizable, Stale};
-    use raftlet_machine::{CALLER, CLUSTER, FOLLOW, SCHEDULED, WITHOUT_LEADER};
+    use raftlet_contract::{CALLER, CLUSTER, FOLLOW, SCHEDULED, WITHOUT_LEADER};
 
     use super::*;
 

@@ -9,8 +9,8 @@ use hyper::body::Incoming;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, VARY};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
-use raftlet_machine::problems::ProblemType;
-use raftlet_machine::{Method, Request, SLASH};
+use raftlet_contract::problems::ProblemType;
+use raftlet_contract::{Method, Request, SLASH};
 use raftlet_program::{CommandReply, RequestError, Scope};
 
 use crate::app::App;

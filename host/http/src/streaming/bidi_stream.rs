@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use hyper::{StatusCode, Version};
-use raftlet_machine::{FOLLOW, Header, Method, Request};
+use raftlet_contract::{FOLLOW, Header, Method, Request};
 use raftlet_program::ModuleResponse;
 use tokio::sync::watch;
 use tokio::time::Instant;

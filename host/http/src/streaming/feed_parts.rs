@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use raftlet_machine::{FOLLOW_PARTS, FeedPart, Header, NEEDS_PARTS};
+use raftlet_contract::{FOLLOW_PARTS, FeedPart, Header, NEEDS_PARTS};
 use raftlet_program::{Changed, CommandReply};
 
 use crate::problem::Problem;

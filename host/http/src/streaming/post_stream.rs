@@ -9,7 +9,7 @@ use futures_util::stream;
 use hyper::StatusCode;
 use hyper::body::Frame;
 use hyper::http::request::Parts;
-use raftlet_machine::{FOLLOW, Method, Request, STREAM};
+use raftlet_contract::{FOLLOW, Method, Request, STREAM};
 use raftlet_program::{CommandReply, ModuleResponse};
 
 use crate::api::Consistency;

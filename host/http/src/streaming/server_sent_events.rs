@@ -11,7 +11,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use hyper::body::Frame;
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH};
 use hyper::{Response, StatusCode};
-use raftlet_machine::Request;
+use raftlet_contract::Request;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::Consistency;

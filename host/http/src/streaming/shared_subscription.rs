@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
-use raftlet_machine::Request;
+use raftlet_contract::Request;
 use tokio::task::JoinSet;
 
 use crate::app::App;

@@ -11,7 +11,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::header::{ETAG, HeaderMap};
 use hyper::{StatusCode, Version};
-use raftlet_machine::{AGAIN, CHANGES_AT, FOLLOW, FOLLOW_PARTS, Header, Request};
+use raftlet_contract::{AGAIN, CHANGES_AT, FOLLOW, FOLLOW_PARTS, Header, Request};
 use raftlet_program::{Changed, CommandReply, SubscriptionResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use raftlet_machine::Method::{Get, Put};
-use raftlet_machine::{Batch, CALLER, GROUPS, Request};
+use raftlet_contract::Method::{Get, Put};
+use raftlet_contract::{Batch, CALLER, GROUPS, Request};
 use raftlet_program::{Access, Caller};
 use rcgen::{CertificateParams, KeyPair};
 use rustls::crypto::aws_lc_rs;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::SinkExt;
-use raftlet_machine::{FOLLOW, STREAM};
+use raftlet_contract::{FOLLOW, STREAM};
 use raftlet_program::{Access, Caller};
 use tokio_tungstenite::tungstenite::Message;
 

@@ -1,6 +1,6 @@
 //! Batch requests in both formats, and their responses.
 
-use raftlet_machine::Method::{self, Delete, Get, Head, Put};
+use raftlet_contract::Method::{self, Delete, Get, Head, Put};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! One invalid request fails its whole batch, and the error names its position.
 
-use raftlet_machine::Method::{Delete, Get, Put};
+use raftlet_contract::Method::{Delete, Get, Put};
 
 use super::bulk::{ARCHIVE, LINES, archive, post, request};
 use super::*;

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use raftlet_machine::Method;
+use raftlet_contract::Method;
 
 use super::bulk::{ARCHIVE, archive, post, request};
 use super::*;

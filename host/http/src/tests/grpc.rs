@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::{Request as Call, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use raftlet_machine::{AGAIN, FOLLOW, Method};
+use raftlet_contract::{AGAIN, FOLLOW, Method};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::live::reply;

@@ -1,6 +1,6 @@
 //! Server-sent events and long polling.
 
-use raftlet_machine::{CHANGES_AT, FOLLOW};
+use raftlet_contract::{CHANGES_AT, FOLLOW};
 
 use super::*;
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raftlet_machine::problems::ProblemType;
+use raftlet_contract::problems::ProblemType;
 use serde_json::Value;
 
 use crate::endpoints::openapi;

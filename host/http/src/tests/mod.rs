@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use raftlet_machine::{Batch, Header, Replies, Reply, Request};
+use raftlet_contract::{Batch, Header, Replies, Reply, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -111,7 +111,7 @@ impl Node {
                 let length = *length.borrow();
                 let items: Vec<String> = (after.unwrap() + 1..=length).map(|item| item.to_string()).collect();
                 let status = if items.is_empty() { 204 } else { 200 };
-                let headers = vec![header(raftlet_machine::FOLLOW, &length.to_string())];
+                let headers = vec![header(raftlet_contract::FOLLOW, &length.to_string())];
                 module(Reply { status, headers, body: items.join(" ").into(), ..echo })
             }
             Behaviour::Never => pending().await,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use raftlet_machine::Method;
+use raftlet_contract::Method;
 use tokio::net::TcpStream;
 
 use super::*;

@@ -52,7 +52,7 @@ async fn head_has_the_length_but_not_the_body() {
     let head = client.head().await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("content-length: 5\r\n"), "{head}");
     assert_eq!(client.reply().await.body, b"12345", "the next reply follows at once");
-    assert_eq!(rig.node.seen.lock().unwrap()[0].0.method, raftlet_machine::Method::Head);
+    assert_eq!(rig.node.seen.lock().unwrap()[0].0.method, raftlet_contract::Method::Head);
 }
 
 #[tokio::test]

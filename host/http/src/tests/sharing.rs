@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, SinkExt as _};
-use raftlet_machine::Method;
+use raftlet_contract::Method;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::live::reply;

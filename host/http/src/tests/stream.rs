@@ -1,6 +1,6 @@
 //! Feeds that are streamed over plain HTTP.
 
-use raftlet_machine::{FOLLOW, Method, STREAM};
+use raftlet_contract::{FOLLOW, Method, STREAM};
 
 use super::live::reply;
 use super::*;

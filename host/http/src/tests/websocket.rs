@@ -1,7 +1,7 @@
 //! WebSocket, with a real client library: messages are requests, and subscription updates arrive between the responses.
 
 use futures_util::{SinkExt, StreamExt};
-use raftlet_machine::{FOLLOW, Method};
+use raftlet_contract::{FOLLOW, Method};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;

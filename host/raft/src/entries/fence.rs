@@ -59,8 +59,8 @@ impl Pending {
 
 #[cfg(test)]
 mod tests {
+    use raftlet_contract::{Batch, Method, Request};
     use raftlet_entry::{BatchId, EntryHeader, Kind};
-    use raftlet_machine::{Batch, Method, Request};
 
     use super::*;
 

@@ -256,7 +256,7 @@ impl Proposals {
         if self.waits_for_bootstrap(kind) {
             return nack();
         }
-        if kind == Kind::Batch && raftlet_machine::Batch::access(&bytes).is_err() {
+        if kind == Kind::Batch && raftlet_contract::Batch::access(&bytes).is_err() {
             tracing::error!(node = id.node, "rejected a forwarded batch: it is not a valid archive");
             return nack();
         }

@@ -16,7 +16,7 @@ use super::{ModuleArgs, summarize};
 use crate::cli::output::{eprint_line, print_line};
 
 /// The module's limit on a key: the store's, minus its prefix.
-const KEY_BYTES_MAX: usize = raftlet_machine::limits::KEY_BYTES_MAX - 16;
+const KEY_BYTES_MAX: usize = raftlet_contract::limits::KEY_BYTES_MAX - 16;
 /// The default of the module's `MAX_REQUEST_BYTES`.
 const REQUEST_BYTES_DEFAULT: usize = 3 << 19;
 /// The module rejects writes when only this fraction of its quota is left.

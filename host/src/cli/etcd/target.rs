@@ -8,10 +8,10 @@ use bytes::Bytes;
 use hyper::{Request, StatusCode};
 use prost::Message;
 use raftlet_client::http::{Connection, Response};
+use raftlet_contract::problems::ProblemType;
 use raftlet_etcd::messages::{Import, Taken};
 use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
-use raftlet_machine::problems::ProblemType;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 

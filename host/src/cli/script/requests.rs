@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use raftlet_machine::{Header, Method, Request};
+use raftlet_contract::{Header, Method, Request};
 
 /// Returns each request with its request line as written. Body files are relative to `dir`.
 pub fn parse(text: &str, dir: &Path) -> anyhow::Result<Vec<(String, Request)>> {

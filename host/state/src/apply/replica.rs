@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftlet_contract::record_keys::RECORD;
 use raftlet_entry::Entry;
-use raftlet_machine::record_keys::RECORD;
 use raftlet_metrics::Metrics;
 use raftlet_program::schedule::{DATABASE, MAINTENANCE, TRACKING};
 use raftlet_program::{Compiler, LifecycleEvent, LocalFault};
@@ -39,7 +39,7 @@ pub struct MigrationResult {
     pub keys: Vec<Vec<u8>>,
     pub took: Duration,
     /// The names of the applied SQL migrations.
-    pub migrations: Arc<raftlet_machine::sql::Rows>,
+    pub migrations: Arc<raftlet_contract::sql::Rows>,
 }
 
 impl Replica {

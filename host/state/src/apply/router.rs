@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_contract::Batch;
 use raftlet_entry::{BatchId, Entry, Kind, LEVEL, Proposal, Upgrade};
-use raftlet_machine::Batch;
 use raftlet_program::{BatchReplies, CommandReply, Compiler, Failure, Feature, LocalFault, OwnedBatch};
 
 use crate::digest::Link;

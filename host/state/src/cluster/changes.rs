@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use raftlet_contract::Batch;
 use raftlet_entry::Kind;
-use raftlet_machine::Batch;
 
 use crate::{Activation, DataChangePayload, ROOT, Reach, Removal, RestorePayload, State, TokenChange};
 
@@ -126,7 +126,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Method, Request};
+    use raftlet_contract::{Method, Request};
 
     use super::*;
     use crate::testing::with_modules;

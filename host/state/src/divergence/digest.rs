@@ -234,7 +234,7 @@ impl Chain {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Header, Replies, Reply};
+    use raftlet_contract::{Header, Replies, Reply};
 
     use super::*;
     use crate::map::Map;

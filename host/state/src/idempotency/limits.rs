@@ -2,7 +2,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
-use raftlet_machine::limits::REPLIES_BYTES_MAX;
+use raftlet_contract::limits::REPLIES_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 /// By default, a module with a store quota may use this fraction of it for each share of its table.

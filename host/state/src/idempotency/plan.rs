@@ -5,8 +5,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
-use raftlet_machine::limits::{IDEMPOTENCY_KEY_BYTES_MAX, REPLIES_BYTES_MAX};
-use raftlet_machine::{ArchivedBatch, ArchivedRequest, BEFORE, CALLER, IDEMPOTENCY_KEY, SCHEDULED};
+use raftlet_contract::limits::{IDEMPOTENCY_KEY_BYTES_MAX, REPLIES_BYTES_MAX};
+use raftlet_contract::{ArchivedBatch, ArchivedRequest, BEFORE, CALLER, IDEMPOTENCY_KEY, SCHEDULED};
 
 use super::record::{self, Fingerprint, HEAD_BYTES, Record};
 use super::session::{Session, SessionId, SessionKey, SessionRules};

@@ -15,7 +15,7 @@
 //! value of each header.
 
 use bytes::Bytes;
-use raftlet_machine::{Header, Replies, Reply};
+use raftlet_contract::{Header, Replies, Reply};
 
 use raftlet_program::{CommandReply, Failure, ModuleReply, Secret};
 

@@ -1,6 +1,6 @@
 //! What a node can say about a retried command without logging it. Reads the idempotency records (`idempotency.rs`), and never changes them.
 
-use raftlet_machine::{Batch, Request};
+use raftlet_contract::{Batch, Request};
 use raftlet_program::{CommandReply, Description, Feature};
 
 use crate::State;

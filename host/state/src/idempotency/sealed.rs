@@ -5,7 +5,7 @@
 use chacha20poly1305::aead::Aead as _;
 use chacha20poly1305::{ChaCha20Poly1305, KeyInit as _};
 use memchr::memmem;
-use raftlet_machine::{ArchivedHeader, ArchivedReply, SESSION_TOKEN_PREFIX};
+use raftlet_contract::{ArchivedHeader, ArchivedReply, SESSION_TOKEN_PREFIX};
 use raftlet_program::Secret;
 
 const NONCE_BYTES: usize = 12;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use raftlet_contract::limits::REPLIES_BYTES_MAX;
+use raftlet_contract::{ArchivedReply, Batch, CALLER, Header, IDEMPOTENCY_KEY, Method, Replies, Reply, Request};
 use raftlet_entry::testing::assert_golden;
-use raftlet_machine::limits::REPLIES_BYTES_MAX;
-use raftlet_machine::{ArchivedReply, Batch, CALLER, Header, IDEMPOTENCY_KEY, Method, Replies, Reply, Request};
 use raftlet_program::{BatchReplies, Failure, ModuleReply};
 
 use super::*;

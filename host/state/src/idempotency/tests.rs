@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use proptest::prelude::*;
-use raftlet_machine::{Batch, Header, IDEMPOTENCY_KEY, Method, Replies, Reply, Request};
+use raftlet_contract::{Batch, Header, IDEMPOTENCY_KEY, Method, Replies, Reply, Request};
 
 use super::*;
 use raftlet_entry::testing::{assert_golden, case};
@@ -364,7 +364,7 @@ fn response_with_credential_is_encrypted_with_module_key() {
         ("accept", header("Set-Cookie", SECRET), String::new(), true),
         ("accept", header("cache-control", "private, No-Store"), SECRET.into(), true),
         ("accept", header("etag", "1"), format!("{{\"token\":\"rlsess_{SECRET}\"}}"), true),
-        (raftlet_machine::BEFORE, header("etag", "1"), SECRET.into(), true),
+        (raftlet_contract::BEFORE, header("etag", "1"), SECRET.into(), true),
         ("accept", header("cache-control", "no-cache"), SECRET.into(), false),
     ] {
         let headers = vec![header(IDEMPOTENCY_KEY, "k"), header(request_header, "1")];

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftlet_machine::sql::Rows;
+use raftlet_contract::sql::Rows;
 use serde::{Deserialize, Serialize};
 
 use crate::Reach;

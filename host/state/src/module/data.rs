@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftlet_machine::record_keys::{INDEX, RECORD};
-use raftlet_machine::{Header, Method, Request};
+use raftlet_contract::record_keys::{INDEX, RECORD};
+use raftlet_contract::{Header, Method, Request};
 use raftlet_program::schedule::{self, Failed, RESERVED, ScheduledRequest};
 use raftlet_program::{Cause, CommandStore, KeyRange, Limits, LocalFault, Order, RecordChange, Table};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The calls with which a module checks its settings, and learns that it was created or restored (`Feature::Lifecycle`).
 
-use raftlet_machine::limits::counter_floor;
+use raftlet_contract::limits::counter_floor;
 use raftlet_program::{CompiledModule, Context, Finding, LifecycleEvent, LocalFault, STACK_BYTES};
 
 use super::Mount;

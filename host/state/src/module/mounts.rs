@@ -219,7 +219,7 @@ impl<const N: usize> From<[Mount; N]> for Mounts {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use raftlet_machine::{Method, Request};
+    use raftlet_contract::{Method, Request};
     use raftlet_program::schedule::ScheduledRequest;
 
     use super::*;

@@ -4,7 +4,7 @@
 
 use std::ptr;
 
-use raftlet_machine::ArchivedBatch;
+use raftlet_contract::ArchivedBatch;
 
 /// rkyv stores a string of up to this length inline, in place of its length and offset.
 const SHORT: usize = 8;
@@ -49,7 +49,7 @@ fn offset_in<T: ?Sized>(bytes: &[u8], part: &T) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Batch, Header, Method, Request};
+    use raftlet_contract::{Batch, Header, Method, Request};
 
     use super::*;
 

@@ -4,7 +4,7 @@
 //! [`Kind::Tick`]: raftlet_entry::Kind::Tick
 
 use bytes::Bytes;
-use raftlet_machine::{Batch, Header, SCHEDULED};
+use raftlet_contract::{Batch, Header, SCHEDULED};
 use raftlet_program::schedule::{self, Failed, ScheduleKey, ScheduledRequest};
 use raftlet_program::{CommandStore, Failure, LocalFault, ReplyView, ValidBatch};
 use serde::{Deserialize, Serialize};

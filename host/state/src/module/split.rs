@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raftlet_machine::{
+use raftlet_contract::{
     AGAIN, ArchivedBatch, ArchivedHeader, ArchivedRequest, BEFORE, Batch, CALLER, GROUPS, Header, InvalidArchive,
     SESSION, is_forwarded,
 };
@@ -175,7 +175,7 @@ impl Mount {
 
 #[cfg(test)]
 mod tests {
-    use raftlet_machine::{Method, Request};
+    use raftlet_contract::{Method, Request};
 
     use super::*;
     use crate::testing::{at_level, with_modules};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftlet_machine::sql::wire::{Response, Wire as _};
-use raftlet_machine::sql::{Rows, Value};
+use raftlet_contract::sql::wire::{Response, Wire as _};
+use raftlet_contract::sql::{Rows, Value};
 use raftlet_program::database::{self, SqlJob};
 use raftlet_program::{CommandStore, CompiledModule, LocalFault, STACK_BYTES, StepContext, StepResult};
 

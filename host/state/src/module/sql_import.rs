@@ -1,7 +1,7 @@
 //! The import of a SQLite file. Only the proposer's rehearsal checks it, because that would block the module for a long time.
 
 use bytes::Bytes;
-use raftlet_machine::sql::Rows;
+use raftlet_contract::sql::Rows;
 use raftlet_program::database::{self, SqlJob};
 use raftlet_program::{CommandStore, CompiledModule, StepContext, StepResult};
 

@@ -11,7 +11,7 @@ use crate::map::Map;
 use crate::module::Installed;
 use crate::module::tracking::untracked;
 use crate::{COMMAND_NUMBER_MAX, ClusterState, ConsistentState, Mount, State, idempotency};
-use raftlet_machine::limits::{KEY_BYTES_MAX, REPLIES_BYTES_MAX, VALUE_BYTES_MAX};
+use raftlet_contract::limits::{KEY_BYTES_MAX, REPLIES_BYTES_MAX, VALUE_BYTES_MAX};
 use raftlet_program::{Feature, schedule};
 
 /// Maximum size of a backup below feature level 4.

@@ -93,7 +93,8 @@ fn assert_lists_all_writes(router: &Router) {
         for path in segments.iter().flat_map(|second| segments.map(|third| format!("{first}{second}{third}"))) {
             for method in [Method::Post, Method::Put, Method::Patch, Method::Delete] {
                 let request = HttpRequest::builder().method(method.name()).uri(&path).body(Body::empty()).unwrap();
-                let is_listed = listed.iter().any(|route| route.method == method && crate::fits(route.path, &path));
+                let is_listed =
+                    listed.iter().any(|route| route.method == method && crate::matches_route(route.path, &path));
                 assert!(is_listed || call(&mut router, request).status() != 200, "{method:?} {path}");
             }
         }

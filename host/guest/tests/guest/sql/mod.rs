@@ -4,7 +4,7 @@ mod files;
 mod invariants;
 mod random;
 
-use raftlet_machine::sql::wire::Migration;
+use raftlet_contract::sql::wire::Migration;
 use raftlet_program::database::SqlJob;
 use serde_json::{Value, json};
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use raftlet_machine::limits::BATCH_COMMANDS_MAX;
-use raftlet_machine::{ArchivedBatch, ArchivedMethod, ArchivedRequest, IDEMPOTENCY_KEY};
+use raftlet_contract::limits::BATCH_COMMANDS_MAX;
+use raftlet_contract::{ArchivedBatch, ArchivedMethod, ArchivedRequest, IDEMPOTENCY_KEY};
 
 use raftlet_config::HttpLimits;
 

@@ -7,7 +7,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use raftlet_machine::{Batch, Header, Method, Reply, Request};
+use raftlet_contract::{Batch, Header, Method, Reply, Request};
 use serde::de::Error as _;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
-use raftlet_machine::limits::REPLIES_BYTES_MAX;
-use raftlet_machine::{ArchivedReply, Header, Replies, Reply};
+use raftlet_contract::limits::REPLIES_BYTES_MAX;
+use raftlet_contract::{ArchivedReply, Header, Replies, Reply};
 
 use super::check::BatchInfo;
 use crate::problem::Problem;

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
+use raftlet_contract::{Batch, Method, Replies, Reply, Request};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, Proposal, Upgrade};
-use raftlet_machine::{Batch, Method, Replies, Reply, Request};
 use raftlet_program::schedule::{self, ScheduledRequest};
 use raftlet_program::{
     BatchReplies, CommandStore, CompiledModule, Compiler, Context, Limits, MigrationStepResult, ValidBatch,

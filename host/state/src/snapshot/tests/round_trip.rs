@@ -94,7 +94,7 @@ fn large_values_and_many_keys_round_trip() {
     // Records begin and end anywhere in a block, and go over many of them.
     let large = (0..4).map(|i| (vec![i], noise(1_500_000 + usize::from(i) * 77_777, i.into())));
     let small = (0..30_000_u32).map(|i| (i.to_be_bytes().to_vec(), vec![b'v'; (i % 50) as usize]));
-    let largest = (vec![b'k'; 4 << 10], vec![1; raftlet_machine::limits::VALUE_BYTES_MAX]);
+    let largest = (vec![b'k'; 4 << 10], vec![1; raftlet_contract::limits::VALUE_BYTES_MAX]);
     check(&full(5, 1_000, map(large.chain(small).chain([largest])), &noise(700_000, 1)));
 }
 

@@ -1,5 +1,5 @@
 // Compares three runtimes: the built module at MODULE_URL, the same module under the test host, and Node.js. `tests/tests/features/cryptography.rs`
-// runs it in the parent directory: `node --import ../../testing/register.js checks/cluster.js`.
+// runs it in the parent directory: `node --import ../../../testing/register.js checks/cluster.js`.
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { readFileSync } from 'node:fs';

@@ -73,23 +73,9 @@ pub struct SqlError {
 }
 
 impl SqlError {
-    /// The code of [`SqlError::is_not_found`]: `SQLITE_NOTFOUND`, which no statement fails with.
-    pub(crate) const NOT_FOUND: u32 = 12;
-
     /// Creates an error with one of SQLite's result codes.
     pub fn new(code: u32, message: impl fmt::Display) -> Self {
         SqlError { code, message: message.to_string() }
-    }
-
-    /// Whether a constraint was violated: a primary key, `UNIQUE`, `NOT NULL`, `CHECK`, a foreign key, the type of a
-    /// `STRICT` table's column, or `RAISE` in a trigger.
-    pub fn is_constraint(&self) -> bool {
-        self.code & 0xff == 19
-    }
-
-    /// Whether a query for one row found none.
-    pub fn is_not_found(&self) -> bool {
-        self.code == Self::NOT_FOUND
     }
 }
 

@@ -22,6 +22,12 @@ pub struct Migration {
     pub sql: String,
 }
 
+impl From<(String, String)> for Migration {
+    fn from((name, sql): (String, String)) -> Migration {
+        Migration { name, sql }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub enum Call {
     /// Opens the database and reads its schema. It is the first call.

@@ -135,7 +135,7 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     Some(pairs.map(|pair| (pair[0] << 4 | pair[1]) as u8).collect())
 }
 
-#[cfg(all(test, feature = "axum"))]
+#[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
