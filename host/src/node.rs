@@ -1,215 +1,317 @@
-//! Assembles a running node: the listeners, the Wasm engine and the data directory, which belong to the [`Process`],
-//! and the Raft group (`raftlet-group`). Shuts them down in reverse order.
+//! `raftlet node`: sets up logging, the runtime and signal handling for `start`, and implements the offline repair
+//! commands. The node itself is assembled in `host/node/src/lib.rs`.
 
-mod admin;
-mod authentication;
-mod cluster_header;
-mod data;
-mod deferred_writes;
-mod deployments;
-mod descriptors;
-mod hooks;
-mod joining;
-mod listening;
-mod log_buffer;
-mod probes;
-mod seeds;
-mod service;
-mod starting;
-mod status;
-mod status_types;
+use std::path::PathBuf;
 
-use std::future::Future;
-use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use anyhow::{Context as _, anyhow, bail};
+use clap::{Args, Subcommand};
+use hyper::Method;
+use indicatif::HumanBytes;
+use raftlet_log::SledLog;
+use tracing::Level;
+use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
-use anyhow::Context as _;
-use raftlet_config::{HttpLimits, NodeConfig};
-use raftlet_group::{Group, Storage};
-use raftlet_guest::{Engine, Worker};
-use raftlet_http::{LAST_REQUEST_TIMEOUT, Server};
-use raftlet_metrics::Metrics;
-use raftlet_raft::Bootstrap;
-use raftlet_raft::identity::Identity;
-use raftlet_state::ExitGuard;
-use tokio::net::{TcpListener, TcpSocket};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tracing_appender::non_blocking::ErrorCounter;
+use super::config_sources::cores;
+use super::health::HealthArgs;
+use super::log_fields::EscapedFields;
+use super::module::read_module_file;
+use super::module::settings::BootstrapArgs;
+use super::output::{counted, print_line, time};
+use super::signals::ShutdownSignals;
+use super::snapshot::BackupArgs;
+use super::{block_on, journal, members};
+use raftlet_backup::Source;
+use raftlet_config::{ConfigError, NodeConfig};
+use raftlet_disk::make_files_for_owner;
+use raftlet_node::recover::Survivor;
+use raftlet_node::{Health, Lines, Logs, Node, bootstraps, discover, plan_invitations, resolve_membership, restore};
 
-use admin::AdminService;
-use authentication::Callers;
-use cluster_header::Cluster;
-use service::Service;
+/// How many log lines may be queued for standard error before lines are dropped.
+const LINES_MAX: usize = 10_000;
 
-pub use deployments::{limit_names, unknown_limit};
-pub use joining::{bootstraps, resolve_membership, restore};
-pub use listening::Listening;
-pub use log_buffer::{Lines, Logs, is_line_of};
-pub use probes::Health;
-pub use seeds::{discover, plan_invitations};
-pub use starting::mark_for_rejoin;
-pub use status::CLOCK_AHEAD_MAX;
+#[derive(Subcommand, Debug)]
+pub enum NodeCommand {
+    /// Start one node and run it until Ctrl-C or SIGTERM
+    ///
+    /// Start the first node of a cluster with --bootstrap, and each further node with --join and an invitation from
+    /// `raftlet node invite`. A node that is already a member needs neither flag.
+    #[command(
+        args_override_self = true,
+        after_help = "Example, the first of three machines:\n  raftlet node start --dir /var/lib/raftlet --listen 10.0.0.1:8080 --peer-listen 10.0.0.1:9080 \\\n      --admin-listen 127.0.0.1:7080 --bootstrap\n\nThe node logs to standard error. RAFTLET_LOG sets the log level: error, warn, info (default), debug, trace."
+    )]
+    Start(Box<StartArgs>),
+    Rejoin(RejoinArgs),
+    Compact(CompactArgs),
+    Recover(RecoverArgs),
+    Invite(members::InviteArgs),
+    List(members::ListArgs),
+    Health(HealthArgs),
+    Replace(members::ReplaceArgs),
+    /// Remove a node from the cluster
+    ///
+    /// Rejected if the remaining nodes would have no quorum. The node's ID is never reused.
+    #[command(after_help = "Example:\n  raftlet node remove 3")]
+    Remove(members::NodeIdArgs),
+    /// Promote a learner to a voter once it has caught up
+    #[command(after_help = "Example:\n  raftlet node promote 4")]
+    Promote(members::NodeIdArgs),
+    /// Demote a voter to a learner, which still replicates the log and serves clients but doesn't vote
+    #[command(after_help = "Example:\n  raftlet node demote 4")]
+    Demote(members::NodeIdArgs),
+    TransferLeadership(members::TransferArgs),
+    Rekey(members::RekeyArgs),
+}
 
-/// Files that may be in a data directory before the node's first start. `cluster start` creates the first four.
-const EARLY_FILES: [&str; 6] = ["log", "log.old", "pid", "pid.new", LOST_AND_FOUND, Bootstrap::INVITING];
-/// Exists at the root of a new ext4 volume.
-pub const LOST_AND_FOUND: &str = "lost+found";
-/// The default code cache, in the data directory.
-const CODE_CACHE_DIR: &str = "compiled";
-/// The listen backlog. When a node fails, all its clients may reconnect here at once, and those beyond the backlog wait
-/// a second or more. Matches the usual `net.core.somaxconn`.
-const BACKLOG: u32 = 4096;
-/// How long in-flight requests may take to finish at shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Resources that belong to the process rather than to the Raft group.
-pub struct Process {
+#[derive(Args, Debug)]
+pub struct StartArgs {
+    #[command(flatten)]
     pub config: NodeConfig,
-    pub engine: Engine,
-    pub metrics: Arc<Metrics>,
-    pub started: Instant,
-    /// The bound address of the admin listener.
-    pub admin_address: Option<SocketAddr>,
-    pub dropped: ErrorCounter,
+    // Deliberately not available as a variable or file key: a node that lost its disk would silently create a second
+    // cluster.
+    /// Create a new cluster from this backup file, or from the newest backup in this directory or S3 prefix. Ignored if
+    /// the node is already a member; remove the flag after the first start
+    #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = "New cluster")]
+    pub restore: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "New cluster")]
+    pub bootstrap_options: BootstrapArgs,
+    #[command(flatten)]
+    pub key: BackupArgs,
+    /// With --restore, reset the cluster's clock to this machine's time. Use it if the old cluster's clock was wrong
+    #[arg(long, requires = "restore")]
+    pub reset_clock: bool,
 }
 
-/// A running node.
-pub struct Node {
-    server: Server,
-    admin: Option<Server>,
-    group: Arc<Group>,
-    /// Background tasks, aborted on drop.
-    tasks: JoinSet<()>,
-    exit: ExitGuard,
+/// Mark a stopped node to resynchronize from a peer's snapshot at its next start
+///
+/// Use it for a node that is quarantined or has damaged snapshots. The node remains a member and keeps its vote and its
+/// log.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  raftlet node rejoin --dir /var/lib/raftlet")]
+pub struct RejoinArgs {
+    /// Data directory of the stopped node
+    #[arg(long, env = "RAFTLET_DIR", value_name = "DIR")]
+    pub dir: PathBuf,
 }
 
-impl Node {
-    /// Opens the data directory, recovers, and starts listening. The node may not be ready when this returns: it may
-    /// still have to join its cluster or apply its log.
-    pub async fn start(config: NodeConfig, logs: Logs, health: &Health) -> anyhow::Result<Node> {
-        config.validate()?;
-        let executable = std::env::current_exe().context("can't find the raftlet executable")?;
-        let code_dir = config.code_dir.clone().unwrap_or_else(|| config.dir.join(CODE_CACHE_DIR));
-        let engine = Engine::with_worker(Worker { executable, cache: Some(code_dir) })?;
-        // Bind first: a port in use is the most common mistake, and it should fail before a directory is created or a
-        // long recovery starts.
-        let clients = bind(config.listen, "--listen")?;
-        let peers = bind(config.peer_listen, "--peer-listen")?;
-        let address = clients.local_addr()?;
-        let client_url = config.client_url.clone().or_else(|| client_url(&config, address));
-        let mut config = NodeConfig { client_url, ..config };
-        config.settings.limits = config.settings.limits.with_body_in_queue();
-        // Clients will use the advertised host name, so allow it.
-        if let Some(url) = &config.client_url {
-            config.settings.limits.allowed_hosts.add_url_host(url);
-        }
-        let operators = match config.admin_listen {
-            Some(address) => Some(bind(address, "--admin-listen")?),
-            None => None,
+/// Rewrite the Raft log of a stopped node to reclaim disk space
+///
+/// The log file doesn't shrink while the node runs. At startup it is rewritten automatically if that frees at least 256
+/// MiB and three quarters of the file. Needs free space for a copy of the log's entries.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  raftlet node compact --dir /var/lib/raftlet")]
+pub struct CompactArgs {
+    /// Data directory of the stopped node
+    #[arg(long, env = "RAFTLET_DIR", value_name = "DIR")]
+    pub dir: PathBuf,
+}
+
+/// Recover from permanent loss of quorum by making a stopped node the only member of its cluster
+///
+/// Without --accept-loss, the command only reports what the node has and changes nothing.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  raftlet node recover --dir /var/lib/raftlet")]
+pub struct RecoverArgs {
+    /// Data directory of the stopped node
+    #[arg(long, env = "RAFTLET_DIR", value_name = "DIR")]
+    pub dir: PathBuf,
+    /// Perform the recovery. Writes that only the other nodes had are lost, and those nodes can never rejoin
+    #[arg(long)]
+    pub accept_loss: bool,
+}
+
+impl NodeCommand {
+    pub fn run(self) -> anyhow::Result<()> {
+        let StartArgs { mut config, restore, bootstrap_options, key, reset_clock } = match self {
+            NodeCommand::Start(args) => *args,
+            NodeCommand::Rejoin(args) => return rejoin(&args),
+            NodeCommand::Compact(args) => return compact(&args),
+            NodeCommand::Recover(args) => return block_on(recover(args)),
+            NodeCommand::Invite(args) => return args.run(),
+            NodeCommand::List(args) => return args.run(),
+            NodeCommand::Health(args) => return block_on(args.run()),
+            NodeCommand::Replace(args) => return args.run(),
+            NodeCommand::Remove(args) => return args.run(Method::DELETE, ""),
+            NodeCommand::Promote(args) => return args.run(Method::POST, "/promote"),
+            NodeCommand::Demote(args) => return args.run(Method::POST, "/demote"),
+            NodeCommand::TransferLeadership(args) => return args.run(),
+            NodeCommand::Rekey(args) => return args.run(),
         };
-        let admin_address = operators.as_ref().map(TcpListener::local_addr).transpose()?;
-        let client_certificates =
-            authentication::client_certificates(&config, [address].into_iter().chain(admin_address))?;
-        let identity = Identity::open(&config.dir, config.id, &EARLY_FILES)?;
-
-        let metrics = Arc::new(Metrics::new());
-        let mut stored = Storage::open(&config, identity.cluster.is_some(), &metrics).await?;
-        starting::make_startable(&config, identity, &mut stored, &clients, &peers).await?;
-        let dropped = logs.dropped.clone();
-        let process = Arc::new(Process { config, engine, metrics, started: Instant::now(), admin_address, dropped });
-        let (config, metrics) = (process.config.clone(), process.metrics.clone());
-        let (group, exit) =
-            Group::start(config, Arc::new(process.engine.clone()), metrics, stored, identity, peers).await?;
-        let group = Arc::new(group);
-
-        let service = Arc::new(Service {
-            process: process.clone(),
-            group: group.clone(),
-            unready_since: Mutex::default(),
-            deferred_writes: Arc::default(),
-            subscription_error: watch::Sender::default(),
-            cluster: Cluster::default(),
-        });
-        let mut tasks = JoinSet::new();
-        tasks.spawn(service.clone().watch_readiness());
-        let limits = &process.config.settings.limits;
-        let limits = HttpLimits { connections_max: descriptors::for_clients(limits.connections_max), ..limits.clone() };
-        let allowed_hosts = limits.allowed_hosts.clone();
-        let callers = Callers::new(group.clone(), process.config.clone(), client_certificates.clone());
-        tasks.spawn(callers.clone().run_housekeeping());
-        let server = Server::start(
-            clients,
-            callers.authenticator(address)?,
-            service.clone(),
-            limits,
-            process.metrics.http.clone(),
-        );
-        health.set_started(&service);
-        let operator = Arc::new(AdminService { group: group.clone(), service, logs, client_certificates });
-        let admin = match operators.zip(admin_address) {
-            Some((listener, address)) => {
-                Some(Server::start_admin(listener, callers.authenticator(address)?, operator, allowed_hosts))
-            }
-            None => None,
-        };
-        if let Some(address) = admin_address {
-            tracing::info!("admin API listening on {address}");
+        // Must run before any other thread is started.
+        make_files_for_owner(&config.dir);
+        config.validate_input()?;
+        if let Some(module) = config.module.as_deref().filter(|_| config.bootstrap) {
+            read_module_file(module)?;
         }
-        let security = &process.config.security;
-        let tls =
-            [Some(address), admin_address].map(|address| address.is_some_and(|address| security.has_tls(address)));
-        let certificate = security.tls_cert.as_ref().and_then(|file| std::path::absolute(file).ok());
-        let boot_id = format!("{:016x}", group.batcher.boot());
-        let listening_record = Listening { address, tls, boot_id, certificate, shown: Vec::new() };
-        tasks.spawn(listening_record.keep_updated(process.config.dir.clone()));
-        tracing::info!("node {} serves clients on {address}", process.config.id);
-        Ok(Node { server, admin, group, tasks, exit })
-    }
-
-    /// Resolves with the reason when the node hits a fatal error.
-    pub fn failed(&self) -> impl Future<Output = String> + Send + 'static {
-        self.group.failed()
-    }
-
-    /// Transfers leadership, finishes in-flight requests, and stops. Acknowledged writes are already on disk.
-    pub async fn shutdown(self) {
-        let Node { server, admin, group, tasks, exit: _exit } = self;
-        drop((admin, tasks));
-        group.consensus.transfer_leadership().await;
-        let mut server = pin!(server.shutdown(DRAIN_TIMEOUT));
-        // Let active connections send one more request, whose response closes them. The group's drain would reject
-        // those requests, so it starts afterwards.
-        let is_drained = timeout(LAST_REQUEST_TIMEOUT, server.as_mut()).await.is_ok();
-        // The remaining requests may complete only through the drain.
-        let rest = async { if is_drained { 0 } else { server.await } };
-        tokio::join!(rest, group.drain(DRAIN_TIMEOUT));
-        group.stop().await;
+        // Only when bootstrapping: at later starts the files of --set-file may be gone.
+        if bootstraps(&config, restore.is_some()) {
+            config.bootstrap_options = bootstrap_options.read()?;
+        }
+        let source = restore.map(|backup| (key.of(backup), reset_clock));
+        let log = log_to_stderr()?;
+        let threads = Some(config.settings.worker_threads).filter(|threads| *threads > 0).unwrap_or_else(cores);
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+        // Spawned, because the main thread's stack size depends on the shell's limit.
+        runtime
+            .context("can't start the runtime")?
+            .block_on(async { tokio::spawn(serve(config, source, log)).await })?
     }
 }
 
-/// The default client URL for a listener. For a wildcard address, uses the host of the node's peer address.
-fn client_url(config: &NodeConfig, mut address: SocketAddr) -> Option<String> {
-    let scheme = if config.security.has_tls(address) { "https" } else { "http" };
-    if address.ip().is_unspecified() {
-        let (host, _) = config.peers.get(&config.id)?.rsplit_once(':')?;
-        return Some(format!("{scheme}://{host}:{}", address.port()));
+fn rejoin(args: &RejoinArgs) -> anyhow::Result<()> {
+    make_files_for_owner(&args.dir);
+    let node = raftlet_node::mark_for_rejoin(&args.dir)?;
+    print_line(format_args!("node {node} is marked for resynchronization. At its next start it"));
+    for line in [
+        "renames its snapshots to damaged-*, for later analysis,",
+        "downloads and verifies the newest snapshot of a peer,",
+        "leaves quarantine once that snapshot is on disk, and",
+        "applies its log from there. It keeps its vote and its log.",
+    ] {
+        print_line(format_args!("  - {line}"));
     }
-    address.set_ip(address.ip().to_canonical());
-    Some(format!("{scheme}://{address}"))
+    print_line("It serves no requests until then; /_/ready reports the progress. At least one peer must be running.");
+    Ok(())
 }
 
-fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    let listen = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        // Lets a restarted node bind while its old connections are in TIME_WAIT.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(BACKLOG)
+fn compact(args: &CompactArgs) -> anyhow::Result<()> {
+    make_files_for_owner(&args.dir);
+    let (before, after) = SledLog::compact(&args.dir.join(raftlet_group::LOG_DIR))?;
+    match after < before {
+        true => {
+            print_line(format_args!("The log file was reduced from {} to {}.", HumanBytes(before), HumanBytes(after)))
+        }
+        false => print_line(format_args!("The log file is already compact ({}).", HumanBytes(after))),
+    }
+    Ok(())
+}
+
+async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
+    make_files_for_owner(&args.dir);
+    let survivor = Survivor::read(&args.dir)?;
+    let Survivor { node, last, time_ms, in_doubt, .. } = &survivor;
+    print_line(format_args!("node {node} has everything up to entry {} of term {}.", last.index, last.leader_id.term));
+    if *time_ms > 0 {
+        print_line(format_args!("  - Its newest command is from {}. Later writes will be lost.", time(*time_ms)));
+    }
+    print_line(format_args!(
+        "  - {} that may not have been acknowledged will be applied.",
+        counted(*in_doubt, "command")
+    ));
+    let others = survivor.others().await;
+    let named = |reachable: bool| {
+        let ids = others.iter().filter(|(_, is_reachable)| **is_reachable == reachable).map(|(id, _)| id.to_string());
+        ids.collect::<Vec<_>>().join(", ")
     };
-    listen()
-        .with_context(|| format!("can't listen on {address}; if another process uses the port, choose another {flag}"))
+    if survivor.is_majority(&others) {
+        bail!(
+            "nothing has changed: this node has a quorum with the reachable voters ({}); start it normally",
+            named(true)
+        );
+    }
+    print_line(format_args!("  - Unreachable voters: {}. They can never rejoin.", named(false)));
+    print_line(match survivor.notifies_modules {
+        true => {
+            "  - Modules are told as after a restore. An etcd module that was built before 0.4.0 reuses the revisions of lost writes."
+        }
+        false => {
+            "  - Below feature level 4, the revisions, ETags and IDs of lost writes are reused. Restart all etcd clients."
+        }
+    });
+    if !args.accept_loss {
+        print_line(
+            "If other nodes have survived, run this command on each, and choose the one with the highest term, then \
+             the highest entry.",
+        );
+        bail!("nothing has changed; to continue with this node alone, add --accept-loss");
+    }
+    survivor.recover().await?;
+    print_line(format_args!("node {node} is now the only member. Start it, and add nodes with `raftlet node invite`."));
+    Ok(())
+}
+
+/// Installs the logger. Returns a guard that flushes it when dropped, and the log buffers for the admin API.
+fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
+    // openraft logs its internals at info level, and several warnings per second for each peer that is down. Raftlet
+    // logs what matters to operators itself.
+    let filter = std::env::var("RAFTLET_LOG").unwrap_or_else(|_| "info,openraft=error".into());
+    let filter: Targets = filter.parse().map_err(|e| {
+        ConfigError(format!("invalid RAFTLET_LOG={filter:?}: {e}; use error, warn, info, debug or trace"))
+    })?;
+    // Drop lines rather than block the node when the pipe is full.
+    let (stderr, guard) = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).finish(std::io::stderr());
+    let dropped = stderr.error_counter();
+    std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
+    // It would report a closed standard error on standard error, which panics.
+    let lines =
+        tracing_subscriber::fmt::layer().fmt_fields(EscapedFields).with_writer(stderr).log_internal_errors(false);
+    let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
+    let lines = if journal::is_connected() {
+        lines.with_ansi(false).event_format(journal::Line::default()).boxed()
+    } else {
+        lines.with_ansi(terminal).boxed()
+    };
+    let logs = Logs { modules: Lines::default(), problems: Lines::default(), dropped };
+    let buffer_layer = |lines: &Lines, filter: Targets| {
+        let lines = lines.clone();
+        let layer = tracing_subscriber::fmt::layer().fmt_fields(EscapedFields);
+        layer.with_writer(move || lines.clone()).with_ansi(false).with_filter(filter)
+    };
+    let modules = buffer_layer(&logs.modules, Targets::new().with_target("module", Level::DEBUG));
+    let problems =
+        buffer_layer(&logs.problems, Targets::new().with_default(Level::WARN).with_target("openraft", Level::ERROR));
+    tracing_subscriber::registry().with(lines.with_filter(filter)).with(modules.and_then(problems)).init();
+    Ok((guard, logs))
+}
+
+/// Runs the node until it gets a signal or fails.
+async fn serve(
+    mut config: NodeConfig,
+    source: Option<(Source, bool)>,
+    (_log, logs): (WorkerGuard, Logs),
+) -> anyhow::Result<()> {
+    let mut signals = ShutdownSignals::new()?;
+    let health = std::sync::Arc::new(Health::default());
+    let _probes = health.listen(&config)?;
+    let started = async {
+        discover(&mut config, &health).await?;
+        if let Some((source, reset_clock)) = source {
+            restore(&config, source, reset_clock).await?;
+        }
+        plan_invitations(&config)?;
+        let config = resolve_membership(config).await?;
+        let id = config.id;
+        let node = Node::start(config, crate::version::COMMIT, logs, &health)
+            .await
+            .with_context(|| format!("node {id} can't start"))?;
+        anyhow::Ok((id, node))
+    };
+    let (id, node) = tokio::select! {
+        started = started => started?,
+        // Exiting here is safe: nothing was acknowledged, and the next start recovers as after a crash.
+        signal = signals.next() => {
+            raftlet_guest::native::cancel_all();
+            bail!("interrupted by {signal} while the node was starting")
+        }
+    };
+    let fault = tokio::select! {
+        signal = signals.next() => {
+            tracing::info!(signal, "shutting down");
+            let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+            raftlet_guest::native::cancel_all();
+            None
+        }
+        fault = node.failed() => Some(fault),
+    };
+    match fault {
+        None => {
+            tokio::select! {
+                () = node.shutdown() => Ok(()),
+                signal = signals.next() => bail!("second {signal}: exiting without draining"),
+            }
+        }
+        // Don't drain: nothing may be written after a fatal error.
+        Some(fault) => Err(anyhow!("node {id} stopped after a fatal error: {fault}")),
+    }
 }

@@ -1,5 +1,5 @@
 //! Node configuration: each setting's flag, environment variable, default and valid range. The `///` comments on fields
-//! are the `--help` texts, and the `//` comments above them explain the defaults. `host/src/cli/config_sources.rs` merges in
+//! are the `--help` texts, and the `//` comments above them explain the defaults. `host/src/config_sources.rs` merges in
 //! the configuration file.
 
 mod values;
@@ -77,7 +77,7 @@ pub struct NodeConfig {
     /// Module to deploy at / with --bootstrap: a WebAssembly file, or the built-in `kv` or `etcd` [default: kv]
     #[arg(long, env = "RAFTLET_MODULE", value_name = "FILE")]
     pub module: Option<PathBuf>,
-    /// Filled in by `host/src/cli/module/settings.rs`, and only when the node bootstraps a cluster.
+    /// Filled in by `host/src/module/settings.rs`, and only when the node bootstraps a cluster.
     #[arg(skip)]
     pub bootstrap_options: BootstrapOptions,
     /// Cache directory for compiled modules. Nodes on one machine can share it [default: `compiled` in --dir]

@@ -1,4 +1,4 @@
-//! The JSON document at `/_/status`. `host/src/node/status.rs` fills it in; this crate only serializes it.
+//! The JSON document at `/_/status`. `host/node/src/status.rs` fills it in; this crate only serializes it.
 //!
 //! The doc comments are written for API users: they become the descriptions in `/_/openapi.json`.
 

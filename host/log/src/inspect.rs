@@ -1,4 +1,4 @@
-//! Reads and reports the contents of a stopped node's log, for `src/cli/log.rs`. Unlike a starting node, it continues
+//! Reads and reports the contents of a stopped node's log, for `host/src/log.rs`. Unlike a starting node, it continues
 //! after damage. It repairs nothing, and changes only what opening a log changes, such as replaying the journal into
 //! sled.
 

@@ -1,4 +1,4 @@
-//! The log's counters. The node exports them (`src/node/service.rs`), and builds histograms with a [`CommitObserver`].
+//! The log's counters. The node exports them (`host/node/src/service.rs`), and builds histograms with a [`CommitObserver`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,4 +1,4 @@
-// Repeats a build on request, for `raftlet dev`. `host/src/cli/dev/js.rs` is the other side.
+// Repeats a build on request, for `raftlet dev`. `host/src/dev/js.rs` is the other side.
 //
 // componentize-qjs spends most of its time on compiling the engine, before it runs any JavaScript, and has no cache. So it is started
 // while the author is still editing, with an entry point that imports the bundle. To resolve that import, it reads the `package.json`

@@ -1,5 +1,5 @@
 //! The apply gate decides whether the next committed entry is applied, skipped or held. `apply/pool.rs` asks it before
-//! each entry, `raft/src/audit/mod.rs` closes and opens it, and `src/node/service.rs` reports why it is closed. While it
+//! each entry, `raft/src/audit/mod.rs` closes and opens it, and `host/node/src/service.rs` reports why it is closed. While it
 //! is closed, the node still logs entries and votes. `apply/feed.rs` catches up afterwards.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,5 +1,5 @@
 //! The conditions that stop a node from applying entries or serving requests. These are plain data: `gate.rs` stores
-//! and enforces them, `raft/src/audit/mod.rs` decides most of them, and `src/node/service.rs` reports them to clients.
+//! and enforces them, `raft/src/audit/mod.rs` decides most of them, and `host/node/src/service.rs` reports them to clients.
 
 use std::fmt;
 

@@ -1,0 +1,236 @@
+//! Automatic backup names, and how the newest backup is chosen. A name such as
+//! `20261223T051459Z-0.2.1234-0123456789abcdef.snapshot` consists of the time, the position (restores, term, index) and
+//! the cluster ID. Encrypted backups end in `.age`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use raftlet_state::snapshot::Header;
+
+use crate::lineage::{family, restores};
+
+/// The file extensions of plain and encrypted backups.
+const EXTENSIONS: [&str; 2] = [".snapshot", ".snapshot.age"];
+
+/// The position of a state in the history of a cluster and its restores. Backups are ordered by this, because clocks
+/// can be wrong.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    /// The number of restores. A restored cluster is newer than its origin, even though its index may be lower.
+    pub restores: u64,
+    /// The term and index of the last log entry. Names from 0.2 and earlier have only the index; the other fields are
+    /// then 0.
+    pub term: u64,
+    pub index: u64,
+}
+
+impl Position {
+    pub fn of(header: &Header) -> Position {
+        Position { restores: restores(header), term: header.last.leader_id.term, index: header.last.index }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Position { restores: 0, term: 0, index } => write!(f, "{index}"),
+            Position { restores, term, index } => write!(f, "{restores}.{term}.{index}"),
+        }
+    }
+}
+
+impl FromStr for Position {
+    type Err = InvalidName;
+
+    fn from_str(text: &str) -> Result<Position, InvalidName> {
+        let numbers = text.split('.').map(str::parse).collect::<Result<Vec<u64>, _>>().map_err(|_| InvalidName)?;
+        match numbers[..] {
+            [index] => Ok(Position { index, ..Position::default() }),
+            [restores, term, index] => Ok(Position { restores, term, index }),
+            _ => Err(InvalidName),
+        }
+    }
+}
+
+/// Names are ordered by position, which is meaningful only for related clusters.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    pub position: Position,
+    /// UTC, `YYYYMMDDThhmmssZ`.
+    time: String,
+    pub cluster: u64,
+    pub is_encrypted: bool,
+}
+
+impl Name {
+    pub fn new(time: SystemTime, position: Position, cluster: u64, is_encrypted: bool) -> Name {
+        let time = humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "");
+        Name { position, time, cluster, is_encrypted }
+    }
+
+    /// The time as in RFC 3339.
+    pub fn time(&self) -> String {
+        let at = |from, to| &self.time[from..to];
+        format!("{}-{}-{}T{}:{}:{}Z", at(0, 4), at(4, 6), at(6, 8), at(9, 11), at(11, 13), at(13, 15))
+    }
+}
+
+/// The newest backup of each of several clusters, from which the user has to choose.
+#[derive(Debug, PartialEq, Eq)]
+pub struct UnrelatedClusters(pub Vec<Name>);
+
+impl fmt::Display for UnrelatedClusters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for name in &self.0 {
+            let Name { cluster, position, .. } = name;
+            write!(
+                f,
+                "\n  --cluster-id {cluster:016x}  newest backup {}, up to entry {}",
+                name.time(),
+                position.index
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// The newest backup of `cluster`. Without one, the newest of all, provided that each cluster was restored from the
+/// previous one and replaced it.
+pub fn newest(names: impl IntoIterator<Item = Name>, cluster: Option<u64>) -> Result<Option<Name>, UnrelatedClusters> {
+    let mut clusters: BTreeMap<u64, Vec<Name>> = BTreeMap::new();
+    for name in names.into_iter().filter(|name| cluster.is_none_or(|cluster| name.cluster == cluster)) {
+        clusters.entry(name.cluster).or_default().push(name);
+    }
+    let Some(newest) = clusters.values().flatten().max().cloned() else { return Ok(None) };
+    let first_time = clusters[&newest.cluster].iter().map(|name| &name.time).min();
+    // Clusters with the same number of restores are siblings. A cluster that kept saving backups was copied, not
+    // replaced.
+    let is_before = |other: &Name| {
+        family(other.cluster) == family(newest.cluster)
+            && other.position.restores < newest.position.restores
+            && Some(&other.time) <= first_time
+    };
+    if clusters.values().flatten().all(|other| other.cluster == newest.cluster || is_before(other)) {
+        return Ok(Some(newest));
+    }
+    Err(UnrelatedClusters(clusters.into_values().filter_map(|names| names.into_iter().max()).collect()))
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let extension = EXTENSIONS[usize::from(self.is_encrypted)];
+        write!(f, "{}-{}-{:016x}{extension}", self.time, self.position, self.cluster)
+    }
+}
+
+/// The name was not generated by `snapshot save`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct InvalidName;
+
+impl FromStr for Name {
+    type Err = InvalidName;
+
+    fn from_str(text: &str) -> Result<Name, InvalidName> {
+        let (is_encrypted, stem) = match (text.strip_suffix(EXTENSIONS[1]), text.strip_suffix(EXTENSIONS[0])) {
+            (Some(stem), _) => (true, stem),
+            (None, Some(stem)) => (false, stem),
+            (None, None) => return Err(InvalidName),
+        };
+        let [time, position, cluster] = stem.split('-').collect::<Vec<_>>().try_into().map_err(|_| InvalidName)?;
+        let is_time = time.len() == 16
+            && time.char_indices().all(|(at, c)| match at {
+                8 => c == 'T',
+                15 => c == 'Z',
+                _ => c.is_ascii_digit(),
+            });
+        let position = position.parse()?;
+        let cluster = u64::from_str_radix(cluster, 16).map_err(|_| InvalidName)?;
+        let name = Name { position, time: time.to_owned(), cluster, is_encrypted };
+        // Accept only the canonical spelling of the numbers.
+        if is_time && name.to_string() == text { Ok(name) } else { Err(InvalidName) }
+    }
+}
+
+/// Whether the path has the extension of a backup file, as opposed to a directory.
+pub fn is_file(path: &Path) -> bool {
+    let path = path.to_string_lossy();
+    EXTENSIONS.iter().any(|extension| path.ends_with(extension))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    fn name(secs: u64, position: [u64; 3], cluster: u64) -> Name {
+        let [restores, term, index] = position;
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(secs);
+        Name::new(time, Position { restores, term, index }, cluster, false)
+    }
+
+    #[test]
+    fn only_canonical_names_are_parsed() {
+        let old = name(1_798_002_899, [0, 0, 1234], 0xabc);
+        assert_eq!(old.to_string(), "20261223T051459Z-1234-0000000000000abc.snapshot", "as 0.2.0 has named it");
+        let new = name(1_798_002_899, [0, 2, 1234], 0xabc);
+        assert_eq!(new.to_string(), "20261223T051459Z-0.2.1234-0000000000000abc.snapshot");
+        assert_eq!(new.time(), "2026-12-23T05:14:59Z");
+        let encrypted = Name { is_encrypted: true, ..new.clone() };
+        for name in [old, new, encrypted] {
+            assert_eq!(name.to_string().parse(), Ok(name));
+        }
+        for other in [
+            "monday.snapshot",
+            "20261223T051459Z-1234-0000000000000abc",
+            "20261223T051459Z-1234-0000000000000abc.snapshot.partial",
+            "20261223T051459Z-1234-abc.snapshot",
+            "20261223T051459Z-01234-0000000000000abc.snapshot",
+            "20261223T051459Z-+1234-0000000000000abc.snapshot",
+            "20261223T051459Z-2.1234-0000000000000abc.snapshot",
+            "20261223T051459Z-0.0.1234-0000000000000abc.snapshot",
+            "20261223T051459Z-1234-0000000000000ABC.snapshot",
+            "2026-12-23T05:14:59Z-1234-0000000000000abc.snapshot",
+            "20261223T05145éZ-1234-0000000000000abc.snapshot",
+            "",
+        ] {
+            assert_eq!(other.parse::<Name>(), Err(InvalidName), "{other}");
+        }
+    }
+
+    #[test]
+    fn newest_is_chosen_by_log_position_not_time() {
+        let newest = |names: &[&Name]| newest(names.iter().copied().cloned(), None).map(|name| name.unwrap());
+        let (good, clock_ahead) = (name(2_000, [0, 2, 20], 1), name(9_000, [0, 2, 10], 1));
+        assert_eq!(newest(&[&good, &clock_ahead]), Ok(good.clone()));
+        // A survivor of a lost majority went on, with fewer entries.
+        let survivor = name(3_000, [0, 3, 15], 1);
+        assert_eq!(newest(&[&good, &survivor]), Ok(survivor));
+        let old = name(1_000, [0, 0, 30], 1);
+        assert_eq!(newest(&[&good, &old]), Ok(good));
+    }
+
+    #[test]
+    fn only_related_clusters_are_compared() {
+        let other_of = |cluster: u64| crate::lineage::restored_id(cluster);
+        let first = name(1_000, [0, 9, 900], 7 << 40);
+        let restored = name(2_000, [1, 3, 500], other_of(first.cluster));
+        let all = |names: &[&Name], cluster| newest(names.iter().copied().cloned(), cluster);
+        assert_eq!(all(&[&first, &restored], None), Ok(Some(restored.clone())));
+        let copy = name(3_000, [1, 3, 600], other_of(first.cluster));
+        let empty = name(4_000, [0, 1, 3], 8 << 40);
+        let first_continued = name(5_000, [0, 9, 950], first.cluster);
+        assert!(all(&[&first, &restored, &first_continued], None).is_err(), "it was copied, and not replaced");
+        for other in [&copy, &empty] {
+            let Err(UnrelatedClusters(clusters)) = all(&[&first, &restored, other], None) else {
+                panic!("it was compared")
+            };
+            assert_eq!(clusters.len(), 3);
+            assert_eq!(all(&[&first, &restored, other], Some(other.cluster)), Ok(Some(other.clone())));
+        }
+        assert_eq!(all(&[], None), Ok(None));
+        assert_eq!(all(&[&first], Some(1)), Ok(None));
+    }
+}

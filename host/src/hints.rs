@@ -1,0 +1,167 @@
+//! Makes the errors of admin API requests actionable: names the flag to correct, and lists the valid names when a
+//! module, node, token or scheduled request doesn't exist.
+//!
+//! Hints come from further requests, not from the wording of the error, so they also work with nodes of other releases.
+//! Those requests use the caller's own credentials and reveal nothing that the caller couldn't list.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use hyper::{HeaderMap, Method};
+use raftlet_client::http;
+use raftlet_http::ModuleStatus;
+use raftlet_http::text::one_line;
+use serde_json::Value;
+
+use super::admin_client::AdminArgs;
+
+/// Timeout of a request that only improves an error message.
+const HINT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer lists of names are cut off.
+const NAMES_MAX: usize = 20;
+/// How many characters of a response that is not a problem document are quoted.
+const QUOTED_MAX: usize = 200;
+const CHECK_ADMIN: &str = "check that --admin is a node's --admin-listen address; for TLS, use https:// and --ca";
+const CHECK_CA: &str = "pass the cluster's current ca.pem with --ca; the CA changes with a restore or `node rekey`";
+
+/// A node has responded with an error, so it is reachable for further requests.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Rejected {
+    pub status: u16,
+    pub message: String,
+}
+
+/// What a command refers to by a name that the user has typed.
+#[derive(Debug, Clone, Copy)]
+pub enum Name<'a> {
+    Module(&'a str),
+    Node(u64),
+    Token(&'a str),
+    FailedRequest { at: &'a str, id: &'a str },
+}
+
+impl AdminArgs {
+    /// Sends a request without a body. If it is rejected and `name` doesn't exist, the error lists the valid names.
+    pub async fn request_with_hints(&self, name: Name<'_>, method: Method, target: &str) -> anyhow::Result<Value> {
+        let result = self.request(method, target, HeaderMap::new(), Vec::new()).await;
+        self.with_valid_names(name, result).await
+    }
+
+    /// Appends the valid names to a [`Rejected`] error, unless `name` is one of them or the caller lacks permission,
+    /// which no other name would change.
+    pub async fn with_valid_names<T>(&self, name: Name<'_>, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        match result {
+            Err(error) if error.downcast_ref().is_some_and(|Rejected { status, .. }| !matches!(status, 401 | 403)) => {
+                match tokio::time::timeout(HINT_TIMEOUT, self.valid_names(name)).await {
+                    Ok(Some(names)) => bail!("{error:#}\n{names}"),
+                    _ => Err(error),
+                }
+            }
+            other => other,
+        }
+    }
+
+    /// Returns `None` if `name` exists or the names can't be listed.
+    async fn valid_names(&self, name: Name<'_>) -> Option<String> {
+        let get = async |target: &str| self.request(Method::GET, target, HeaderMap::new(), Vec::new()).await.ok();
+        if let Name::Module(at) | Name::FailedRequest { at, .. } = name {
+            let modules: Vec<ModuleStatus> = serde_json::from_value(get("/_/modules").await?).ok()?;
+            if modules.iter().all(|module| module.path != at) {
+                return Some(deployed_modules(&modules));
+            }
+        }
+        let (title, given, names) = match name {
+            Name::Module(_) => return None,
+            Name::Node(id) => ("members", id.to_string(), column(&get("/_/nodes").await?, "id")?),
+            Name::Token(name) => ("tokens", name.to_owned(), column(&get("/_/tokens").await?, "name")?),
+            Name::FailedRequest { at, id } => {
+                let schedule = get("/_/schedule").await?;
+                let module = schedule["modules"].as_array()?.iter().find(|module| module["path"] == at)?;
+                ("failed requests", id.to_owned(), column(&module["failed"], "id")?)
+            }
+        };
+        (!names.contains(&given)).then(|| list(title, names))
+    }
+
+    /// The status of the module at this path, if there is one and the caller can list it.
+    pub async fn module_at(&self, at: &str) -> Option<ModuleStatus> {
+        let modules = self.request(Method::GET, "/_/modules", HeaderMap::new(), Vec::new());
+        let modules = tokio::time::timeout(HINT_TIMEOUT, modules).await.ok()?.ok()?;
+        serde_json::from_value::<Vec<ModuleStatus>>(modules).ok()?.into_iter().find(|module| module.path == at)
+    }
+
+    /// The error for a response of the admin API that is not a success.
+    pub async fn rejection(&self, status: u16, body: &[u8]) -> anyhow::Error {
+        if let Err(error) = self.check_admin_port(status).await {
+            return error;
+        }
+        let Ok(problem) = serde_json::from_slice::<Value>(body) else {
+            let text: String = String::from_utf8_lossy(body).trim().chars().take(QUOTED_MAX).collect();
+            return self.unreachable(format_args!("unexpected response with status {status}: {}", one_line(text)));
+        };
+        let detail = one_line(problem["detail"].as_str().unwrap_or("the node gave no reason"));
+        let hint = if status == 401 && self.admin.is_some() { "\npass an admin token with --token" } else { "" };
+        Rejected { status, message: format!("{detail}{hint}") }.into()
+    }
+
+    /// Fails if a request got this status because `--admin` is a client port. Only that port serves `/_/health`.
+    pub async fn check_admin_port(&self, status: u16) -> anyhow::Result<()> {
+        let Some(admin) = self.admin.as_ref().filter(|_| matches!(status, 401 | 403 | 404)) else { return Ok(()) };
+        let health = http::get(&self.access.to(admin)?, "/_/health", HINT_TIMEOUT).await;
+        if health.is_ok_and(|response| response.status == 200) {
+            bail!("{admin} is a client port, not an admin port; pass the node's --admin-listen address to --admin");
+        }
+        Ok(())
+    }
+
+    /// The error for a connection that failed or doesn't lead to the admin API.
+    pub fn unreachable(&self, reason: impl Display) -> anyhow::Error {
+        let reason = reason.to_string();
+        // rustls's errors for a certificate of another CA, with the same name or a different one.
+        let is_other_ca = ["BadSignature", "UnknownIssuer"].iter().any(|error| reason.contains(error));
+        match &self.admin {
+            Some(_) if is_other_ca => anyhow!("{reason}\n{CHECK_CA}"),
+            Some(_) => anyhow!("{reason}\n{CHECK_ADMIN}"),
+            None => anyhow!("{reason}"),
+        }
+    }
+}
+
+/// The hint for an `--at` at which no module is deployed.
+pub fn deployed_modules(modules: &[ModuleStatus]) -> String {
+    list("modules for --at", modules.iter().map(|module| format!("{} ({})", module.path, module.name)).collect())
+}
+
+/// One field of each object in a JSON array, as text.
+fn column(items: &Value, field: &str) -> Option<Vec<String>> {
+    let text = |item: &Value| item[field].as_str().map_or_else(|| item[field].to_string(), str::to_owned);
+    Some(items.as_array()?.iter().map(text).collect())
+}
+
+fn list(title: &str, mut names: Vec<String>) -> String {
+    names.sort();
+    let more = names.len().saturating_sub(NAMES_MAX);
+    names.truncate(NAMES_MAX);
+    if more > 0 {
+        names.push(format!("and {more} more"));
+    }
+    let names = if names.is_empty() { "none".into() } else { names.join(", ") };
+    // Tenants choose the names of their modules.
+    one_line(format_args!("{title}: {names}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_names_is_one_bounded_line() {
+        assert_eq!(list("tokens", Vec::new()), "tokens: none");
+        assert!(!list("tokens", vec!["a\nerror: forged".into()]).contains('\n'));
+        let names = |count: usize| (0..count).map(|n| format!("t{n:02}")).collect();
+        assert!(list("tokens", names(NAMES_MAX)).ends_with("t18, t19"));
+        assert!(list("tokens", names(NAMES_MAX + 3)).ends_with("t19, and 3 more"));
+    }
+}

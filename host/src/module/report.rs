@@ -1,0 +1,191 @@
+//! Prints the result of a deployment, rollback, restore, removal or dry run.
+
+use anyhow::Context as _;
+use indicatif::HumanBytes;
+use raftlet_http::{MaintenanceStatus, ModuleStatus};
+use serde_json::Value;
+
+use crate::output::{counted, eprint_line, print_line};
+
+/// Prints the admin API's response to a module change.
+pub fn print_change(response: &Value) -> anyhow::Result<()> {
+    let module: Option<ModuleStatus> = serde_json::from_value(response["module"].clone())?;
+    texts(&response["warnings"]).for_each(|warning| eprint_line(format_args!("warning: {warning}")));
+    let Some(change) = response["change"].as_str() else {
+        let module = module.context("the response names no module")?;
+        print_line(format_args!(
+            "{} {} is already active at {}; nothing has changed",
+            module.name, module.version, module.path
+        ));
+        return Ok(());
+    };
+    print_line(format_args!("{change} (log entry {})", response["index"]));
+    if let Some(line) = migration(response["keys_migrated"].as_u64().unwrap_or(0), module.as_ref()) {
+        print_line(line);
+    }
+    if let Some(module) = &module {
+        let is_new = response["maintenance_started"] == true;
+        let changes = module.maintenance.iter().filter(|_| is_new).flat_map(|maintenance| &maintenance.changes);
+        changes.for_each(|change| print_line(format_args!("  {change}")));
+        maintenance(module).iter().for_each(print_line);
+    }
+    if let Some(ModuleStatus { bytes, limits, .. }) = &module
+        && (1..*bytes).contains(&limits.store_bytes_max)
+    {
+        let (used, quota) = (HumanBytes(*bytes), HumanBytes(limits.store_bytes_max));
+        print_line(format_args!(
+            "its store ({used}) exceeds store_bytes_max ({quota}), so writes that add data are rejected"
+        ));
+    }
+    if response["limits_retained"] == true {
+        print_line(match module {
+            Some(_) => "it has the limits of the module that was removed at this path, except those given with --limit",
+            None => "its limits are retained for the next module at this path",
+        });
+    }
+    let names = |member: &str| {
+        let names: Vec<&str> = response[member].as_array()?.iter().filter_map(Value::as_str).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    };
+    if let Some(names) = names("revoked_tokens") {
+        print_line(format_args!("revoked tokens: {names}"));
+    }
+    if let Some(names) = names("tokens") {
+        let which = if module.is_some() { "this module" } else { "the next module at this path" };
+        print_line(format_args!(
+            "these tokens give access to {which}: {names}; if no other module needs one, revoke it with `raftlet token revoke NAME`"
+        ));
+    }
+    Ok(())
+}
+
+fn texts(list: &Value) -> impl Iterator<Item = &str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// Describes the module's index maintenance, unless it has ended without warnings.
+pub fn maintenance(module: &ModuleStatus) -> Vec<String> {
+    let Some(MaintenanceStatus { done, steps, failed, changes, warnings }) = &module.maintenance else {
+        return Vec::new();
+    };
+    let subject = format!("index maintenance at {}", module.path);
+    let state = match failed {
+        Some(reason) => Some(format!("{subject} has stopped: {reason}; fix the cause and deploy the module again")),
+        None if *done => None,
+        None => {
+            let stage = if module.migration.is_some() {
+                "waits for the migration".into()
+            } else {
+                format!("is at step {steps}")
+            };
+            let effect = if changes.is_empty() {
+                ""
+            } else {
+                "; requests that need a changed index get status 503 until it is ready"
+            };
+            Some(format!("{subject} {stage}{effect}"))
+        }
+    };
+    state.into_iter().chain(warnings.iter().map(|warning| format!("warning for {}: {warning}", module.path))).collect()
+}
+
+/// Describes the state of the module's migration, whose first step changed `keys` keys.
+fn migration(keys: u64, module: Option<&ModuleStatus>) -> Option<String> {
+    let Some(running) = module.and_then(|module| module.migration.as_ref()) else {
+        return (keys > 0).then(|| "its migration has finished".into());
+    };
+    if let Some(reason) = &running.failed {
+        return Some(format!("its migration is stuck: {reason}"));
+    }
+    Some(format!(
+        "its migration continues in the background; the first step changed {}. It has finished when `raftlet \
+         module list` no longer shows `from {}` in the schema column",
+        counted(keys, "key"),
+        running.from_schema
+    ))
+}
+
+/// Prints the result of a dry run.
+pub fn print_dry_run(at: &str, report: &Value) {
+    let text = |name: &str| report[name].as_str().unwrap_or("?").to_owned();
+    let number = |name: &str| report[name].as_u64().unwrap_or(0);
+    print_line(format_args!(
+        "dry run, nothing was changed; {} {} would be deployed at {at}",
+        text("name"),
+        text("version")
+    ));
+    print_line(format_args!("writes would pause for about {} ms", number("pause_ms")));
+    texts(&report["migrations"]).for_each(|name| print_line(format_args!("the SQL migration {name} would be applied")));
+    let keys: Vec<&str> = texts(&report["keys"]).collect();
+    if !keys.is_empty() {
+        let rest = if report["more_steps"] == true { " in its first step" } else { "" };
+        print_line(format_args!(
+            "its migration would change {}{rest}, such as {}",
+            counted(number("keys_migrated"), "key"),
+            keys.join(", ")
+        ));
+    }
+    if texts(&report["index_changes"]).next().is_some() {
+        print_line("its index maintenance would make these changes:");
+        texts(&report["index_changes"]).for_each(|change| print_line(format_args!("  {change}")));
+    }
+    texts(&report["warnings"]).for_each(|warning| print_line(format_args!("warning: {warning}")));
+    if let Some(reason) = report["would_get_stuck"].as_str() {
+        print_line(format_args!("warning: in a later step, {reason}"));
+    }
+    if report["is_incomplete"] == true {
+        print_line(
+            "its migration or index maintenance takes too long to be tried to the end, and a rollback wasn't tried",
+        );
+    }
+    if let Some(reason) = report["no_way_back"].as_str() {
+        print_line(format_args!(
+            "`raftlet module rollback` couldn't undo it, because the current version would fail: {reason}"
+        ));
+    }
+    print_line(comparison(number("commands"), number("different")));
+    for example in report["examples"].as_array().into_iter().flatten() {
+        let text = |name: &str| example[name].as_str().unwrap_or("?").to_owned();
+        print_line(format_args!("  {} ({})", text("request"), text("id")));
+        print_line(format_args!("    current: {}", text("now")));
+        print_line(format_args!("    new:     {}", text("then")));
+    }
+}
+
+/// Summarizes how the new version responded to the recent commands.
+fn comparison(commands: u64, different: u64) -> String {
+    match (commands, different) {
+        (0, _) => "no recent commands were available for replay, so no responses were compared".into(),
+        (1, 0) => "the last command would have received the same response".into(),
+        (1, _) => "the last command would have received a different response".into(),
+        _ => format!("{different} of the last {commands} commands would have received a different response"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raftlet_http::MigrationStatus;
+
+    #[test]
+    fn running_migration_is_not_reported_as_finished() {
+        let module = |migration| ModuleStatus { migration, ..ModuleStatus::default() };
+        let status = |failed| Some(MigrationStatus { from_schema: 1, steps: 1, failed });
+        let message = migration(2000, Some(&module(status(None)))).unwrap();
+        assert!(
+            message.contains("continues") && message.contains("2000 keys") && message.contains("module list"),
+            "{message}"
+        );
+        assert!(migration(0, Some(&module(status(None)))).unwrap().contains("continues"), "its first step only read");
+        assert!(migration(9, Some(&module(status(Some("why".into()))))).unwrap().contains("stuck: why"));
+        assert!(migration(2000, Some(&module(None))).unwrap().contains("has finished"));
+        assert_eq!(migration(0, Some(&module(None))), None);
+    }
+
+    #[test]
+    fn a_dry_run_without_commands_does_not_claim_a_comparison() {
+        assert!(comparison(0, 0).contains("no responses were compared"));
+        assert!(comparison(1, 0).ends_with("the same response") && comparison(1, 1).ends_with("a different response"));
+        assert!(comparison(2, 1).starts_with("1 of the last 2 commands"));
+    }
+}
