@@ -380,7 +380,8 @@ fn compile(file: &Path) -> anyhow::Result<(Module, usize, Duration)> {
     let started = Instant::now();
     // The limits of a new cluster.
     let limits = Limits::default().of_engine(engine.identity(LEVEL));
-    let module = Module::compile(&engine, &bytes, limits, true)
+    let module = engine
+        .load(&bytes, limits, true)
         .map_err(|error| anyhow!("{name} can't be hosted: {}", on_one_line(&error.to_string())))?;
     Ok((module, bytes.len(), started.elapsed()))
 }

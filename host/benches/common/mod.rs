@@ -61,7 +61,7 @@ pub fn batch(commands: u64, keys: u64, value_bytes: usize, seed: u64) -> Bytes {
 }
 
 pub fn module(engine: &Engine) -> Module {
-    Module::compile(engine, KV, Limits::default(), false).expect("the built-in module compiles")
+    engine.load(KV, Limits::default(), false).expect("the built-in module compiles")
 }
 
 pub type ApplyOutput = (BatchReplies, Map, Writes);

@@ -19,13 +19,13 @@ use raftlet_program::{
 };
 use wasmtime::AsContextMut as _;
 
-use super::attempt::{Attempt, AttemptOutcome, Job};
-use super::component::{self, EntryPoint};
-use super::engine::TICK;
+use super::attempt::{Attempt, AttemptOutcome};
+use super::component::{self, EntryPoint, Job};
 use super::fault::{Termination, classify};
 use super::host::{Backing, Quota};
 use super::module::Module;
 use super::optional_exports::Exports;
+use super::runtime::TICK;
 use super::sql;
 
 /// How many times a batch is rerun without a failed command before the rest runs one by one.
@@ -141,7 +141,7 @@ impl CompiledModule for Module {
     }
 
     fn run_sql(&self, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<Response> {
-        let _slot = context.is_local.then(|| self.engine().query_slot());
+        let _slot = context.is_local.then(|| self.runtime().query_slot());
         let (mut limits, settings) = self.configuration();
         let execute = |statements: &str, may_write| Call::Execute {
             statements: statements.into(),
@@ -185,7 +185,7 @@ impl CompiledModule for Module {
         bounds: QueryBounds,
     ) -> Result<BatchReplies, LocalFault> {
         let time = TimeLimit { start: Instant::now(), timeout: bounds.timeout };
-        let _slot = self.engine().query_slot();
+        let _slot = self.runtime().query_slot();
         let mut job = self.job(context, batch);
         // Queries get more fuel, because they block no command and have a time limit.
         job.limits.fuel_per_command = job.limits.fuel_per_batch;

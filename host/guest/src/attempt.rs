@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use wasmtime::{AsContextMut as _, Store, WasmBacktrace};
 
-use super::component::EntryPoint;
+use super::component::{EntryPoint, Job};
 use super::fault::{Termination, classify};
 use super::host::{self, Backing, HostState, Meter};
 use super::optional_exports::Exports;
 use super::reply;
 use super::secrets::SecretSource;
-use super::sql::{self, Session};
+use super::sql;
+use super::sql_session::Session;
 use raftlet_program::{
-    CommandStore, Context, Failure, Feature, Limits, LocalFault, ModuleReplies, Settings, StepContext, StepResult,
-    ValidBatch,
+    CommandStore, Failure, Feature, Limits, LocalFault, ModuleReplies, Settings, StepContext, StepResult,
 };
 
 /// How a run ended.
@@ -41,16 +41,6 @@ pub(super) struct Attempt {
     pub used: u64,
     /// The module's last logged error and its backtrace. Only for the log, because it may differ between nodes.
     pub trace: String,
-}
-
-/// The inputs that all attempts at a batch share.
-pub(super) struct Job<'a> {
-    pub context: &'a Context,
-    pub batch: ValidBatch<'a>,
-    /// How many commands the batch has.
-    pub count: usize,
-    pub limits: Limits,
-    pub settings: &'a Arc<Settings>,
 }
 
 impl EntryPoint {

@@ -11,8 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use super::config::NATIVE_TARGET;
 use super::depth;
-use super::engine::{Engine, NATIVE_TARGET};
+use super::runtime::Runtime;
 
 /// The most recently used modules that are kept besides those in use, whatever their size.
 const MODULES_MIN: usize = 16;
@@ -22,11 +23,11 @@ pub(super) const BYTES_MAX: u64 = 128 << 20;
 const FILE_BYTES_MIN: u64 = 64 << 10;
 const HASH_BYTES: usize = 32;
 
-pub(super) fn name(engine: &Engine, component: &[u8], is_counted: bool) -> String {
+pub(super) fn name(runtime: &Runtime, component: &[u8], is_counted: bool) -> String {
     let mut hasher = blake3::Hasher::new();
-    let identity = engine.code_identity(is_counted);
+    let identity = runtime.code_identity(is_counted);
     hasher.update(&(identity.len() as u64).to_le_bytes()).update(identity.as_bytes());
-    hasher.update(&[engine.is_small().into()]).update(component);
+    hasher.update(&[runtime.is_small().into()]).update(component);
     if is_counted {
         hasher.update(&depth::VERSION.to_le_bytes());
     }

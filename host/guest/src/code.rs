@@ -5,9 +5,13 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use raftlet_program::{Limits, LocalFault};
+
 use super::component::EntryPoint;
+use super::error::ModuleError;
 use super::inspect::Inspection;
-use super::module::ModuleError;
+use super::runtime::Runtime;
+use super::sql::Sqlite;
 
 static DESCRIPTORS: AtomicUsize = AtomicUsize::new(0);
 
@@ -47,7 +51,11 @@ type Key = ([u8; 32], bool);
 
 /// The code that is in use.
 #[derive(Default)]
-pub(super) struct LiveCode(Mutex<HashMap<Key, Slot>>);
+pub(super) struct LiveCode {
+    modules: Mutex<HashMap<Key, Slot>>,
+    /// Compiled for the first module that uses it, with and without depth counting.
+    sqlite: [Mutex<Option<Arc<Sqlite>>>; 2],
+}
 
 #[derive(Default)]
 struct Slot {
@@ -66,20 +74,31 @@ impl LiveCode {
         key: Key,
         compile: impl FnOnce() -> Result<Code, ModuleError>,
     ) -> Result<Arc<Code>, ModuleError> {
-        let compiling = lock(&self.0).entry(key).or_default().compiling.clone();
+        let compiling = lock(&self.modules).entry(key).or_default().compiling.clone();
         let _guard = lock(&compiling);
-        if let Some(code) = lock(&self.0).get(&key).and_then(|slot| slot.code.upgrade()) {
+        if let Some(code) = lock(&self.modules).get(&key).and_then(|slot| slot.code.upgrade()) {
             return Ok(code);
         }
         let compiled = compile().map(Arc::new);
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.modules);
         all.retain(|_, slot| slot.code.strong_count() > 0 || Arc::strong_count(&slot.compiling) > 1);
         compiled.inspect(|code| all.entry(key).or_default().code = Arc::downgrade(code))
+    }
+
+    pub fn sqlite(&self, runtime: &Runtime, limits: &Limits) -> Result<Arc<Sqlite>, ModuleError> {
+        if !runtime.pools.has_sql {
+            return Err(LocalFault("modules with SQL need 25 GiB of address space; raise `ulimit -v`".into()).into());
+        }
+        let mut sqlite = self.sqlite[usize::from(limits.counts_depth)].lock().unwrap_or_else(PoisonError::into_inner);
+        match &*sqlite {
+            Some(compiled) => Ok(compiled.clone()),
+            None => Ok(sqlite.insert(Arc::new(Sqlite::compile(runtime, limits)?)).clone()),
+        }
     }
 
     pub fn cache_names(&self) -> HashSet<String> {
         let sqlite = |code: &Code| code.apply.sqlite.as_ref().map(|sqlite| sqlite.cache_name.clone());
         let names = |code: Arc<Code>| sqlite(&code).into_iter().chain([code.cache_name.clone()]);
-        lock(&self.0).values().filter_map(|slot| slot.code.upgrade()).flat_map(names).collect()
+        lock(&self.modules).values().filter_map(|slot| slot.code.upgrade()).flat_map(names).collect()
     }
 }

@@ -13,19 +13,32 @@ use wasmtime::component::{
 use wasmtime::{Engine, Store};
 
 use raftlet_program::schedule::{self, RESERVED, ScheduledRequest};
-use raftlet_program::{CommandStore, Context, Description, KeyRange, LocalFault, MigrationStepResult, Order, Route};
-
-use super::attempt::Job;
-use super::crypto;
-use super::fault::{HostError, normalize_call_error, translate_depth_error};
-use super::host::{
-    self, Backing, Bounds, Caller, FUEL_CALL, FUEL_COUNT, FUEL_KEY, FUEL_MESSAGE, FUEL_WRITE, HostState, LOG, Level,
-    SCHEDULE, SETTINGS, STORE, TEXT,
+use raftlet_program::{
+    CommandStore, Context, Description, KeyRange, Limits, LocalFault, MigrationStepResult, Order, Route, Settings,
+    ValidBatch,
 };
-use super::module::ModuleError;
+
+use super::crypto;
+use super::error::ModuleError;
+use super::fault::{HostError, contract_violation, normalize_call_error, translate_depth_error};
+use super::host::{
+    self, Backing, Bounds, Caller, FUEL_CALL, FUEL_COUNT, FUEL_KEY, FUEL_MESSAGE, FUEL_WRITE, HostState, Level,
+    WasmContext,
+};
+use super::interfaces::{LOG, SCHEDULE, SETTINGS, STORE, TEXT};
 use super::optional_exports::Exports;
 use super::secrets;
 use super::sql::{self, Sqlite};
+
+/// The inputs that all attempts at a batch share.
+pub(super) struct Job<'a> {
+    pub context: &'a Context,
+    pub batch: ValidBatch<'a>,
+    /// How many commands the batch has.
+    pub count: usize,
+    pub limits: Limits,
+    pub settings: &'a Arc<Settings>,
+}
 
 /// The export `apply` or `query` of a linked component, ready to be instantiated.
 pub(super) struct EntryPoint {
@@ -62,28 +75,6 @@ struct WasmReply {
     status: u16,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
-}
-
-#[derive(ComponentType, Lower, Clone, Copy)]
-#[component(record)]
-pub(super) struct WasmContext {
-    #[component(name = "log-index")]
-    log_index: u64,
-    term: u64,
-    #[component(name = "time-ms")]
-    time_ms: u64,
-    #[component(name = "leading-since-ms")]
-    leading_since_ms: u64,
-    #[component(name = "first-command")]
-    first_command: u64,
-    seed: u64,
-}
-
-impl From<&Context> for WasmContext {
-    fn from(context: &Context) -> Self {
-        let Context { log_index, term, time_ms, leading_since_ms, first_command, seed, .. } = *context;
-        WasmContext { log_index, term, time_ms, leading_since_ms, first_command, seed }
-    }
 }
 
 #[derive(ComponentType, Lift)]
@@ -292,7 +283,10 @@ fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     store.func_wrap("delete-range", delete_range)?;
     store.func_wrap("count", count)?;
     store.func_wrap("scan-heads", scan_heads)?;
-    store.func_wrap("begin", host::begin)?;
+    store.func_wrap("begin", |mut caller: Caller<'_>, position| {
+        sql::finish(&mut caller)?;
+        host::begin(caller, position)
+    })?;
     store.func_wrap("rollback", host::rollback)?;
     linker.instance(LOG)?.func_wrap("write", write_log)?;
     linker.instance(SETTINGS)?.func_wrap("get", get_setting)?;
@@ -404,10 +398,9 @@ fn schedule_put(
 ) -> wasmtime::Result<()> {
     let WasmScheduledRequest { method, path, query, headers, body } = request;
     let method = Method::of_name(&method).filter(|method| !method.is_query());
-    let method =
-        method.ok_or_else(|| host::contract_violation("a scheduled request is a POST, PUT, PATCH or DELETE"))?;
+    let method = method.ok_or_else(|| contract_violation("a scheduled request is a POST, PUT, PATCH or DELETE"))?;
     if !path.starts_with('/') {
-        return Err(host::contract_violation("the path of a scheduled request begins with /").into());
+        return Err(contract_violation("the path of a scheduled request begins with /").into());
     }
     let headers = headers.into_iter().map(|(name, value)| Header { name: name.to_lowercase(), value: value.into() });
     let later = ScheduledRequest::new(name, Request { method, path, query, headers: headers.collect(), body });

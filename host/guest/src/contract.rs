@@ -4,8 +4,8 @@
 use wit_parser::decoding::{DecodedWasm, decode};
 use wit_parser::{Function, Resolve, Type, TypeDefKind, WorldId, WorldItem, WorldKey};
 
+use super::error::ModuleError;
 use super::inspect::REQUIRED_EXPORTS;
-use super::module::ModuleError;
 
 const CONTRACT: &str = include_str!("../machine.wit");
 

@@ -8,7 +8,8 @@ use raftlet_contract::crypto::{self, Argon2Params, Curve, Hash, INPUT_BYTES_MAX,
 use wasmtime::component::{ComponentType, Lift, Linker, Lower, WasmList};
 
 use super::fault::HostError;
-use super::host::{self, CRYPTO, Caller, HostState};
+use super::host::{self, Caller, HostState};
+use super::interfaces::CRYPTO;
 
 /// For each call. It covers the fixed blocks of an HMAC.
 const FUEL_CALL: u64 = 2_000;

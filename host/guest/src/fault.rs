@@ -147,6 +147,11 @@ fn classify_trap(trap: Trap) -> Result<Termination, LocalFault> {
     }))
 }
 
+/// The error for a contract violation. The text is replicated.
+pub(super) fn contract_violation(reason: &str) -> HostError {
+    HostError::Contract(reason.into())
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;

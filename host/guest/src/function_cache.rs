@@ -77,7 +77,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::engine::compiler;
+    use crate::config::compiler;
 
     #[test]
     fn only_functions_of_last_module_are_cached() {

@@ -4,27 +4,19 @@
 
 use std::sync::Arc;
 
-use wasmtime::component::{ComponentType, Lift};
+use wasmtime::component::{ComponentType, Lift, Lower};
 use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
 
 use raftlet_program::schedule::RESERVED;
-use raftlet_program::{CommandStore, KeyRange, Limits, ReadStore, Settings};
+use raftlet_program::{CommandStore, Context, KeyRange, Limits, ReadStore, Settings};
 
-use super::fault::HostError;
+use super::error::TABLE_ELEMENTS_MAX;
+use super::fault::{HostError, contract_violation};
 use super::secrets::SecretSource;
-use super::sql;
-
-pub(super) const STORE: &str = "raftlet:machine/store@0.1.0";
-pub(super) const LOG: &str = "raftlet:machine/log@0.1.0";
-pub(super) const SETTINGS: &str = "raftlet:machine/settings@0.1.0";
-pub(super) const SCHEDULE: &str = "raftlet:machine/schedule@0.1.0";
-pub(super) const TEXT: &str = "raftlet:machine/text@0.1.0";
-pub(super) const CRYPTO: &str = "raftlet:machine/crypto@0.1.0";
-pub(super) const SQL: &str = "raftlet:machine/sql@0.1.0";
-pub(super) const TYPES: &str = "raftlet:machine/types@0.1.0";
+use super::sql_session::Session;
 
 /// The base price of a host call. All prices affect responses: if you change one, increase `SETTINGS_VERSION` in
-/// `engine.rs`.
+/// `config.rs`.
 pub(super) const FUEL_CALL: u64 = 100;
 /// For each byte of a key, value or message that is passed, in addition to the guest's own copies.
 pub(super) const FUEL_BYTE: u64 = 1;
@@ -41,8 +33,6 @@ pub(super) const FUEL_MESSAGE: u64 = 10_000;
 
 /// Maximum bytes that a guest can pass in one call. Keys and values have their own, lower limits.
 const CALL_BYTES_MAX: u64 = 1 << 30;
-/// Maximum number of elements in a table.
-pub(super) const TABLE_ELEMENTS_MAX: usize = 100_000;
 
 /// Longer log messages are truncated.
 pub(super) const MESSAGE_BYTES_MAX: usize = 4 << 10;
@@ -57,7 +47,7 @@ pub(super) struct HostState {
     pub settings: Arc<Settings>,
     pub secrets: SecretSource,
     pub quota: Quota,
-    pub sql: sql::Session,
+    pub sql: Session<HostState>,
     /// Whether the module can read `raftlet:sizes`.
     pub exposes_sizes: bool,
     /// Whether the module may end a request with `raftlet:not-ready`.
@@ -122,6 +112,34 @@ pub(super) enum Level {
     Debug,
 }
 
+#[derive(ComponentType, Lower, Clone, Copy)]
+#[component(record)]
+pub(super) struct WasmContext {
+    #[component(name = "log-index")]
+    log_index: u64,
+    term: u64,
+    #[component(name = "time-ms")]
+    time_ms: u64,
+    #[component(name = "leading-since-ms")]
+    leading_since_ms: u64,
+    #[component(name = "first-command")]
+    first_command: u64,
+    pub seed: u64,
+}
+
+impl From<&Context> for WasmContext {
+    fn from(context: &Context) -> Self {
+        let Context { log_index, term, time_ms, leading_since_ms, first_command, seed, .. } = *context;
+        WasmContext { log_index, term, time_ms, leading_since_ms, first_command, seed }
+    }
+}
+
+/// How far a request that only deletes rows may exceed this quota. A full-text index records a deletion as a new entry, and frees
+/// the space later.
+fn deletion_reserve(quota: u64) -> u64 {
+    quota / 4 + (256 << 10)
+}
+
 impl HostState {
     pub(super) fn new(backing: Backing, limits: Limits, settings: Arc<Settings>, run: Vec<u32>, budget: u64) -> Self {
         let secrets = SecretSource::new(None, None);
@@ -142,7 +160,7 @@ impl HostState {
             settings,
             secrets,
             quota: Quota::default(),
-            sql: sql::Session::default(),
+            sql: Session::new(None, 0),
             exposes_sizes: false,
             allows_not_ready: false,
             memory_bytes: 0,
@@ -158,7 +176,7 @@ impl HostState {
             return Ok(());
         }
         let bytes = store.bytes();
-        let reserve = if only_deletes { sql::deletion_reserve(bytes_max) } else { 0 };
+        let reserve = if only_deletes { deletion_reserve(bytes_max) } else { 0 };
         if bytes > bytes_max.saturating_add(reserve) && bytes > bytes_before { Err(HostError::Full) } else { Ok(()) }
     }
 
@@ -328,11 +346,6 @@ pub(super) fn check(what: &str, len: usize, max: u32) -> Result<(), HostError> {
     Ok(())
 }
 
-/// The error for a contract violation. The text is replicated.
-pub(super) fn contract_violation(reason: &str) -> HostError {
-    HostError::Contract(reason.into())
-}
-
 pub(super) fn check_key(key: &[u8]) -> Result<(), HostError> {
     if *key < RESERVED[..] {
         Ok(())
@@ -399,7 +412,6 @@ pub(super) fn delete_range_cost(store: &dyn ReadStore, range: KeyRange<'_>, fuel
 }
 
 pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Result<(bool,)> {
-    sql::finish(&mut caller)?;
     let left = caller.get_fuel()?;
     let state = caller.data_mut();
     state.check_quota()?;

@@ -10,8 +10,10 @@ use wasmtime::component::types::ComponentItem;
 use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
-use super::host::{CRYPTO, LOG, SCHEDULE, SETTINGS, SQL, STORE, TABLE_ELEMENTS_MAX, TEXT, TYPES};
-use super::module::ModuleError;
+use super::error::{ModuleError, TABLE_ELEMENTS_MAX};
+use super::interfaces::{
+    CLOCK, CRYPTO, LOG, MAINTENANCE, RESTORE, ROUTING, SCHEDULE, SETTINGS, SETUP, SQL, STORE, TABLES, TEXT, TYPES,
+};
 use raftlet_program::{DeclaredMetadata, Feature, Limits};
 
 const ALLOWED_IMPORTS: [&str; 8] = [STORE, LOG, SETTINGS, SCHEDULE, TEXT, CRYPTO, SQL, TYPES];
@@ -187,8 +189,7 @@ pub fn encode(core: &[u8]) -> Result<Vec<u8>, ModuleError> {
         describe_later(core.to_mut(), &interfaces);
     }
     let encode = |core: &[u8]| ComponentEncoder::default().module(core).and_then(|mut encoder| encoder.encode());
-    let extended =
-        super::optional_exports::with_types(&core, &inspect(&core)?.exports).and_then(|core| encode(&core).ok());
+    let extended = with_types(&core, &inspect(&core)?.exports).and_then(|core| encode(&core).ok());
     extended.map_or_else(|| encode(&core), Ok).map_err(|error| ModuleError::NoComponent(format!("{error:#}")))
 }
 
@@ -201,8 +202,7 @@ pub(super) fn declared(module: &[u8]) -> DeclaredMetadata {
     });
     let found = inspect(module).ok();
     let level_min = level_of_interfaces(|name| found.iter().flat_map(|found| &found.imports).any(|own| own == name));
-    let has_restore =
-        found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(super::optional_exports::RESTORE));
+    let has_restore = found.iter().flat_map(|found| &found.exports).any(|name| name.starts_with(RESTORE));
     DeclaredMetadata { identity, level_min: level_min.unwrap_or(1), has_restore }
 }
 
@@ -238,4 +238,23 @@ fn describe_later(core: &mut Vec<u8>, interfaces: &BTreeSet<&str>) {
 fn not_wasm(error: wasmparser::BinaryReaderError) -> ModuleError {
     // The parser's message can span several lines.
     ModuleError::NotWasm(error.message().split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+/// Returns a core module with the types of those optional interfaces that are among its `exports`, or None if there are
+/// none. The Rust SDK leaves the types out, as it does for imports that came later.
+fn with_types(core: &[u8], exports: &[String]) -> Option<Vec<u8>> {
+    let is_exported = |interface: &&str| exports.iter().any(|name| name.split('#').next() == Some(interface));
+    let interfaces = [ROUTING, CLOCK, MAINTENANCE, TABLES, RESTORE, SETUP].into_iter().filter(is_exported);
+    let items: String = interfaces.map(|interface| format!("export {interface}; ")).collect();
+    if items.is_empty() {
+        return None;
+    }
+    let mut resolve = Resolve { all_features: true, ..Resolve::default() };
+    resolve.push_str("machine.wit", include_str!("../machine.wit")).expect("the contract is valid");
+    let world_text = format!("package raftlet:optional; world optional {{ {items}}}");
+    let package = resolve.push_str("optional.wit", &world_text).expect("the contract has the interfaces");
+    let world = resolve.select_world(&[package], None).expect("it has one");
+    let mut core = core.to_vec();
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("a world can be encoded");
+    Some(core)
 }

@@ -7,85 +7,18 @@ use std::{fmt, io, thread};
 use wasmtime::Store;
 
 use super::cache;
-use super::code::{Code, Descriptors};
+use super::code::{Code, Descriptors, LiveCode};
 use super::component::EntryPoint;
 use super::contract;
-use super::engine::Engine;
+use super::error::{DESCRIPTION_BYTES_MAX, MIGRATIONS_BYTES_MAX, MODULE_BYTES_MAX, ModuleError, ROUTES_MAX};
 use super::fault::{Termination, classify};
-use super::host::{self, Backing, HostState, TABLE_ELEMENTS_MAX};
+use super::host::{self, Backing, HostState};
 use super::inspect::{self, Inspection, inspect};
-use super::native::{self, MODULE_BYTES_MAX};
+use super::interfaces::SQL;
+use super::native;
 use super::pool::MEMORIES_MAX;
-use raftlet_program::{
-    Description, Failure, InvalidLimits, Limits, LocalFault, MEMORY_BYTES_CAP, STACK_BYTES, Settings,
-};
-
-/// Maximum number of routes in a new module. Every node keeps them in memory and lists them on its built-in pages.
-const ROUTES_MAX: usize = 1_000;
-const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
-const MIGRATIONS_BYTES_MAX: usize = 16 << 20;
-
-/// Why a module can't be hosted.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ModuleError {
-    #[error("this is not a WebAssembly module: {0}")]
-    NotWasm(String),
-    #[error("the module imports {name}, which the host does not provide; {advice}")]
-    ForbiddenImport { name: String, advice: &'static str },
-    #[error("the module lacks these exports of the world raftlet:machine/state-machine@0.1.0: {names}")]
-    MissingExports { names: String },
-    #[error("the core module can't be converted to a component: {0}")]
-    NoComponent(String),
-    #[error("the module can't be compiled: {0}")]
-    Invalid(String),
-    #[error(
-        "the module is {bytes} bytes, but the limit is {MODULE_BYTES_MAX}; build it in release mode, without debug \
-         information"
-    )]
-    TooLarge { bytes: usize },
-    #[error("the module's initial memory is {bytes} bytes, but the limit is {max}; {}", memory_advice(*bytes))]
-    Memory { bytes: u64, max: u64 },
-    #[error("the module has a table of {elements} elements, but the limit is {TABLE_ELEMENTS_MAX}")]
-    Table { elements: u64 },
-    #[error(
-        "compiling the module takes more than {seconds} s of CPU time; reduce the number or the complexity of its \
-         functions"
-    )]
-    TooSlow { seconds: u64 },
-    #[error("compiling the module takes more than {mebibytes} MiB of memory; split its largest functions")]
-    TooMuchMemory { mebibytes: u64 },
-    #[error("the types of the module's functions don't match the world raftlet:machine/state-machine@0.1.0: {0}")]
-    Types(String),
-    /// `detail` is empty or begins with a separator.
-    #[error("the module's `describe` function failed: {failure}{detail}")]
-    Describe { failure: Failure, detail: String },
-    #[error(
-        "the module declares {routes} routes, but the limit is {ROUTES_MAX}; combine routes with path parameters, \
-         such as /items/{{id}}"
-    )]
-    TooManyRoutes { routes: usize },
-    #[error(
-        "the module's description is {bytes} bytes, but the limit is {DESCRIPTION_BYTES_MAX}; shorten its route \
-         summaries"
-    )]
-    TooLongDescription { bytes: usize },
-    #[error(
-        "the module's SQL migrations have {bytes} bytes, but the limit is {MIGRATIONS_BYTES_MAX}; load data with `raftlet sql` instead"
-    )]
-    TooLongMigrations { bytes: usize },
-    #[error(transparent)]
-    Limits(#[from] InvalidLimits),
-    #[error(transparent)]
-    Local(#[from] LocalFault),
-}
-
-fn memory_advice(bytes: u64) -> String {
-    let smaller = "build it with a smaller --initial-memory";
-    if bytes > MEMORY_BYTES_CAP {
-        return smaller.into();
-    }
-    format!("{smaller}, or deploy it with --limit memory_bytes_max={bytes}")
-}
+use super::runtime::Runtime;
+use raftlet_program::{Description, Failure, Limits, LocalFault, STACK_BYTES, Settings};
 
 /// A compiled module. Cloning is cheap.
 #[derive(Clone)]
@@ -95,7 +28,7 @@ pub struct Module {
 }
 
 struct Shared {
-    engine: Engine,
+    runtime: Arc<Runtime>,
     limits: Limits,
     digest: [u8; 32],
     description: Description,
@@ -103,12 +36,13 @@ struct Shared {
 }
 
 impl Module {
-    /// Compiles a core module or a component on all cores, and calls its `describe`. Takes from 0.1 s to several
-    /// seconds.
-    ///
-    /// `is_new` means that the module is not in the log yet. Only then do the limits on size and compilation cost
-    /// apply, because a module in the log must compile on every node.
-    pub fn compile(engine: &Engine, bytes: &[u8], limits: Limits, is_new: bool) -> Result<Module, ModuleError> {
+    pub(super) fn compile(
+        runtime: &Arc<Runtime>,
+        live_code: &LiveCode,
+        bytes: &[u8],
+        limits: Limits,
+        is_new: bool,
+    ) -> Result<Module, ModuleError> {
         limits.validate()?;
         if is_new && bytes.len() > MODULE_BYTES_MAX {
             return Err(ModuleError::TooLarge { bytes: bytes.len() });
@@ -116,16 +50,20 @@ impl Module {
         let mut checked = None;
         if is_new {
             let (inspection, component) = checked.insert(to_component(bytes)?);
-            check_before(engine, inspection, bytes, component, limits)?;
+            check_before(runtime, inspection, bytes, component, limits)?;
         }
         let digest = *blake3::hash(bytes).as_bytes();
-        let code = engine.live_code().get_or_compile((digest, limits.counts_depth), || {
+        let code = live_code.get_or_compile((digest, limits.counts_depth), || {
             let (inspection, component) = checked.map_or_else(|| to_component(bytes), Ok)?;
-            let cache_name = cache::name(engine, &component, limits.counts_depth);
-            let component = native::compile(engine, (&component, &cache_name), &limits, is_new)?;
-            let wasmtime = engine.wasmtime(&limits)?;
-            let sqlite =
-                inspection.imports.iter().any(|name| name == host::SQL).then(|| engine.sqlite(&limits)).transpose()?;
+            let cache_name = cache::name(runtime, &component, limits.counts_depth);
+            let component = native::compile(runtime, (&component, &cache_name), &limits, is_new)?;
+            let wasmtime = runtime.wasmtime(&limits)?;
+            let sqlite = inspection
+                .imports
+                .iter()
+                .any(|name| name == SQL)
+                .then(|| live_code.sqlite(runtime, &limits))
+                .transpose()?;
             let entry_point = |name| EntryPoint::new(wasmtime, &component, name, limits.counts_depth, sqlite.clone());
             let memories = component.resources_required().map_or(MEMORIES_MAX, |required| required.num_memories);
             Ok(Code {
@@ -150,7 +88,7 @@ impl Module {
         if is_new {
             check_size(&description)?;
         }
-        let shared = Shared { engine: engine.clone(), limits, digest, description, code };
+        let shared = Shared { runtime: runtime.clone(), limits, digest, description, code };
         Ok(Module { shared: Arc::new(shared), settings: Arc::default() })
     }
 
@@ -185,8 +123,8 @@ impl Module {
         Module { settings: Arc::new(settings), ..self.clone() }
     }
 
-    pub(super) fn engine(&self) -> &Engine {
-        &self.shared.engine
+    pub(super) fn runtime(&self) -> &Runtime {
+        &self.shared.runtime
     }
 
     pub(super) fn apply_entry_point(&self) -> &EntryPoint {
@@ -230,14 +168,14 @@ fn check_core_imports(inspection: &Inspection) -> Result<(), ModuleError> {
 
 /// The checks that need no compilation.
 fn check_before(
-    engine: &Engine,
+    runtime: &Runtime,
     inspection: &Inspection,
     bytes: &[u8],
     component: &[u8],
     limits: Limits,
 ) -> Result<(), ModuleError> {
     if inspection.is_core {
-        let valid = wasmtime::Module::validate(engine.wasmtime(&limits)?, bytes);
+        let valid = wasmtime::Module::validate(runtime.wasmtime(&limits)?, bytes);
         valid.map_err(|error| ModuleError::Invalid(format!("{error:#}")))?;
     }
     inspect::check_sizes(component, limits)?;

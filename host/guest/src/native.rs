@@ -23,14 +23,13 @@ use wasmtime::component::Component;
 
 use self::template::Template;
 use super::cache;
+use super::config::compiler;
 use super::depth;
-use super::engine::{self, Engine, compiler};
+use super::error::ModuleError;
 use super::function_cache::FunctionCache;
-use super::module::ModuleError;
+use super::runtime::{self, Runtime};
 use raftlet_program::{Limits, LocalFault};
 
-/// Maximum size of a module.
-pub const MODULE_BYTES_MAX: usize = 64 << 20;
 /// The memory limit for compiling a new module. Once a module is in the log, no limit applies, because every node has
 /// to compile it.
 const DATA_BYTES_MAX: u64 = 3 << 30;
@@ -61,13 +60,13 @@ pub fn cancel_all() {
 
 /// Compiles a component, or loads it from the cache. The worker's resource limits apply only if `is_new`.
 pub(super) fn compile(
-    engine: &Engine,
+    runtime: &Runtime,
     (component, cache_name): (&[u8], &str),
     limits: &Limits,
     is_new: bool,
 ) -> Result<Component, ModuleError> {
-    let (wasmtime, counts_depth) = (engine.wasmtime(limits)?, limits.counts_depth);
-    let Some(code) = compile_in_worker(engine, (component, cache_name), counts_depth, is_new)? else {
+    let (wasmtime, counts_depth) = (runtime.wasmtime(limits)?, limits.counts_depth);
+    let Some(code) = compile_in_worker(runtime, (component, cache_name), counts_depth, is_new)? else {
         let counted = counted(component.into(), counts_depth).map_err(ModuleError::Invalid)?;
         return Component::from_binary(wasmtime, &counted).map_err(|error| ModuleError::Invalid(format!("{error:#}")));
     };
@@ -82,9 +81,9 @@ pub(super) fn compile(
 }
 
 /// Like [`compile`], for a core module that belongs to the host.
-pub(super) fn compile_core(engine: &Engine, source: (&[u8], &str), limits: &Limits) -> Result<Module, ModuleError> {
-    let (wasmtime, counts_depth) = (engine.wasmtime(limits)?, limits.counts_depth);
-    let module = match compile_in_worker(engine, source, counts_depth, false)? {
+pub(super) fn compile_core(runtime: &Runtime, source: (&[u8], &str), limits: &Limits) -> Result<Module, ModuleError> {
+    let (wasmtime, counts_depth) = (runtime.wasmtime(limits)?, limits.counts_depth);
+    let module = match compile_in_worker(runtime, source, counts_depth, false)? {
         // SAFETY: as in `compile`.
         Some(code) => unsafe { Module::deserialize(wasmtime, code) },
         None => Module::from_binary(wasmtime, &counted(source.0.into(), counts_depth).map_err(ModuleError::Invalid)?),
@@ -94,13 +93,13 @@ pub(super) fn compile_core(engine: &Engine, source: (&[u8], &str), limits: &Limi
 
 /// Returns native code from the cache or from the worker, or None if the engine has no worker.
 fn compile_in_worker(
-    engine: &Engine,
+    runtime: &Runtime,
     (wasm, cache_name): (&[u8], &str),
     counts_depth: bool,
     is_new: bool,
 ) -> Result<Option<Vec<u8>>, ModuleError> {
-    let Some(engine::Worker { executable, cache }) = engine.worker() else { return Ok(None) };
-    let compile = || Worker { executable, small: engine.is_small(), counts_depth, is_new }.run(wasm);
+    let Some(runtime::Worker { executable, cache }) = &runtime.worker else { return Ok(None) };
+    let compile = || Worker { executable, small: runtime.is_small(), counts_depth, is_new }.run(wasm);
     cache.as_ref().map_or_else(compile, |dir| cached(dir, cache_name, compile)).map(Some)
 }
 
@@ -246,7 +245,8 @@ fn compile_stdin(is_bounded: bool, small: bool, counts_depth: bool) -> Result<()
     let is_core = Parser::is_core_wasm(&component);
     let dir = env::var_os(FUNCTIONS).map(PathBuf::from).filter(|_| !is_core);
     let functions = dir.clone().map(|dir| Arc::new(FunctionCache::new(dir)));
-    let engine = compiler(small, counts_depth, functions.clone()).map_err(|e| machine(&e))?;
+    let engine = compiler(small, counts_depth, functions.clone().map(|cache| cache as _))
+        .map_err(|e| machine(&format!("can't start the WebAssembly engine: {e:#}")))?;
     if is_bounded {
         for (resource, limit) in [(Resource::Cpu, seconds_max(&component)), (Resource::Data, DATA_BYTES_MAX)] {
             let hard = getrlimit(resource).maximum;

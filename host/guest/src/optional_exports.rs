@@ -5,22 +5,13 @@
 
 use wasmtime::Store;
 use wasmtime::component::{ComponentNamedList, ComponentType, Instance, Lift, Lower, TypedFunc};
-use wit_component::{StringEncoding, embed_component_metadata};
-use wit_parser::Resolve;
 
-use super::component::WasmContext;
-use super::fault::normalize_call_error;
-use super::host::{HostState, contract_violation};
+use super::fault::{contract_violation, normalize_call_error};
+use super::host::{HostState, WasmContext};
+use super::interfaces::{CLOCK, MAINTENANCE, RESTORE, ROUTING, SETUP, TABLES};
 use raftlet_program::{
     Cause, Context, Description, Finding, LifecycleEvent, MaintenanceCall, Progress, RecordChange, Table,
 };
-
-const ROUTING: &str = "raftlet:machine/routing@0.1.0";
-const CLOCK: &str = "raftlet:machine/clock@0.1.0";
-const MAINTENANCE: &str = "raftlet:machine/maintenance@0.1.0";
-const TABLES: &str = "raftlet:machine/tables@0.1.0";
-pub(super) const RESTORE: &str = "raftlet:machine/restore@0.1.0";
-const SETUP: &str = "raftlet:machine/setup@0.1.0";
 
 /// Every node keeps the list in memory.
 const TABLES_MAX: usize = 1_000;
@@ -85,25 +76,6 @@ struct WasmFinding {
     message: String,
     #[component(name = "is-error")]
     is_error: bool,
-}
-
-/// Returns a core module with the types of those optional interfaces that are among its `exports`, or None if there are
-/// none. The Rust SDK leaves the types out, as it does for imports that came later.
-pub(super) fn with_types(core: &[u8], exports: &[String]) -> Option<Vec<u8>> {
-    let is_exported = |interface: &&str| exports.iter().any(|name| name.split('#').next() == Some(interface));
-    let interfaces = [ROUTING, CLOCK, MAINTENANCE, TABLES, RESTORE, SETUP].into_iter().filter(is_exported);
-    let items: String = interfaces.map(|interface| format!("export {interface}; ")).collect();
-    if items.is_empty() {
-        return None;
-    }
-    let mut resolve = Resolve { all_features: true, ..Resolve::default() };
-    resolve.push_str("machine.wit", include_str!("../machine.wit")).expect("the contract is valid");
-    let world_text = format!("package raftlet:optional; world optional {{ {items}}}");
-    let package = resolve.push_str("optional.wit", &world_text).expect("the contract has the interfaces");
-    let world = resolve.select_world(&[package], None).expect("it has one");
-    let mut core = core.to_vec();
-    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("a world can be encoded");
-    Some(core)
 }
 
 /// An instance, with the store that it lives in.

@@ -4,14 +4,14 @@ use raftlet_program::MEMORY_BYTES_CAP;
 use rustix::process::{Resource, getrlimit};
 use wasmtime::{Enabled, PoolingAllocationConfig};
 
-use super::host::TABLE_ELEMENTS_MAX;
+use super::error::TABLE_ELEMENTS_MAX;
 
 /// The size of the instance pool. Slots reserve address space, not memory.
 #[derive(Debug, Clone, Copy)]
 pub struct Pools {
     /// Concurrent instances other than queries: see `Compiler::runs_max`.
     pub applies: u32,
-    /// Concurrent queries. Further ones wait in `Engine::query_slot`, so they never take a slot that apply needs.
+    /// Concurrent queries. Further ones wait in `Runtime::query_slot`, so they never take a slot that apply needs.
     pub queries: u32,
     /// A normal slot reserves 4 GiB, which makes bounds checks unnecessary. A small one reserves only the maximum
     /// memory size, and its code is slower.

@@ -5,8 +5,7 @@ use std::io::Read as _;
 
 use raftlet_program::{Randomness, Secret, Secrets};
 
-use super::fault::HostError;
-use super::host::contract_violation;
+use super::fault::{HostError, contract_violation};
 
 /// Operators can't set names with this prefix.
 pub(super) const RESERVED: &str = "raftlet:";

@@ -156,7 +156,7 @@ mod tests {
     use wasmtime::component::{Component, Linker};
 
     use super::*;
-    use crate::engine::compiler;
+    use crate::config::compiler;
 
     const MEMORY: &str = "(memory 40)";
 

@@ -8,10 +8,11 @@ use raftlet_contract::sql::{Column, Parameter, Rows, SqlError, Value};
 use wasmtime::component::{ComponentType, Lift, Linker, Lower};
 
 pub use self::sandbox::MODULE;
+pub(super) use self::sandbox::Sqlite;
 use self::sandbox::call;
-pub(super) use self::sandbox::{Session, Sqlite};
 use super::fault::HostError;
-use super::host::{Backing, Caller, HostState, SQL};
+use super::host::{Backing, Caller, HostState};
+use super::interfaces::SQL;
 
 #[derive(ComponentType, Lift, Lower)]
 #[component(variant)]
@@ -101,12 +102,6 @@ fn commit(caller: &mut Caller<'_>) -> wasmtime::Result<Response> {
         caller.data_mut().quota.only_deletes = rows.changes > 0;
     }
     Ok(response)
-}
-
-/// How far a request that only deletes rows may exceed this quota. A full-text index records a deletion as a new entry, and frees
-/// the space later.
-pub(super) fn deletion_reserve(quota: u64) -> u64 {
-    quota / 4 + (256 << 10)
 }
 
 /// Makes one call for the host, and commits it if it succeeds.

@@ -6,18 +6,18 @@
 //! on the blocks that were read for it, which have the schema, and is made again when they change.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use raftlet_contract::sql::wire::{BLOCK_BYTES, Call, Response, Wire as _, is_same_schema};
 use raftlet_program::database::block_key;
 use raftlet_program::{Limits, LocalFault};
 use wasmparser::{DataKind, Operator, Parser, Payload};
-use wasmtime::{AsContextMut as _, InstancePre, Linker, Memory, Trap, TypedFunc};
+use wasmtime::{AsContextMut as _, Linker, Trap};
 
-use crate::engine::Engine;
-use crate::fault::{HostError, normalize_call_error};
-use crate::host::{self, Caller, FUEL_CALL, FUEL_KEY, FUEL_WRITE, HostState, contract_violation};
-use crate::module::ModuleError;
+use crate::error::ModuleError;
+use crate::fault::{HostError, contract_violation, normalize_call_error};
+use crate::host::{self, Caller, FUEL_CALL, FUEL_KEY, FUEL_WRITE, HostState};
+use crate::runtime::Runtime;
+use crate::sql_session::{self, Instance, Session};
 use crate::{cache, native};
 
 /// SQLite. Its bytes decide the results and the fuel of statements, so after a release they can only change with a new feature level.
@@ -28,47 +28,13 @@ const BYTES_PER_FUEL: usize = 8;
 /// For each value of a result, which may take an allocation in the host and one in the module.
 const FUEL_VALUE: u64 = 100;
 
-/// The compiled module, which all modules share.
-pub struct Sqlite {
-    pre: InstancePre<HostState>,
-    /// The stack and the constants come before this address.
-    variables_start: usize,
-    pub cache_name: String,
-}
-
-/// The database of one module instance.
-#[derive(Default)]
-pub struct Session {
-    /// None for a module without SQL.
-    code: Option<Arc<Sqlite>>,
-    time_ms: u64,
-    instance: Option<Instance>,
-    /// The memory of a new instance, from `variables_start` on.
-    initial: Vec<u8>,
-    /// The same with the database open. Empty if there is none.
-    image: Vec<u8>,
-    /// The blocks that the image was made from.
-    schema: Vec<(u32, Vec<u8>)>,
-    is_opening: bool,
-    /// The current request has made a call, since its last rollback.
-    is_in_use: bool,
-    has_uncommitted: bool,
-}
-
-#[derive(Clone)]
-struct Instance {
-    memory: Memory,
-    variables_start: usize,
-    input: TypedFunc<u32, u32>,
-    run: TypedFunc<(), u64>,
-    heap_end: TypedFunc<(), u32>,
-}
+pub type Sqlite = sql_session::Sqlite<HostState>;
 
 impl Sqlite {
     /// Takes several seconds, unless the code is in the cache.
-    pub fn compile(engine: &Engine, limits: &Limits) -> Result<Sqlite, ModuleError> {
-        let cache_name = cache::name(engine, MODULE, limits.counts_depth);
-        let module = native::compile_core(engine, (MODULE, &cache_name), limits)?;
+    pub fn compile(runtime: &Runtime, limits: &Limits) -> Result<Sqlite, ModuleError> {
+        let cache_name = cache::name(runtime, MODULE, limits.counts_depth);
+        let module = native::compile_core(runtime, (MODULE, &cache_name), limits)?;
         let mut linker = Linker::new(module.engine());
         let pre = link(&mut linker).and_then(|()| linker.instantiate_pre(&module));
         let pre = pre.map_err(|error| LocalFault(format!("{error:#}")))?;
@@ -85,25 +51,6 @@ fn variables_start() -> Option<usize> {
     let DataKind::Active { offset_expr, .. } = segments?.into_iter().last()?.ok()?.kind else { return None };
     let Operator::I32Const { value } = offset_expr.get_operators_reader().read().ok()? else { return None };
     value.try_into().ok()
-}
-
-impl Session {
-    pub fn new(code: Option<Arc<Sqlite>>, time_ms: u64) -> Session {
-        Session { code, time_ms, ..Session::default() }
-    }
-
-    pub fn was_used(&self) -> bool {
-        self.instance.is_some()
-    }
-
-    pub fn has_uncommitted(&self) -> bool {
-        self.has_uncommitted
-    }
-
-    /// Drops the transaction. The next call starts from the image.
-    pub fn reset(&mut self) {
-        (self.is_in_use, self.has_uncommitted) = (false, false);
-    }
 }
 
 pub fn call(caller: &mut Caller<'_>, call: &Call) -> wasmtime::Result<Response> {
@@ -177,7 +124,7 @@ impl Instance {
         Ok(self.memory.data(&*caller).get(variables).ok_or_else(invalid_result)?.to_vec())
     }
 
-    fn restore(&self, caller: &mut Caller<'_>, copy: fn(&Session) -> &Vec<u8>) -> wasmtime::Result<()> {
+    fn restore(&self, caller: &mut Caller<'_>, copy: fn(&Session<HostState>) -> &Vec<u8>) -> wasmtime::Result<()> {
         let variables = self.variables(caller)?;
         let (memory, state) = self.memory.data_and_store_mut(caller.as_context_mut());
         let copy = copy(&state.sql);

@@ -66,7 +66,7 @@ impl Guest {
     }
 
     pub fn module(&self, limits: Limits) -> Module {
-        Module::compile(&ENGINE, &self.core(), limits, false).unwrap()
+        ENGINE.load(&self.core(), limits, false).unwrap()
     }
 
     /// The letters of a batch of `count`, and the store afterwards, whether the module counts how deep its calls go or not.

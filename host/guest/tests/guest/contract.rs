@@ -88,7 +88,7 @@ fn out_of_bounds_pointers_are_module_failures() {
 fn unpaired_surrogate_is_module_failure() {
     let half = "(i32.store16 (i32.const 16) (i32.const 0xd800)) (call $log (i32.const 2) (i32.const 16) (i32.const 1))";
     let utf16 = mark_and(&[1], half).core_of(CONTRACT, StringEncoding::UTF16);
-    let module = Module::compile(&ENGINE, &utf16, Limits::default(), false).unwrap();
+    let module = ENGINE.load(&utf16, Limits::default(), false).unwrap();
     let batch = batch_of(3);
     let (replies, model) = module.apply_on(valid(&batch), &[], ModelStore::default()).unwrap();
     assert_eq!((letters(&replies).as_str(), model.keys()), (".T.", vec![0, 2]));

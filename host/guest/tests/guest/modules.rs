@@ -6,7 +6,7 @@ use super::assemble::{CONTRACT, Guest, mark_and};
 use super::*;
 
 fn compile_error(bytes: &[u8]) -> String {
-    Module::compile(&ENGINE, bytes, Limits::default(), false).unwrap_err().to_string()
+    ENGINE.load(bytes, Limits::default(), false).unwrap_err().to_string()
 }
 
 #[test]
@@ -14,7 +14,7 @@ fn a_core_module_and_its_component_are_both_hosted() {
     let core = mark_and(&[], "").core();
     let component = encode(&core).unwrap();
     for (bytes, is_core) in [(&core, true), (&component, false)] {
-        let module = Module::compile(&ENGINE, bytes, Limits::default(), false).unwrap();
+        let module = ENGINE.load(bytes, Limits::default(), false).unwrap();
         assert_eq!(module.inspection().is_core, is_core);
         assert_eq!(module.digest(), blake3::hash(bytes).as_bytes());
         assert_eq!((module.description().name.as_str(), module.description().schema), ("test", 9));
@@ -37,7 +37,7 @@ fn other_types_with_same_core_signature_are_rejected() {
     let other = CONTRACT.replace("batch: list<u8>", "batch: string");
     assert_ne!(other, CONTRACT);
     let core = mark_and(&[], "").core_of(&other, StringEncoding::UTF8);
-    assert!(matches!(Module::compile(&ENGINE, &core, Limits::default(), false), Err(ModuleError::Types(_))));
+    assert!(matches!(ENGINE.load(&core, Limits::default(), false), Err(ModuleError::Types(_))));
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_description_is_bounded_and_utf8() {
         let guest = Guest { describe: more.into(), ..mark_and(&[], "") };
         let core = guest.core();
         for bytes in [&core, &encode(&core).unwrap()] {
-            let described = Module::compile(&ENGINE, bytes, limits, false);
+            let described = ENGINE.load(bytes, limits, false);
             assert_eq!(described.is_ok(), is_valid, "{more}: {:?}", described.err());
         }
     }
@@ -86,7 +86,7 @@ fn description_size_of_new_module_is_limited() {
         (routes(1, 300_000), Some("description is 3000")),
     ] {
         let core = Guest { describe: more.clone(), ..mark_and(&[], "") }.core();
-        let described = |is_new| Module::compile(&ENGINE, &core, limits, is_new).map(drop).map_err(|e| e.to_string());
+        let described = |is_new| ENGINE.load(&core, limits, is_new).map(drop).map_err(|e| e.to_string());
         assert_eq!(described(false), Ok(()), "{more}");
         match (described(true), expected) {
             (Err(reason), Some(expected)) => assert!(reason.contains(expected), "{reason}"),
@@ -105,7 +105,7 @@ fn newer_imports_require_feature_level() {
     for wit in [CONTRACT, &stable] {
         for (guest, level) in [(&mark_and(&[], ""), 1), (&later, 2)] {
             let core = guest.core_of(wit, StringEncoding::UTF8);
-            assert_eq!(Module::compile(&ENGINE, &core, Limits::default(), false).unwrap().level_min(), level);
+            assert_eq!(ENGINE.load(&core, Limits::default(), false).unwrap().level_min(), level);
         }
     }
 }
@@ -131,9 +131,9 @@ fn wrong_export_types_are_rejected() {
     let exports: String =
         ["describe", "apply", "query", "migrate"].map(|name| format!("(export \"{name}\" (func $f))")).concat();
     let component = wat::parse_str(format!("(component {core} {exports})")).unwrap();
-    assert!(matches!(Module::compile(&ENGINE, &component, Limits::default(), false), Err(ModuleError::Types(_))));
+    assert!(matches!(ENGINE.load(&component, Limits::default(), false), Err(ModuleError::Types(_))));
     let named = "describe is func(), but the contract requires func() -> {name: string, ";
-    let error = Module::compile(&ENGINE, &component, Limits::default(), true).unwrap_err().to_string();
+    let error = ENGINE.load(&component, Limits::default(), true).unwrap_err().to_string();
     assert!(error.contains(named), "{error}");
 }
 
@@ -143,11 +143,11 @@ fn malformed_modules_are_rejected() {
     let mut damaged = intact.clone();
     damaged[40] ^= 0xff;
     for bytes in [&b""[..], b"hello", b"\0asm", &intact[..intact.len() / 2], &damaged] {
-        assert!(Module::compile(&ENGINE, bytes, Limits::default(), false).is_err());
+        assert!(ENGINE.load(bytes, Limits::default(), false).is_err());
     }
     // Any cut is an error, never a panic.
     for len in (0..intact.len().min(600)).step_by(7) {
-        assert!(Module::compile(&ENGINE, &intact[..len], Limits::default(), false).is_err(), "{len}");
+        assert!(ENGINE.load(&intact[..len], Limits::default(), false).is_err(), "{len}");
     }
 }
 
@@ -157,26 +157,26 @@ fn threads_and_relaxed_simd_are_rejected() {
     let relaxed = "(func (result v128) (i8x16.relaxed_swizzle (v128.const i64x2 0 0) (v128.const i64x2 0 0)))";
     let relaxed = Guest { more: relaxed.into(), ..mark_and(&[], "") };
     for guest in [shared, relaxed] {
-        assert!(Module::compile(&ENGINE, &guest.core(), Limits::default(), false).is_err());
+        assert!(ENGINE.load(&guest.core(), Limits::default(), false).is_err());
     }
 }
 
 #[test]
 fn limits_above_caps_are_rejected() {
     let limits = Limits { memory_bytes_max: MEMORY_BYTES_CAP + 1, ..Limits::default() };
-    assert!(matches!(Module::compile(&ENGINE, &mark_and(&[], "").core(), limits, false), Err(ModuleError::Limits(_))));
+    assert!(matches!(ENGINE.load(&mark_and(&[], "").core(), limits, false), Err(ModuleError::Limits(_))));
 }
 
 #[test]
 fn initial_memory_above_limit_is_rejected() {
     let limits = Limits { memory_bytes_max: 1 << 20, ..Limits::default() };
-    let error = Module::compile(&ENGINE, &mark_and(&[], "").core(), limits, false);
+    let error = ENGINE.load(&mark_and(&[], "").core(), limits, false);
     let error = error.unwrap_err();
     assert!(matches!(error, ModuleError::Describe { failure: Failure::OutOfMemory, .. }), "{error}");
     assert!(error.to_string().contains("memory_bytes_max is 1048576"), "{error}");
     // A new one is refused before it is compiled.
     for module in [mark_and(&[], "").core(), encode(&mark_and(&[], "").core()).unwrap()] {
-        let error = Module::compile(&ENGINE, &module, limits, true).unwrap_err();
+        let error = ENGINE.load(&module, limits, true).unwrap_err();
         assert!(matches!(error, ModuleError::Memory { max, .. } if max == 1 << 20), "{error}");
     }
 }
@@ -184,10 +184,10 @@ fn initial_memory_above_limit_is_rejected() {
 #[test]
 fn oversized_tables_are_module_errors() {
     let table = Guest { more: "(table 100001 funcref)".into(), ..mark_and(&[], "") };
-    let error = Module::compile(&ENGINE, &table.core(), Limits::default(), true);
+    let error = ENGINE.load(&table.core(), Limits::default(), true);
     assert_eq!(error.unwrap_err(), ModuleError::Table { elements: 100_001 });
     let tables = Guest { more: "(table 1 funcref)".repeat(5), ..mark_and(&[], "") };
-    let error = Module::compile(&ENGINE, &tables.core(), Limits::default(), true);
+    let error = ENGINE.load(&tables.core(), Limits::default(), true);
     assert!(matches!(error, Err(ModuleError::Invalid(_))), "{error:?}");
 }
 
@@ -195,7 +195,7 @@ fn oversized_tables_are_module_errors() {
 fn modules_with_the_same_bytes_share_their_code_but_not_their_limits() {
     let core = mark_and(&[], "").core();
     let limits = Limits { fuel_per_command: 77_777, ..Limits::default() };
-    let [one, other] = [Limits::default(), limits].map(|limits| Module::compile(&ENGINE, &core, limits, true).unwrap());
+    let [one, other] = [Limits::default(), limits].map(|limits| ENGINE.load(&core, limits, true).unwrap());
     assert!(std::ptr::eq(one.inspection(), other.inspection()));
     assert_eq!((*one.limits(), *other.limits()), (Limits::default(), limits));
     assert!(raftlet_guest::descriptors() > 0);

@@ -16,7 +16,7 @@ pub(crate) fn guest_with(file: &str, limits: Limits) -> Module {
     let path = directory.join(file);
     let bytes = fs::read(&path)
         .unwrap_or_else(|error| panic!("{}: {error}; build the guests with `cargo xtask guests`", path.display()));
-    Module::compile(&ENGINE, &bytes, limits, false).unwrap()
+    ENGINE.load(&bytes, limits, false).unwrap()
 }
 
 /// Enough for every guest, and little enough for an endless loop to end soon in a debug build.
