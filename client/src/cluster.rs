@@ -2,11 +2,11 @@
 //! disconnects or reports a later term.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::http;
@@ -155,7 +155,7 @@ impl Cluster {
     }
 
     fn suspect(&self, node: usize) {
-        *self.suspect.lock().unwrap_or_else(PoisonError::into_inner) = Some(node);
+        *self.suspect.lock() = Some(node);
     }
 
     fn set(&self, node: usize) -> Target {
@@ -167,7 +167,7 @@ impl Cluster {
 
     /// Queries all nodes, and stops at the first leader of a current term that is not the suspect.
     async fn discover(&self) -> Option<usize> {
-        let suspect = *self.suspect.lock().unwrap_or_else(PoisonError::into_inner);
+        let suspect = *self.suspect.lock();
         let known_term = self.term.load(Ordering::Relaxed);
         let discover = |node| async move { (node, self.status(node).await) };
         let mut requests: FuturesUnordered<_> = (0..self.nodes.len()).map(discover).collect();

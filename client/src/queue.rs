@@ -5,10 +5,11 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::Request;
 use slab::Slab;
 use tokio::sync::Notify;
@@ -174,9 +175,8 @@ impl Queue {
         Queue { inner: Mutex::default(), bytes_max, limits, leader: Notify::new(), stale: Notify::new() }
     }
 
-    /// Ignores poisoning: only a broken invariant panics under the lock, and the next caller will hit it too.
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn notify(&self, kind: Kind) -> &Notify {

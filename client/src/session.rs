@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::{Header, IDEMPOTENCY_KEY, Request};
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -261,7 +262,7 @@ impl Session {
     }
 
     fn numbers(&self) -> MutexGuard<'_, Numbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.numbers.lock()
     }
 
     /// Reserves `count` sequence numbers, at least one.

@@ -3,9 +3,10 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use raftlet_client::{Client, Task};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -42,7 +43,7 @@ impl Module {
             "/q/next" => pending().await,
             "/q/renew" => (200, "[]".into()),
             "/q/claim" => {
-                let (mut claims, body) = (self.claims.lock().unwrap(), serde_json::from_str::<Value>(body).unwrap());
+                let (mut claims, body) = (self.claims.lock(), serde_json::from_str::<Value>(body).unwrap());
                 if claims.front().is_some_and(|next| next.contains("alone")) && body["running"] != 0 {
                     self.drains.send_modify(|count| *count += 1);
                     return (200, claimed(&[], r#","drain":true"#));

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use prost::Message as _;
-use raftlet_etcd::messages::{Change, Import, Step};
+use raftlet_etcd::messages::{ImportChange, ImportRequest, ImportStep};
 use raftlet_etcd::snapshot::{Snapshot, SnapshotSummary};
 use tokio::sync::mpsc;
 
@@ -80,7 +80,7 @@ impl EtcdCommand {
             EtcdCommand::Mirror(args) => block_on(args.run()),
             EtcdCommand::Cancel(CancelArgs { module }) => block_on(async {
                 let at = module.at.clone();
-                let progress = Target::new(module).take(&Import::of(Step::GiveUp)).await?;
+                let progress = Target::new(module).take(&ImportRequest::of(ImportStep::GiveUp)).await?;
                 // An empty etcd is at revision 1.
                 match progress.revision {
                     ..=1 => print_line(format_args!("The module at {at} is empty and open to clients.")),
@@ -107,7 +107,7 @@ impl ImportArgs {
         }
         let imported = async {
             copy(snapshot, 0, &mut target).await?;
-            target.take(&Import::of(Step::Open)).await
+            target.take(&ImportRequest::of(ImportStep::Open)).await
         };
         let imported = imported.await;
         target.with_recovery_hint(imported)?;
@@ -141,7 +141,9 @@ async fn open(file: &Path) -> anyhow::Result<Snapshot> {
 async fn copy(snapshot: Snapshot, source: u64, target: &mut Target) -> anyhow::Result<()> {
     let summary = snapshot.summary;
     // Send the compaction revision first: the history may have gaps up to it.
-    target.take(&Import { compacted: summary.compacted, source, ..Import::of(Step::Begin) }).await?;
+    target
+        .take(&ImportRequest { compacted: summary.compacted, source, ..ImportRequest::of(ImportStep::Begin) })
+        .await?;
     let (sender, mut chunks) = mpsc::channel(2);
     let reading = tokio::task::spawn_blocking(move || read(&snapshot, &sender));
     let (mut sent, mut reported) = (0, Instant::now());
@@ -157,9 +159,9 @@ async fn copy(snapshot: Snapshot, source: u64, target: &mut Target) -> anyhow::R
 }
 
 /// Sends leases first, because keys refer to them, then the history, and last what has no revision (users, alarms).
-fn read(snapshot: &Snapshot, chunks: &mpsc::Sender<Import>) -> anyhow::Result<()> {
+fn read(snapshot: &Snapshot, chunks: &mpsc::Sender<ImportRequest>) -> anyhow::Result<()> {
     for leases in snapshot.leases()?.chunks(REQUEST_CHANGES) {
-        chunks.blocking_send(Import { leases: leases.to_vec(), ..Import::default() })?;
+        chunks.blocking_send(ImportRequest { leases: leases.to_vec(), ..ImportRequest::default() })?;
     }
     let mut chunk = ImportBatch::default();
     snapshot.changes(&mut |change| {
@@ -175,13 +177,13 @@ fn read(snapshot: &Snapshot, chunks: &mpsc::Sender<Import>) -> anyhow::Result<()
 /// Collects changes for the next import request.
 #[derive(Default)]
 struct ImportBatch {
-    import: Import,
+    import: ImportRequest,
     bytes: usize,
 }
 
 impl ImportBatch {
     /// Adds a change. If it doesn't fit, first returns the full request.
-    fn add(&mut self, change: Change) -> Option<Import> {
+    fn add(&mut self, change: ImportChange) -> Option<ImportRequest> {
         let bytes = change.encoded_len();
         let is_full = self.bytes + bytes > REQUEST_BYTES || self.import.changes.len() == REQUEST_CHANGES;
         let full = (is_full && !self.import.changes.is_empty()).then(|| self.take());
@@ -190,7 +192,7 @@ impl ImportBatch {
         full
     }
 
-    fn take(&mut self) -> Import {
+    fn take(&mut self) -> ImportRequest {
         self.bytes = 0;
         std::mem::take(&mut self.import)
     }

@@ -141,7 +141,7 @@ fn describe(entry: &Entry, bytes: usize, layout: EntryLayout, commands: bool) ->
     match header.kind {
         Kind::ActivateModule | Kind::CreateFromBackup => match Activation::read(&proposal.bytes) {
             Ok(activation) => {
-                let digest: String = activation.digest.iter().map(|byte| format!("{byte:02x}")).collect();
+                let digest = hex::encode(activation.digest);
                 object["module"] = json!({ "path": activation.path, "digest": digest, "limits": activation.limits });
             }
             Err(e) => object["unreadable"] = json!(e),

@@ -391,7 +391,7 @@ impl CheckArgs {
         let (module, bytes, compiled) = compile(&self.file)?;
         let (fuel, took) = module.first_request().map_err(|fault| anyhow!("{fault}"))?;
         let (description, inspection) = (module.description(), module.inspection());
-        let digest: String = module.digest().iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = hex::encode(module.digest());
         // A core module also exports functions for its own runtime; leave those out.
         let exports: Vec<&str> =
             REQUIRED_EXPORTS.into_iter().filter(|name| inspection.exports.iter().any(|e| e == name)).collect();

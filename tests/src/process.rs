@@ -6,9 +6,11 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process, set_parent_process_death_signal};
@@ -296,7 +298,7 @@ fn spawn(command: Command) -> io::Result<Child> {
         Mutex::new(requests)
     });
     let (reply, response) = channel();
-    let requests = spawner.lock().unwrap_or_else(PoisonError::into_inner);
+    let requests = spawner.lock();
     requests.send((command, reply)).expect("the spawner lasts for ever");
     response.recv().expect("the spawner answers each order")
 }

@@ -3,12 +3,13 @@
 //! with an unknown outcome, the key is retired with both possible values, and replaced.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::http::{Client, Response};
@@ -106,7 +107,7 @@ impl SteadyLoad {
     #[track_caller]
     pub fn take(&self) -> LoadStats {
         assert!(!self.clients.iter().any(JoinHandle::is_finished), "a client ended early; its message is above");
-        std::mem::take(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.stats.lock())
     }
 
     pub fn stop(mut self) -> Expected {
@@ -177,7 +178,7 @@ impl Worker {
         let started = Instant::now();
         let result = client.put(path, &value);
         let outcome = WriteOutcome::of(&result);
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.stats.lock();
         if outcome == WriteOutcome::Acknowledged {
             stats.latencies.push(started.elapsed());
         } else {
@@ -204,7 +205,7 @@ impl Worker {
         }
         let description = format!("GET {}: {}", key.path, describe(result));
         let failure = self.failure(started, None, description);
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).failures.push(failure);
+        self.stats.lock().failures.push(failure);
         false
     }
 }

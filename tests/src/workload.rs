@@ -2,12 +2,13 @@
 //! picks a random node. They keep moving to new keys, so that each key's history stays small enough to check.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::history::{Action, Clock, NEVER, Operation, Outcome, Precondition};
@@ -140,8 +141,8 @@ impl Shared {
         Duration::from_nanos(self.clock.now()).as_secs() / GENERATION.as_secs()
     }
 
-    fn history(&self) -> std::sync::MutexGuard<'_, Vec<Operation>> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> parking_lot::MutexGuard<'_, Vec<Operation>> {
+        self.history.lock()
     }
 }
 

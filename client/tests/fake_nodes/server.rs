@@ -1,9 +1,10 @@
 //! Nodes that are none: they answer what a test wants, and write down what they were asked.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_client::{Builder, Client};
 use raftlet_contract::{Batch, Header, Replies, Reply};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -83,7 +84,7 @@ impl FakeCluster {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub fn fault(&self, node: usize, fault: Fault) {
@@ -133,7 +134,7 @@ async fn serve(node: usize, mut stream: TcpStream, state: Arc<Mutex<State>>) {
         let response = respond(node, &head, &body, &state);
         match response {
             Some(response) if response.is_empty() => {
-                let disconnect_delay = state.lock().unwrap().disconnect_delay;
+                let disconnect_delay = state.lock().disconnect_delay;
                 return tokio::time::sleep(disconnect_delay).await;
             }
             Some(response) => stream.write_all(&response).await.unwrap(),
@@ -144,7 +145,7 @@ async fn serve(node: usize, mut stream: TcpStream, state: Arc<Mutex<State>>) {
 
 /// The response; empty: the connection ends; None: it hangs.
 fn respond(node: usize, head: &str, body: &[u8], state: &Mutex<State>) -> Option<Vec<u8>> {
-    let mut state = state.lock().unwrap();
+    let mut state = state.lock();
     if state.hung.contains(&node) {
         return None;
     }

@@ -34,7 +34,7 @@ pub fn all(ctx: &Context, store: &StoreView) -> Vec<AlarmMember> {
 /// Formats an alarm as etcd does in the errors of `Status`.
 pub fn text(alarm: &AlarmMember) -> String {
     let member = if alarm.member_id == 0 { String::new() } else { format!("memberID:{} ", alarm.member_id) };
-    let name = AlarmType::NAMES.iter().find(|(_, number)| *number == alarm.alarm).map_or("", |(name, _)| name);
+    let name = AlarmType::try_from(alarm.alarm).map_or("", |kind| kind.as_str_name());
     format!("{member}alarm:{name}")
 }
 

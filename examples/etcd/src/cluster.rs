@@ -70,8 +70,8 @@ pub fn member_list(view: &View, call: &Call) -> Result<pb::MemberListResponse, F
     let member = |member: Member| pb::Member {
         id: member.id,
         name: format!("node-{}", member.id),
-        peer_urls: member.peer_address.map(|address| format!("http://{address}")).into_iter().collect(),
-        client_urls: member.address.into_iter().collect(),
+        peer_ur_ls: member.peer_address.map(|address| format!("http://{address}")).into_iter().collect(),
+        client_ur_ls: member.address.into_iter().collect(),
         is_learner: member.learner,
     };
     let members = ClusterInfo::of(call.request).members.into_iter().map(member).collect();
@@ -122,12 +122,12 @@ pub fn defragment(view: &View) -> Result<pb::PlainResponse, Failure> {
 
 /// The hash of the whole store.
 pub fn hash(view: &View) -> Result<pb::HashResponse, Failure> {
-    let pb::HashKVResponse { header, hash, .. } = hash_kv(view, &pb::HashKVRequest { revision: 0 })?;
+    let pb::HashKvResponse { header, hash, .. } = hash_kv(view, &pb::HashKvRequest { revision: 0 })?;
     Ok(pb::HashResponse { header, hash })
 }
 
 /// A hash (FNV-1a) of all changes from the compacted revision to this one.
-pub fn hash_kv(view: &View, request: &pb::HashKVRequest) -> Result<pb::HashKVResponse, Failure> {
+pub fn hash_kv(view: &View, request: &pb::HashKvRequest) -> Result<pb::HashKvResponse, Failure> {
     view.caller.ensure_admin()?;
     let revision = if request.revision == 0 { view.meta.revision } else { request.revision };
     if revision > view.meta.revision {
@@ -151,7 +151,7 @@ pub fn hash_kv(view: &View, request: &pb::HashKVRequest) -> Result<pb::HashKVRes
     }
     let compact_revision = view.meta.compacted;
     let hash = (hash >> 32) as u32 ^ hash as u32;
-    Ok(pb::HashKVResponse { header: view.header(), hash, compact_revision, hash_revision: revision })
+    Ok(pb::HashKvResponse { header: view.header(), hash, compact_revision, hash_revision: revision })
 }
 
 /// Hashes a word at a time, for speed on large stores.

@@ -33,7 +33,7 @@ pub fn add(crc: u32, bytes: &[u8]) -> u32 {
 
 pub fn hash_kv(view: &View, call: &Call) -> Result<Response, Failure> {
     view.caller.ensure_admin()?;
-    let request: pb::HashKVRequest = call.message()?;
+    let request: pb::HashKvRequest = call.message()?;
     let (newest, compacted) = (view.meta.revision, view.meta.compacted);
     // After another compaction it begins again.
     let number = |name| call.number(name).filter(|_| call.number("compacted") == Some(compacted));
@@ -65,7 +65,7 @@ pub fn hash_kv(view: &View, call: &Call) -> Result<Response, Failure> {
         return Ok(Response::default().follow(state));
     }
     let header = view.header();
-    let response = pb::HashKVResponse { header, hash, compact_revision: compacted, hash_revision: revision }.into();
+    let response = pb::HashKvResponse { header, hash, compact_revision: compacted, hash_revision: revision }.into();
     Ok(if call.parameter("compacted").is_none() { response } else { response.follow("") })
 }
 

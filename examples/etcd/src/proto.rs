@@ -1,14 +1,23 @@
 //! Code generated from `etcd.proto`: the messages, and the method and field tables for the JSON gateway.
 
 /// The messages. Their fields are the protocol's.
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
+#[allow(missing_docs, dead_code, clippy::all, clippy::pedantic)]
 pub mod pb {
     include!(concat!(env!("OUT_DIR"), "/messages.rs"));
+
+    pub use self::alarm_request::AlarmAction;
+    pub use self::compare::{CompareResult, CompareTarget, Expected};
+    pub use self::event::EventType;
+    pub use self::permission::PermissionType;
+    pub use self::range_request::{SortOrder, SortTarget};
+    pub use self::request_op::Op;
+    pub use self::response_op::Done;
+    pub use self::watch_create_request::FilterType;
+    pub use self::watch_request::WatchOp;
 }
 
-#[allow(dead_code, clippy::all, clippy::pedantic)]
+#[allow(dead_code, non_upper_case_globals, clippy::all, clippy::pedantic)]
 mod tables {
-    use super::pb::*;
     use super::{Field, Kind, Message, Method};
     include!(concat!(env!("OUT_DIR"), "/tables.rs"));
 }

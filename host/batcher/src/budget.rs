@@ -2,13 +2,12 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use raftlet_program::{MIXED_QUEUES, RequestError};
 use tokio::sync::watch;
-
-use super::NO_PANIC;
 
 /// With several modules, a module may use no more than it leaves free, so that it can't starve the others. Its first
 /// request is exempt from that rule. All batches for several modules count as one module.
@@ -39,7 +38,7 @@ impl Budget {
         }
         let (used, module) = (self.used.fetch_add(bytes, Relaxed), module.map(|key| key.max(MIXED_QUEUES)));
         let share = module.map_or(0, |module| {
-            let mut shares = self.shares.lock().expect(NO_PANIC);
+            let mut shares = self.shares.lock();
             let share = shares.entry(module).or_default();
             std::mem::replace(share, *share + bytes)
         });
@@ -55,7 +54,7 @@ impl Budget {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(module) = self.module
-            && let Entry::Occupied(mut share) = self.budget.shares.lock().expect(NO_PANIC).entry(module)
+            && let Entry::Occupied(mut share) = self.budget.shares.lock().entry(module)
         {
             *share.get_mut() -= self.bytes;
             if *share.get() == 0 {
@@ -79,6 +78,6 @@ mod tests {
         let mixed: Vec<Reservation> = (0..MIXED_QUEUES).filter_map(|key| budget.take(100, Some(key)).ok()).collect();
         assert_eq!(mixed.len(), 25);
         drop((greedy, mixed));
-        assert!(budget.shares.lock().unwrap().is_empty());
+        assert!(budget.shares.lock().is_empty());
     }
 }

@@ -45,7 +45,6 @@ use sealer::Sealer;
 
 /// The estimated memory that a queued request takes in addition to its contents.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
-const NO_PANIC: &str = "no code panics under this lock";
 
 /// The batcher's interface to consensus. `group/src/port.rs` implements it with `raft/src/entries/proposals.rs`.
 pub trait Propose: Send + Sync + 'static {

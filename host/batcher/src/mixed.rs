@@ -7,13 +7,13 @@
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::NO_PANIC;
 use super::window::Window;
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl MixedWindows {
     /// # Errors
     /// A window is full. The receiver signals when it is worth trying again.
     pub fn try_enter(&self, modules: &BTreeSet<u64>) -> Result<Slots, watch::Receiver<()>> {
-        let (mut all, freed) = (self.windows.lock().expect(NO_PANIC), self.freed.subscribe());
+        let (mut all, freed) = (self.windows.lock(), self.freed.subscribe());
         let windows: Vec<_> = modules.iter().map(|module| all.entry(*module).or_default().clone()).collect();
         if !windows.iter().all(|window| window.is_open()) {
             return Err(freed);
@@ -48,7 +48,7 @@ impl MixedWindows {
 
     /// Frees the windows of all other modules.
     pub fn retain(&self, modules: &BTreeSet<u64>) {
-        self.windows.lock().expect(NO_PANIC).retain(|module, _| modules.contains(module));
+        self.windows.lock().retain(|module, _| modules.contains(module));
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tracks one module's in-flight batches, which determine when its next batch is sealed. Each module has its own
 //! [`Pipe`], so a slow module doesn't delay the batches of others.
 
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ impl Pipe {
     }
 
     fn lock(&self) -> MutexGuard<'_, Flow> {
-        self.flow.lock().expect("no code panics under this lock")
+        self.flow.lock()
     }
 
     /// Records that a batch is in flight.

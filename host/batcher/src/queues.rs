@@ -1,9 +1,8 @@
 //! The request queues of each module. They are created on first use.
 
 use std::collections::HashMap;
-use std::sync::RwLock;
 
-use super::NO_PANIC;
+use parking_lot::RwLock;
 
 /// `Q` is a handle whose tasks end when its last clone is dropped.
 pub(super) struct ModuleQueues<Q> {
@@ -22,21 +21,21 @@ impl<Q: Clone> ModuleQueues<Q> {
 
     pub fn get(&self, module: Option<u64>) -> Q {
         let Some(module) = module else { return self.only.clone() };
-        if let Some(queue) = self.several.read().expect(NO_PANIC).get(&module) {
+        if let Some(queue) = self.several.read().get(&module) {
             return queue.clone();
         }
-        self.several.write().expect(NO_PANIC).entry(module).or_insert_with(|| (self.start)(true)).clone()
+        self.several.write().entry(module).or_insert_with(|| (self.start)(true)).clone()
     }
 
     pub fn all(&self) -> Vec<Q> {
-        self.several.read().expect(NO_PANIC).values().chain([&self.only]).cloned().collect()
+        self.several.read().values().chain([&self.only]).cloned().collect()
     }
 
     pub fn keys(&self) -> Vec<u64> {
-        self.several.read().expect(NO_PANIC).keys().copied().collect()
+        self.several.read().keys().copied().collect()
     }
 
     pub fn remove(&self, module: u64) {
-        self.several.write().expect(NO_PANIC).remove(&module);
+        self.several.write().remove(&module);
     }
 }

@@ -1,8 +1,8 @@
 //! Tests what a read waits for. Consensus and the state are test doubles, so that they can be paused between steps.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
+use parking_lot::Mutex;
 use raftlet_contract::{Method, Replies, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -51,7 +51,7 @@ impl ReadPort for MockPort {
             replies = BatchReplies::Each(each);
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
-        self.runs.lock().unwrap().push((run, index));
+        self.runs.lock().push((run, index));
         Ok(QueryResults { index, term: 1, replies, read_sets: Vec::new() })
     }
 }
@@ -188,10 +188,10 @@ async fn query_batch_waits_for_read_index_and_runs_in_slices() {
     let b = Fixture::new();
     let read = b.query_batch(10_000, false);
     settle().await;
-    assert_eq!((b.port.read_index_calls.load(SeqCst), b.port.runs.lock().unwrap().len()), (1, 0));
+    assert_eq!((b.port.read_index_calls.load(SeqCst), b.port.runs.lock().len()), (1, 0));
     b.port.confirmed.send_replace(Some(3));
     let response = read.await.unwrap().unwrap();
-    let runs: Vec<_> = b.port.runs.lock().unwrap().iter().map(|(run, index)| (run.positions.clone(), *index)).collect();
+    let runs: Vec<_> = b.port.runs.lock().iter().map(|(run, index)| (run.positions.clone(), *index)).collect();
     assert_eq!(runs, [(0..4096, 3), (4096..8192, 4), (8192..10_000, 4)]);
     assert_eq!((response.index, response.replies.len()), (3, 10_000), "the oldest state that was read");
     // One that is small enough stays an archive, and a stale one asks nobody.
@@ -214,7 +214,7 @@ async fn query_batch_response_size_is_bounded() {
     // A run of 4,096 reads 40 MiB.
     let b = Fixture::with_replies(vec![7; 10 << 10]);
     let response = b.query_batch(3 * 4096, true).await.unwrap().unwrap();
-    assert_eq!(b.port.runs.lock().unwrap().len(), 2, "the third part isn't run");
+    assert_eq!(b.port.runs.lock().len(), 2, "the third part isn't run");
     let budget = |reply: &CommandReply| matches!(reply, CommandReply::Failed(Failure::BatchBudget));
     let replies = response.replies.into_each();
     assert_eq!((replies.len(), replies.iter().filter(|r| budget(r)).count()), (3 * 4096, 4096));
@@ -240,7 +240,7 @@ async fn equal_repeats_of_subscriptions_run_once() {
         ids.iter().map(|id| ids.iter().position(|first| first == id).unwrap()).collect::<Vec<_>>(),
         [0, 1, 2, 0, 4, 1]
     );
-    assert_eq!(fixture.port.runs.lock().unwrap().iter().map(|(run, _)| run.positions.len()).sum::<usize>(), 4);
+    assert_eq!(fixture.port.runs.lock().iter().map(|(run, _)| run.positions.len()).sum::<usize>(), 4);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,9 +7,9 @@ mod retries;
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlet_contract::{Batch, Method, Replies, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -35,9 +35,9 @@ impl Propose for Port {
 
     async fn propose(&self, sequence: u64, batch: Bytes, _: u64) -> Result<Self::Lost, RequestError> {
         self.leader.subscribe().wait_for(|there| *there).await.unwrap();
-        self.taken.lock().unwrap().push((sequence, batch));
+        self.taken.lock().push((sequence, batch));
         let (lose, lost) = oneshot::channel();
-        self.held.lock().unwrap().insert(sequence, lose);
+        self.held.lock().insert(sequence, lose);
         Ok(Box::pin(async { lost.await.unwrap() }))
     }
 }
@@ -84,7 +84,7 @@ impl Fixture {
 
     /// Number of commands in each batch so far.
     fn sizes(&self) -> Vec<usize> {
-        let taken = self.port.taken.lock().unwrap();
+        let taken = self.port.taken.lock();
         taken.iter().map(|(_, b)| Batch::access(b).unwrap().commands.len()).collect()
     }
 
@@ -94,13 +94,13 @@ impl Fixture {
     }
 
     fn resolve(&self, sequence: u64, resolution: Result<(), RequestError>) {
-        let resolve = self.port.held.lock().unwrap().remove(&sequence).expect("it was taken");
+        let resolve = self.port.held.lock().remove(&sequence).expect("it was taken");
         // Nobody may wait any more.
         let _ = resolve.send(resolution);
     }
 
     fn apply(&self, sequence: u64) {
-        let taken = self.port.taken.lock().unwrap();
+        let taken = self.port.taken.lock();
         let (_, batch) = taken.iter().rev().find(|(s, _)| *s == sequence).expect("it was proposed");
         let commands = &Batch::access(batch).unwrap().commands;
         let replies = commands.iter().map(|c| reply(&c.body)).collect();

@@ -6,13 +6,11 @@
 //! just completed: a slow or previously idle module gets one, and a fast one soon gets enough to hide the commit latency.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
-
-use super::NO_PANIC;
 
 const BATCHES_MIN: usize = 1;
 const BATCHES_MAX: usize = 64;
@@ -35,7 +33,7 @@ struct State {
 
 impl Window {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect(NO_PANIC)
+        self.state.lock()
     }
 
     pub(super) fn is_open(&self) -> bool {

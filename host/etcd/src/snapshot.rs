@@ -21,7 +21,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::bolt::{BoltFile, Bucket, Visitor};
-use crate::messages::{Alarm, Auth, Change, Import, KeyValue, Lease};
+use crate::messages::{AlarmMember, AlarmType, ImportAuth, ImportChange, ImportLease, ImportRequest, KeyValue};
 
 /// `etcdctl snapshot save` appends a SHA-256 hash to the database. The file in etcd's data directory has none.
 const HASH_BYTES: u64 = 32;
@@ -85,7 +85,7 @@ impl Snapshot {
         let mut snapshot = Snapshot { file, buckets, summary: SnapshotSummary::default() };
         let mut summary = SnapshotSummary { compacted: snapshot.compacted()?, ..SnapshotSummary::default() };
         let (hasher, mut keys) = (RandomState::new(), HashSet::new());
-        snapshot.changes(&mut |Change { kv: KeyValue { key, value, mod_revision, lease, .. }, .. }| {
+        snapshot.changes(&mut |ImportChange { kv: KeyValue { key, value, mod_revision, lease, .. }, .. }| {
             let of_key = KEY_BYTES + key.len() + if lease == 0 { 0 } else { ATTACHMENT_BYTES + key.len() };
             let is_new = keys.insert(hasher.hash_one(&key));
             summary.store_bytes += (CHANGE_BYTES + key.len() + value.len() + if is_new { of_key } else { 0 }) as u64;
@@ -99,8 +99,8 @@ impl Snapshot {
         summary.leases = snapshot.leases()?.len() as u64;
         summary.store_bytes += summary.leases * LEASE_BYTES;
         let alarms = snapshot.alarms()?;
-        summary.has_nospace_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::NOSPACE);
-        summary.has_corrupt_alarm = alarms.iter().any(|alarm| alarm.kind == Alarm::CORRUPT);
+        summary.has_nospace_alarm = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace);
+        summary.has_corrupt_alarm = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
         summary.users = snapshot.auth()?.users.len() as u64;
         snapshot.summary = summary;
         Ok(snapshot)
@@ -128,7 +128,7 @@ impl Snapshot {
     }
 
     /// Visits the retained history in revision order.
-    pub fn changes(&self, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub fn changes(&self, visit: &mut dyn FnMut(ImportChange) -> anyhow::Result<()>) -> anyhow::Result<()> {
         self.walk("key", &mut |revision_key, value| {
             let change = change(revision_key, value).context("a key change is corrupt")?;
             // `etcdutl snapshot restore --bump-revision` leaves a record without a key, at a revision that it marks as compacted.
@@ -136,34 +136,41 @@ impl Snapshot {
         })
     }
 
-    fn alarms(&self) -> anyhow::Result<Vec<Alarm>> {
-        self.entries("alarm")?.keys().map(|alarm| Alarm::decode(&**alarm).context("an alarm is corrupt")).collect()
+    fn alarms(&self) -> anyhow::Result<Vec<AlarmMember>> {
+        self.entries("alarm")?
+            .keys()
+            .map(|alarm| AlarmMember::decode(&**alarm).context("an alarm is corrupt"))
+            .collect()
     }
 
-    pub fn leases(&self) -> anyhow::Result<Vec<Lease>> {
+    pub fn leases(&self) -> anyhow::Result<Vec<ImportLease>> {
         let leases = self.entries("lease")?;
-        leases.values().map(|lease| Lease::decode(&**lease).context("a lease is corrupt")).collect()
+        leases.values().map(|lease| ImportLease::decode(&**lease).context("a lease is corrupt")).collect()
     }
 
-    pub fn auth(&self) -> anyhow::Result<Auth> {
+    pub fn auth(&self) -> anyhow::Result<ImportAuth> {
         let auth = self.entries("auth")?;
         let revision = auth.get(&b"authRevision"[..]).and_then(|bytes| big_endian(bytes)).unwrap_or(1);
-        Ok(Auth {
+        Ok(ImportAuth {
             enabled: auth.get(&b"authEnabled"[..]).is_some_and(|value| **value == [1]),
             revision: revision as u64,
-            users: self.entries("authUsers")?.into_values().collect(),
-            roles: self.entries("authRoles")?.into_values().collect(),
+            users: self.decode_all("authUsers").context("a user is corrupt")?,
+            roles: self.decode_all("authRoles").context("a role is corrupt")?,
         })
+    }
+
+    fn decode_all<M: prost::Message + Default>(&self, bucket: &str) -> anyhow::Result<Vec<M>> {
+        self.entries(bucket)?.values().map(|value| Ok(M::decode(&**value)?)).collect()
     }
 
     /// The last request of an import: the final revision, users, roles and alarms. `NOSPACE` is left out, because it is
     /// about the source's quota.
-    pub fn final_request(&self) -> anyhow::Result<Import> {
-        Ok(Import {
+    pub fn final_request(&self) -> anyhow::Result<ImportRequest> {
+        Ok(ImportRequest {
             revision: self.summary.revision,
             auth: Some(self.auth()?),
-            alarms: self.alarms()?.into_iter().filter(|alarm| alarm.kind != Alarm::NOSPACE).collect(),
-            ..Import::default()
+            alarms: self.alarms()?.into_iter().filter(|alarm| alarm.alarm() != AlarmType::Nospace).collect(),
+            ..ImportRequest::default()
         })
     }
 }
@@ -204,12 +211,12 @@ fn big_endian(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.get(..8)?.try_into().ok()?))
 }
 
-fn change(revision_key: &[u8], value: &[u8]) -> Option<Change> {
+fn change(revision_key: &[u8], value: &[u8]) -> Option<ImportChange> {
     let deleted = match revision_key.get(17..)? {
         [] => false,
         b"t" => true,
         _ => return None,
     };
     let kv = KeyValue { mod_revision: big_endian(revision_key)?, ..KeyValue::decode(value).ok()? };
-    Some(Change { kv, deleted, sub: big_endian(&revision_key[9..])? })
+    Some(ImportChange { kv, deleted, sub: big_endian(&revision_key[9..])? })
 }

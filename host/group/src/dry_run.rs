@@ -6,8 +6,10 @@
 //! compared.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::deploy::check;
 use super::rehearsal::{finish, on_thread, replica, time_max};
@@ -91,7 +93,7 @@ impl RecentStates {
     }
 
     fn keep(&self, state: Arc<ConsistentState>) {
-        let mut states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.0.lock();
         if states.back().is_none_or(|last| last.applied < state.applied) {
             states.push_back(state);
         }
@@ -105,7 +107,7 @@ impl RecentStates {
         let modules = |state: &State| -> Vec<_> {
             state.mounts.iter().map(|mount| (mount.since, mount.module.active.activation.clone())).collect()
         };
-        let (states, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), modules(now));
+        let (states, now) = (self.0.lock(), modules(now));
         states.iter().find(|state| modules(state) == now).cloned()
     }
 }

@@ -4,10 +4,11 @@
 //! the log entry, which tells the module from the first moment which indexes it can't use yet. The writes that follow the
 //! copy are tracked (`state/src/module/tracking.rs`).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftlet_entry::Kind;
 use raftlet_program::{
     ChangeError, CompiledModule, Compiler, Feature, Limits, LocalFault, STACK_BYTES, Secret, Settings,
@@ -56,7 +57,7 @@ pub(super) fn replica(state: &State, compiler: Arc<dyn Compiler>, randomness: Se
 /// Rehearsals take turns, so that together they use one core and one of the engine's instances.
 pub(super) fn in_turn<T>(work: impl FnOnce() -> Result<T, LocalFault>) -> Result<T, String> {
     static TURNS: Mutex<()> = Mutex::new(());
-    let turn = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+    let turn = TURNS.lock();
     let result = work();
     drop(turn);
     // The lock isn't fair.

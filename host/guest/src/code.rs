@@ -3,8 +3,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use raftlet_program::{Limits, LocalFault};
 
 use super::component::EntryPoint;
@@ -64,23 +65,19 @@ struct Slot {
     compiling: Arc<Mutex<()>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LiveCode {
     pub fn get_or_compile(
         &self,
         key: Key,
         compile: impl FnOnce() -> Result<Code, ModuleError>,
     ) -> Result<Arc<Code>, ModuleError> {
-        let compiling = lock(&self.modules).entry(key).or_default().compiling.clone();
-        let _guard = lock(&compiling);
-        if let Some(code) = lock(&self.modules).get(&key).and_then(|slot| slot.code.upgrade()) {
+        let compiling = self.modules.lock().entry(key).or_default().compiling.clone();
+        let _guard = compiling.lock();
+        if let Some(code) = self.modules.lock().get(&key).and_then(|slot| slot.code.upgrade()) {
             return Ok(code);
         }
         let compiled = compile().map(Arc::new);
-        let mut all = lock(&self.modules);
+        let mut all = self.modules.lock();
         all.retain(|_, slot| slot.code.strong_count() > 0 || Arc::strong_count(&slot.compiling) > 1);
         compiled.inspect(|code| all.entry(key).or_default().code = Arc::downgrade(code))
     }
@@ -89,7 +86,7 @@ impl LiveCode {
         if !runtime.pools.has_sql {
             return Err(LocalFault("modules with SQL need 25 GiB of address space; raise `ulimit -v`".into()).into());
         }
-        let mut sqlite = self.sqlite[usize::from(limits.counts_depth)].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sqlite = self.sqlite[usize::from(limits.counts_depth)].lock();
         match &*sqlite {
             Some(compiled) => Ok(compiled.clone()),
             None => Ok(sqlite.insert(Arc::new(Sqlite::compile(runtime, limits)?)).clone()),
@@ -99,6 +96,6 @@ impl LiveCode {
     pub fn cache_names(&self) -> HashSet<String> {
         let sqlite = |code: &Code| code.apply.sqlite.as_ref().map(|sqlite| sqlite.cache_name.clone());
         let names = |code: Arc<Code>| sqlite(&code).into_iter().chain([code.cache_name.clone()]);
-        lock(&self.modules).values().filter_map(|slot| slot.code.upgrade()).flat_map(names).collect()
+        self.modules.lock().values().filter_map(|slot| slot.code.upgrade()).flat_map(names).collect()
     }
 }

@@ -1,10 +1,11 @@
 //! The crate's entry point: compiles modules, at once or in the background before their activation.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_program::{CompiledModule, Compiler, Feature, Limits, STACK_BYTES};
 
 use super::code::LiveCode;
@@ -64,7 +65,7 @@ impl Engine {
     }
 
     fn prepared(&self) -> MutexGuard<'_, Vec<Arc<Prepared>>> {
-        self.shared.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.prepared.lock()
     }
 
     /// Evicts code that isn't in use from the cache on disk. Only a deployment does this: while a node starts, it doesn't know

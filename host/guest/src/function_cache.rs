@@ -6,8 +6,9 @@ use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::{Mutex, MutexGuard};
 use wasmtime::CacheStore;
 
 use super::cache;
@@ -49,7 +50,7 @@ impl FunctionCache {
     }
 
     fn current(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Vec<u8>>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! What all modules of a node run on: wasmtime's engines with their instance pools, and the timer for query deadlines.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use raftlet_program::{Limits, LocalFault};
 
 use super::config;
@@ -93,7 +94,7 @@ impl Runtime {
         let queries = Arc::clone(&self.queries);
         let mut state = queries.lock();
         while state.running >= self.pools.queries {
-            state = queries.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            queries.changed.wait(&mut state);
         }
         state.running += 1;
         drop(state);
@@ -121,16 +122,15 @@ impl Drop for Runtime {
 }
 
 impl Queries {
-    fn lock(&self) -> std::sync::MutexGuard<'_, QueryState> {
-        // Poisoning is harmless, because a panic can't leave a counter half-written.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, QueryState> {
+        self.state.lock()
     }
 
     fn tick(&self, engine: &wasmtime::Engine) {
         loop {
             let mut state = self.lock();
             while state.running == 0 && !state.closed {
-                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.changed.wait(&mut state);
             }
             if state.closed {
                 return;

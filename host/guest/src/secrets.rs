@@ -45,9 +45,7 @@ impl SecretSource {
             None if name == "seed" => self.source(&module_secrets).derive(&[b"seed"]).0[..16].to_vec(),
             _ => return Ok(None),
         };
-        // Most batches request a seed, and `format!` would take a twentieth of a small batch's instructions.
-        let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-        Ok(Some(digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()))
+        Ok(Some(hex::encode(bytes)))
     }
 
     /// An unpredictable value for the context's seed. JavaScript modules built with older SDKs derive all randomness

@@ -110,7 +110,7 @@ impl Marker {
     pub(super) fn generate(segment_bytes: usize, chunk_bytes: usize) -> io::Result<Self> {
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(io::Error::other)?;
-        let identity = random.iter().map(|byte| format!("{byte:02x}")).collect();
+        let identity = hex::encode(random);
         Ok(Marker { format: LAYOUT_VERSION, identity, segment_bytes, chunk_bytes, level: FIRST_LEVEL })
     }
 

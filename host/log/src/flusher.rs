@@ -4,10 +4,12 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use super::{lock, sled_error};
+use parking_lot::{Condvar, Mutex};
+
+use super::sled_error;
 use raftlet_disk::failpoint;
 
 /// The handle of the thread. Dropping it stops the thread.
@@ -60,13 +62,13 @@ impl Flusher {
 
     #[cfg(test)]
     pub(super) fn observe(&self, observer: Option<Observer>) {
-        lock(&self.state.0).observer = observer;
+        self.state.0.lock().observer = observer;
     }
 
     /// Requests a sync of all commits up to `upto`, which sled must already have in memory.
     pub(super) fn request(&self, upto: u64) {
         {
-            let mut state = lock(&self.state.0);
+            let mut state = self.state.0.lock();
             state.requested = state.requested.max(upto);
         }
         // Notify after unlocking, because the woken thread needs the lock.
@@ -75,14 +77,14 @@ impl Flusher {
 
     /// Records that the writer has synced sled itself.
     pub(super) fn done(&self, upto: u64) {
-        let mut state = lock(&self.state.0);
+        let mut state = self.state.0.lock();
         state.done = state.done.max(upto);
         state.requested = state.requested.max(upto);
     }
 
     /// The newest commit up to which sled is durable.
     pub(super) fn synced(&self) -> u64 {
-        lock(&self.state.0).done
+        self.state.0.lock().done
     }
 
     /// Waits until sled is durable up to this commit. The sync must have been requested.
@@ -90,7 +92,7 @@ impl Flusher {
     /// # Errors
     /// This sync or an earlier one failed.
     pub(super) fn wait(&self, upto: u64) -> io::Result<()> {
-        let mut state = lock(&self.state.0);
+        let mut state = self.state.0.lock();
         loop {
             if let Some(reason) = &state.failed {
                 return Err(io::Error::other(format!("sled could not be synced: {reason}")));
@@ -100,7 +102,7 @@ impl Flusher {
             }
             #[cfg(test)]
             state.observer.iter().for_each(|observe| observe(FlushEvent::WriterBlocked));
-            state = self.state.1.wait(state).unwrap_or_else(std::sync::PoisonError::into_inner);
+            self.state.1.wait(&mut state);
         }
     }
 
@@ -113,7 +115,7 @@ impl Flusher {
 
 impl Drop for Flusher {
     fn drop(&mut self) {
-        lock(&self.state.0).stopping = true;
+        self.state.0.lock().stopping = true;
         self.state.1.notify_all();
         if let Some(thread) = self.thread.take() {
             drop(thread.join());
@@ -125,9 +127,9 @@ fn work(db: &sled::Db, db_file: &File, shared: &(Mutex<State>, Condvar)) {
     let (state, changed) = shared;
     loop {
         let upto = {
-            let mut state = lock(state);
+            let mut state = state.lock();
             while !state.stopping && state.requested <= state.done {
-                state = changed.wait(state).unwrap_or_else(std::sync::PoisonError::into_inner);
+                changed.wait(&mut state);
             }
             if state.stopping {
                 return;
@@ -136,13 +138,13 @@ fn work(db: &sled::Db, db_file: &File, shared: &(Mutex<State>, Condvar)) {
         };
         #[cfg(test)]
         {
-            let observer = lock(state).observer.clone();
+            let observer = state.lock().observer.clone();
             observer.iter().for_each(|observe| observe(FlushEvent::Started));
         }
         let synced = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sync(db, db_file)));
         let synced = synced.unwrap_or_else(|_| Err(io::Error::other("sled panicked")));
         let has_failed = {
-            let mut state = lock(state);
+            let mut state = state.lock();
             match synced {
                 Ok(()) => state.done = state.done.max(upto),
                 Err(e) => state.failed = Some(e.to_string().into()),

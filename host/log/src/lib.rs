@@ -68,9 +68,10 @@ mod writer;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 pub use inspect::{EntryLayout, LogItem, Report, inspect};
@@ -243,7 +244,7 @@ impl SledLog {
 
     /// The smallest disk quota that leaves this log's file enough space under any load.
     pub fn quota_bytes_min(&self) -> u64 {
-        16 * lock(&self.shared.marker).segment_bytes as u64
+        16 * self.shared.marker.lock().segment_bytes as u64
     }
 
     /// Compacts a stopped node's log file. Returns its size in bytes before and after.
@@ -270,7 +271,7 @@ impl SledLog {
     /// Durably records that the log needs this feature level, so that older binaries refuse to open it.
     pub async fn raise(&self, level: u32) -> io::Result<()> {
         let shared = self.shared.clone();
-        let raised = tokio::task::spawn_blocking(move || lock(&shared.marker).raise(&shared.dir, level));
+        let raised = tokio::task::spawn_blocking(move || shared.marker.lock().raise(&shared.dir, level));
         raised.await.map_err(io::Error::other)?
     }
 
@@ -279,8 +280,8 @@ impl SledLog {
     pub async fn close(&self) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
         {
-            let call = lock(&self.shared.calls);
-            let mut view = lock(&self.shared.view);
+            let call = self.shared.calls.lock();
+            let mut view = self.shared.view.lock();
             if view.closed {
                 return Ok(());
             }
@@ -292,7 +293,7 @@ impl SledLog {
 
     /// How long the current commit has been running, or zero if there is none.
     pub fn busy_for(&self) -> Duration {
-        lock(&self.shared.view).writing.map_or(Duration::ZERO, |since| since.elapsed())
+        self.shared.view.lock().writing.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The log's live counters.
@@ -333,7 +334,7 @@ impl SledLog {
     }
 
     fn closed_error(&self) -> io::Error {
-        let view = lock(&self.shared.view);
+        let view = self.shared.view.lock();
         self.closed_error_with(&view)
     }
 
@@ -347,7 +348,7 @@ impl SledLog {
 
 impl fmt::Debug for SledLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bounds = lock(&self.shared.view).bounds;
+        let bounds = self.shared.view.lock().bounds;
         f.debug_struct("SledLog").field("purged", &bounds.purged).field("last", &bounds.last).finish()
     }
 }
@@ -361,10 +362,4 @@ fn sled_error(error: sled::Error) -> io::Error {
         sled::Error::Io(e) => e,
         other => io::Error::other(other),
     }
-}
-
-/// Locks a mutex and ignores poisoning. The guarded data stays consistent after a panic, because all checks come before
-/// the changes.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

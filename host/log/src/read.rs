@@ -11,7 +11,7 @@ use openraft::storage::LeaderBoundedStreamError;
 
 use super::record::Damage;
 use super::walk::{self, Walk};
-use super::{Shared, SledLog, lock};
+use super::{Shared, SledLog};
 use raftlet_entry::{Entry, TypeConfig, Vote};
 
 type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
@@ -30,14 +30,14 @@ impl SledLog {
     pub(super) async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         'again: loop {
             let (epoch, range) = {
-                let view = lock(&self.shared.view);
+                let view = self.shared.view.lock();
                 (view.epoch, view.clamp(start, end))
             };
             let (mut out, mut used) = (Vec::new(), 0);
             loop {
                 let next = range.start + out.len() as u64;
                 let source = {
-                    let view = lock(&self.shared.view);
+                    let view = self.shared.view.lock();
                     if view.epoch != epoch {
                         continue 'again;
                     }
@@ -58,7 +58,7 @@ impl SledLog {
                     }
                     Ok(_) => return Ok(out),
                     // The entries were deleted or overwritten during the read, which is not damage.
-                    Err(_) if lock(&self.shared.view).epoch != epoch => continue 'again,
+                    Err(_) if self.shared.view.lock().epoch != epoch => continue 'again,
                     Err(e) => return Err(e),
                 }
             }
@@ -75,7 +75,7 @@ impl SledLog {
 
     /// Streams the entries of [start, end) that the log contains at the time of the call.
     pub(super) fn stream(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + Send + use<> {
-        let range = lock(&self.shared.view).clamp(start, end);
+        let range = self.shared.view.lock().clamp(start, end);
         let state = Cursor { log: self.clone(), next: range.start, end: range.end, buffered: Vec::new().into_iter() };
         stream::try_unfold(state, |mut cursor| async move { Ok(cursor.next().await?.map(|entry| (entry, cursor))) })
     }
@@ -87,7 +87,7 @@ impl SledLog {
         start: u64,
         end: u64,
     ) -> impl Stream<Item = Result<Entry, LeaderBoundedStreamError<TypeConfig>>> + Send + use<> {
-        let range = lock(&self.shared.view).clamp(start, end);
+        let range = self.shared.view.lock().clamp(start, end);
         let cursor = Cursor { log: self.clone(), next: range.start, end: range.end, buffered: Vec::new().into_iter() };
         stream::try_unfold((cursor, leader), |(mut cursor, leader)| async move {
             cursor.check_leader(leader)?;
@@ -102,7 +102,7 @@ impl SledLog {
 
 impl Shared {
     fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<(Vec<Entry>, usize)> {
-        let guard = lock(&self.disk);
+        let guard = self.disk.lock();
         let Some(tree) = guard.as_ref() else {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed"));
         };
@@ -163,7 +163,7 @@ impl Cursor {
     }
 
     fn check_leader(&self, leader: LeaderId) -> Result<(), LeaderBoundedStreamError<TypeConfig>> {
-        let vote: Option<Vote> = lock(&self.log.shared.view).vote;
+        let vote: Option<Vote> = self.log.shared.view.lock().vote;
         match vote {
             Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
             vote => Err(LeaderChanged::new(leader, vote).into()),

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::queue::{Ack, Op};
 use super::read::half_open;
 use super::view::View;
-use super::{QUEUE_UNIT_BYTES, SledLog, lock};
+use super::{QUEUE_UNIT_BYTES, SledLog};
 use raftlet_entry::codec::HEADER_BYTES;
 use raftlet_entry::{Entry, Kind, LogId, TypeConfig, Upgrade, Vote};
 
@@ -27,8 +27,8 @@ impl SledLog {
     async fn durably(&self, op: Op, change: impl FnOnce(&mut View)) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
         {
-            let call = lock(&self.shared.calls);
-            let mut view = lock(&self.shared.view);
+            let call = self.shared.calls.lock();
+            let mut view = self.shared.view.lock();
             self.check_writable(&view)?;
             change(&mut view);
             self.send(call, view, op, Ack::Done(tx))?;
@@ -49,7 +49,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
     type LogReader = SledLog;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let bounds = lock(&self.shared.view).bounds;
+        let bounds = self.shared.view.lock().bounds;
         Ok(LogState { last_purged_log_id: bounds.purged, last_log_id: bounds.last })
     }
 
@@ -63,8 +63,8 @@ impl RaftLogStorage<TypeConfig> for SledLog {
 
     /// Doesn't wait for the disk. The writer saves the value with its next commit, or when it is idle.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let call = lock(&self.shared.calls);
-        let mut view = lock(&self.shared.view);
+        let call = self.shared.calls.lock();
+        let mut view = self.shared.view.lock();
         self.check_writable(&view)?;
         view.committed = committed;
         if view.writer_sleeps {
@@ -74,7 +74,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(lock(&self.shared.view).committed)
+        Ok(self.shared.view.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -89,8 +89,8 @@ impl RaftLogStorage<TypeConfig> for SledLog {
         }
         let bytes = entries.iter().map(|(_, bytes)| bytes).sum();
         let permit = self.reserve_queue_memory(bytes).await?;
-        let call = lock(&self.shared.calls);
-        let mut view = lock(&self.shared.view);
+        let call = self.shared.calls.lock();
+        let mut view = self.shared.view.lock();
         self.check_writable(&view)?;
         // `send` assigns this number to the operation.
         let op_number = view.op_number + 1;
@@ -143,7 +143,7 @@ impl RaftLogReader<TypeConfig> for SledLog {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(lock(&self.shared.view).vote)
+        Ok(self.shared.view.lock().vote)
     }
 }
 

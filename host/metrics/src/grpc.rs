@@ -1,9 +1,10 @@
 //! The metrics of gRPC calls. Each module has a bounded number of series, and a caller sees only those of its modules.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::Counter;
@@ -98,14 +99,14 @@ impl GrpcMetrics {
 
     /// The series of a method that has been called before.
     pub fn known(&self, method: &GrpcMethod) -> Option<Arc<MethodMetrics>> {
-        self.labelled.read().expect("no code panics under this lock").get(&method.module)?.get(method).cloned()
+        self.labelled.read().get(&method.module)?.get(method).cloned()
     }
 
     /// The series of a method. A name becomes `unknown` if it is too long, isn't visible ASCII, or exceeds the module's limit
     /// on methods.
     pub fn method(&self, mut labels: GrpcMethod) -> Arc<MethodMetrics> {
         let is_plain = |name: &str| name.len() <= GRPC_NAME_BYTES_MAX && name.bytes().all(|c| c.is_ascii_graphic());
-        let mut labelled = self.labelled.write().expect("no code panics under this lock");
+        let mut labelled = self.labelled.write();
         let own = labelled.entry(labels.module.clone()).or_default();
         let is_unknown = |known: &&GrpcMethod| known.grpc_service == "unknown" && known.grpc_method == "unknown";
         let is_full =

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use parking_lot::Mutex;
 use raftlet_config::NodeConfig;
 use raftlet_group::Group;
 use raftlet_http::{
@@ -70,7 +71,7 @@ impl Callers {
         };
         let now = now_ms();
         if token.used_ms.is_none_or(|used| used + LAST_USED_INTERVAL_MS < now) {
-            self.uses.lock().expect("no code panics under this lock").insert(*credential, now);
+            self.uses.lock().insert(*credential, now);
         }
         Some(token.caller.clone())
     }
@@ -105,7 +106,7 @@ impl Callers {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let uses = std::mem::take(&mut *self.uses.lock().expect("no code panics under this lock"));
+            let uses = std::mem::take(&mut *self.uses.lock());
             if !uses.is_empty() {
                 self.group.deployer.record_token_uses(uses.into_iter().collect()).await;
             }

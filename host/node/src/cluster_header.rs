@@ -2,9 +2,10 @@
 //! it, because it differs between nodes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlet_contract::{CLUSTER, Header};
 use raftlet_entry::NodeId;
 use raftlet_group::Group;
@@ -63,7 +64,7 @@ impl Cluster {
 
     /// `host_or_path` is a host name or the module's path; it is empty for the module at `/`.
     fn cached(&self, node: NodeId, group: &Group, host_or_path: &str) -> Arc<str> {
-        let mut cached = self.cached.lock().expect("no code panics under this lock");
+        let mut cached = self.cached.lock();
         let Cache { by_host_or_path, .. } = match &mut *cached {
             Some(known) if known.since.elapsed() < CACHE_TTL && known.by_host_or_path.len() < CACHED_MAX => known,
             old => old.insert(Cache { since: Instant::now(), by_host_or_path: HashMap::new() }),

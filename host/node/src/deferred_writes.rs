@@ -2,8 +2,9 @@
 //! background. Delivery is best effort: the command is dropped if the node stops or is overloaded.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raftlet_contract::{AGAIN, FOLLOW, Header, Method, Request, THEN};
 use raftlet_program::{CommandReply, Feature, ModuleResponse, PREFIX};
 use raftlet_state::ROOT;
@@ -60,7 +61,7 @@ impl Service {
         let key = (path.clone(), query.to_owned());
         let deferred_writes = self.deferred_writes.clone();
         {
-            let mut deferred_writes = deferred_writes.lock().expect("no code panics under this lock");
+            let mut deferred_writes = deferred_writes.lock();
             if deferred_writes.len() >= IN_FLIGHT_MAX || !deferred_writes.insert(key.clone()) {
                 return;
             }
@@ -73,7 +74,7 @@ impl Service {
             if let Err(error) = group.batcher.submit(command, module, basis).await {
                 tracing::debug!("dropped the deferred write to {}: {error}", key.0);
             }
-            deferred_writes.lock().expect("no code panics under this lock").remove(&key);
+            deferred_writes.lock().remove(&key);
         });
     }
 }

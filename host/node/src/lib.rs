@@ -27,10 +27,11 @@ mod status_types;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use raftlet_config::{HttpLimits, NodeConfig};
 use raftlet_group::{Group, Storage};
 use raftlet_guest::{Engine, Worker};

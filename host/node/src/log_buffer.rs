@@ -3,10 +3,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftlet_http::ModuleLines;
 use tokio::sync::broadcast;
 use tracing_appender::non_blocking::ErrorCounter;
@@ -74,7 +75,7 @@ impl Default for Lines {
 impl Lines {
     /// The recent lines, and a subscription to new ones.
     pub fn read(&self) -> ModuleLines {
-        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = self.recent.lock();
         // Subscribed under the lock: no line is missing between the two, and none is there twice.
         let mut lines: Vec<_> = recent.by_module.values().flatten().cloned().collect();
         lines.sort_unstable_by_key(|(number, _)| *number);
@@ -87,7 +88,7 @@ impl io::Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let line = Bytes::copy_from_slice(line);
         let length = line.len();
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         recent.count += 1;
         let number = recent.count;
         let module_lines =

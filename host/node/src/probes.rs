@@ -1,8 +1,9 @@
 //! What the metrics port reports. It listens from the start of the process, so that a node that recovers or waits for an
 //! invitation counts as alive, but not as ready.
 
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use raftlet_config::NodeConfig;
 use raftlet_http::{Api as _, Probes, Server};
 
@@ -29,7 +30,7 @@ impl Health {
 
     /// Also logs the reason, if it is new.
     pub(super) fn set_waiting(&self, reason: Option<String>) {
-        let mut waiting = self.waiting.lock().expect("no code panics under this lock");
+        let mut waiting = self.waiting.lock();
         if let Some(reason) = reason.as_ref().filter(|_| *waiting != reason) {
             tracing::info!("this node is not ready: {reason}");
         }
@@ -47,7 +48,7 @@ impl Health {
 
 impl Probes for Health {
     fn ready(&self) -> Result<(), String> {
-        let waiting = || self.waiting.lock().expect("no code panics under this lock").clone();
+        let waiting = || self.waiting.lock().clone();
         let reason = || waiting().unwrap_or_else(|| "this node is starting or stopping".into());
         self.service().ok_or_else(reason)?.ready()
     }

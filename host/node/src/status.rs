@@ -14,7 +14,7 @@ use sd_notify::NotifyState;
 
 use crate::VERSION;
 use crate::service::Service;
-use crate::status_types::{hex, hold_status, module_status, visible_mounts};
+use crate::status_types::{hold_status, module_status, visible_mounts};
 
 /// The apply lag, in entries, above which a node is not ready. Even at full load, a heartbeat interval has fewer entries.
 const READY_LAG_MAX: u64 = 1000;
@@ -64,7 +64,7 @@ impl Service {
             modules: listed().map(module_status).collect(),
             module_lag: listed().map(lag).collect(),
             // The digest is unknown while a module is lagging.
-            state_digest: state.settled_digest.map_or_else(String::new, |digest| hex(&digest)),
+            state_digest: state.settled_digest.map_or_else(String::new, |digest| hex::encode(&digest)),
             members: (raft.members.into_iter())
                 .map(|(id, member, votes)| raftlet_http::Member {
                     id,
@@ -201,7 +201,7 @@ impl Service {
     /// Why this node is not ready, and since when.
     fn unready(&self) -> Option<UnreadyStatus> {
         let reason = self.check_readiness().err();
-        let mut since = self.unready_since.lock().expect("no code panics under this lock");
+        let mut since = self.unready_since.lock();
         *since = reason.is_some().then(|| since.unwrap_or_else(now_ms));
         Some(UnreadyStatus { reason: reason?, since_ms: (*since)? })
     }

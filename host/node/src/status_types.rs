@@ -33,8 +33,8 @@ pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
         version: version.clone(),
         schema: *schema,
         routes: routes.to_vec(),
-        digest: hex(digest),
-        previous_digest: module.previous.as_ref().map(|previous| hex(&previous.activation.digest)),
+        digest: hex::encode(digest),
+        previous_digest: module.previous.as_ref().map(|previous| hex::encode(&previous.activation.digest)),
         keys: map.len(),
         bytes: map.bytes(),
         limits: *limits,
@@ -64,10 +64,6 @@ pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
             warnings: progress.warnings,
         }),
     }
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The modules that serve paths in this scope, or all modules without a scope. A new module is left out until it is

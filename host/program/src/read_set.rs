@@ -2,8 +2,9 @@
 //! which is how subscriptions know when to run the query again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::{CHANGES_WITH, FOLLOW_PARTS, FeedPart};
 
 use crate::{CommandReply, KeyRange, Order, ReadStore};
@@ -131,7 +132,7 @@ impl RecordedReads {
     }
 
     fn lock(&self) -> MutexGuard<'_, Recording> {
-        self.0.lock().expect("no code panics under this lock")
+        self.0.lock()
     }
 
     fn record(&self, update: impl FnOnce(&mut ReadSet)) {

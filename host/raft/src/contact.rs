@@ -5,10 +5,11 @@
 //! the followers that it still reaches from electing a new leader, even though they can reach a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -131,8 +132,8 @@ impl Contact {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, LastContact> {
-        self.last_contact.lock().expect("no code panics under this lock")
+    fn lock(&self) -> parking_lot::MutexGuard<'_, LastContact> {
+        self.last_contact.lock()
     }
 }
 

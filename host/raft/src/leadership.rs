@@ -3,11 +3,12 @@
 //! an election follows.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::entries::disk_space::Disks;
@@ -38,7 +39,7 @@ impl Leadership {
 
     /// The nodes that must not become the leader, according to the last audit.
     pub(crate) fn ineligible(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.ineligible.lock().expect("no code panics under this lock")
+        self.ineligible.lock()
     }
 
     /// If this node is the leader, transfers leadership to the most up-to-date voter that is reachable, healthy and has

@@ -20,11 +20,12 @@ mod snapshots;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, ServerState, SnapshotPolicy};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -499,7 +500,7 @@ impl Consensus {
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!("Raft did not shut down cleanly: {e}");
         }
-        let mut tasks = std::mem::take(&mut *self.tasks.lock().expect("no code panics under this lock"));
+        let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
         self.installer.stop();
     }

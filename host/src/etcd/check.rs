@@ -4,7 +4,9 @@
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use indicatif::HumanBytes;
-use raftlet_etcd::messages::{Import, KeyValue, Names, RangeRequest, RangeResponse, Taken};
+use raftlet_etcd::messages::{
+    AuthUserListResponse, ImportRequest, ImportResponse, KeyValue, RangeRequest, RangeResponse,
+};
 use raftlet_etcd::snapshot::SnapshotSummary;
 use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
@@ -53,7 +55,7 @@ impl CheckArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let (source, mut target) = (self.source.connect().await?, Target::new(self.module));
         let version = check_source(&source).await?;
-        let progress = target.take(&Import::default()).await?;
+        let progress = target.take(&ImportRequest::default()).await?;
         if !progress.importing && progress.opened > 0 {
             print_line(check_unchanged(&source, &progress, target.at()).await?);
             return Ok(());
@@ -94,9 +96,9 @@ pub async fn check_source(source: &Source) -> anyhow::Result<String> {
 
 /// Checks that the module can receive a migration, and that clients will reach it.
 pub async fn check_module(target: &mut Target) -> anyhow::Result<()> {
-    if !target.take(&Import::default()).await?.importing {
+    if !target.take(&ImportRequest::default()).await?.importing {
         let RangeResponse { count, .. } = target.call(RANGE, &RangeRequest { count_only: true, ..all_keys(0) }).await?;
-        let Names { names } = target.call(USERS, &()).await?;
+        let AuthUserListResponse { users: names, .. } = target.call(USERS, &()).await?;
         ensure!(count == 0 && names.is_empty(), target.not_empty());
     }
     let at = target.at();
@@ -171,7 +173,7 @@ pub fn check_quota(module: &ModuleStatus, bytes: u64) -> anyhow::Result<()> {
 /// Checks that the source continues the history that the module has copied so far, if any. The cluster ID isn't enough: etcd
 /// derives it from its configuration, so one that has lost its data keeps it. Returns false if it is impossible to tell.
 pub async fn check_same_source(source: &Source, target: &mut Target) -> anyhow::Result<bool> {
-    let progress = target.take(&Import::default()).await?;
+    let progress = target.take(&ImportRequest::default()).await?;
     if !progress.importing || progress.revision <= 1 {
         return Ok(true);
     }
@@ -245,7 +247,7 @@ async fn check_identity(source: &Source, id: u64, revision: i64) -> anyhow::Resu
 }
 
 /// Checks that no client has written to the source since the module was opened. Returns a sentence that says so.
-pub async fn check_unchanged(source: &Source, progress: &Taken, at: &str) -> anyhow::Result<String> {
+pub async fn check_unchanged(source: &Source, progress: &ImportResponse, at: &str) -> anyhow::Result<String> {
     let (url, opened) = (&source.url, progress.opened);
     let keys = written_keys(source, opened, check_identity(source, progress.source, opened).await?).await?;
     if !keys.is_empty() {

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use raftlet_etcd::messages::{AuthStatus, Import, Lease, Leases, Names, RangeRequest, RangeResponse, Step, Taken};
+use raftlet_etcd::messages::{
+    AuthRoleListResponse, AuthStatusResponse, AuthUserListResponse, ImportLease, ImportRequest, ImportResponse,
+    ImportStep, LeaseLeasesResponse, RangeRequest, RangeResponse,
+};
 use tokio::time::sleep;
 
 use super::check::{check_quota, check_unchanged, compare};
@@ -37,13 +40,13 @@ impl Mirror {
         if let Some(module) = self.target.status().await {
             check_quota(&module, module.bytes)?;
         }
-        let progress = self.target.take(&Import::of(Step::Open)).await?;
+        let progress = self.target.take(&ImportRequest::of(ImportStep::Open)).await?;
         let (keys, revision, seconds) = (counted(keys, "key"), self.revision, started.elapsed().as_secs_f64());
         print_line(format_args!("Both have the same {keys} at revision {revision}. Clients of {url} can now use the"));
         print_line(format_args!("module at {at}. The cutover took {seconds:.1} s."));
         sleep(OBSERVATION_PERIOD.min(quiet_period)).await;
         print_line(
-            check_unchanged(source, &Taken { opened: revision, ..progress }, &at)
+            check_unchanged(source, &ImportResponse { opened: revision, ..progress }, &at)
                 .await
                 .context("the module is open")?,
         );
@@ -78,14 +81,15 @@ impl Mirror {
     /// Synchronizes the set of leases. A lease without keys appears in no revision.
     async fn sync_leases(&mut self, source: &Source) -> anyhow::Result<()> {
         let in_source: BTreeSet<i64> = source.leases().await?.into_iter().collect();
-        let Leases { leases } = self.target.call(LEASES, &()).await?;
+        let LeaseLeasesResponse { leases, .. } = self.target.call(LEASES, &()).await?;
         let in_target: BTreeSet<i64> = leases.into_iter().map(|lease| lease.id).collect();
-        let mut leases: Vec<Lease> = in_target.difference(&in_source).map(|id| Lease { id: *id, ttl: 0 }).collect();
+        let mut leases: Vec<ImportLease> =
+            in_target.difference(&in_source).map(|id| ImportLease { id: *id, ttl: 0 }).collect();
         for id in in_source.difference(&in_target) {
             leases.push(source.lease(*id).await?);
         }
         for leases in leases.chunks(super::REQUEST_CHANGES) {
-            self.send(&Import { leases: leases.to_vec(), ..Import::default() }).await?;
+            self.send(&ImportRequest { leases: leases.to_vec(), ..ImportRequest::default() }).await?;
         }
         Ok(())
     }
@@ -93,18 +97,21 @@ impl Mirror {
     /// Synchronizes users and roles. Password hashes are available only from a snapshot.
     async fn sync_users(&mut self, source: &Source) -> anyhow::Result<()> {
         let is_current = match source.auth().await? {
-            Some(in_source) => in_source == self.target.call::<AuthStatus>(AUTH_STATUS, &()).await?,
+            Some(in_source) => {
+                let in_target: AuthStatusResponse = self.target.call(AUTH_STATUS, &()).await?;
+                (in_source.enabled, in_source.auth_revision) == (in_target.enabled, in_target.auth_revision)
+            }
             // etcd 3.4 doesn't say whether they have changed.
             None => {
-                let (users, roles): (Names, Names) =
+                let (users, roles): (AuthUserListResponse, AuthRoleListResponse) =
                     (self.target.call(USERS, &()).await?, self.target.call(ROLES, &()).await?);
-                users.names.is_empty() && roles.names.is_empty() && !source.has_users().await?
+                users.users.is_empty() && roles.roles.is_empty() && !source.has_users().await?
             }
         };
         if is_current {
             return Ok(());
         }
         let auth = source.snapshot().await?.auth()?;
-        self.send(&Import { auth: Some(auth), ..Import::default() }).await
+        self.send(&ImportRequest { auth: Some(auth), ..ImportRequest::default() }).await
     }
 }

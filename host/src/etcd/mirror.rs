@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use prost::Message as _;
 use raftlet_etcd::grpc::Messages;
-use raftlet_etcd::messages::{Change, Event, Import, WatchResponse};
+use raftlet_etcd::messages::{Event, ImportChange, ImportRequest, WatchResponse};
 use tokio::time::{sleep, timeout};
 
 use super::check::{
@@ -88,7 +88,7 @@ impl Mirror {
     /// Runs the preflight checks. Then resumes at the module's revision, or starts with a snapshot of the source.
     async fn begin(&mut self, source: &Source, is_cutover: bool) -> anyhow::Result<()> {
         check_source(source).await?;
-        let progress = self.target.take(&Import::default()).await?;
+        let progress = self.target.take(&ImportRequest::default()).await?;
         if let Err(error) = check_module(&mut self.target).await {
             ensure!(progress.opened > 0, error);
             let since = check_unchanged(source, &progress, self.target.at()).await;
@@ -142,7 +142,7 @@ impl Mirror {
     /// Mirrors until an error occurs.
     async fn replicate(&mut self, source: &Source) -> anyhow::Result<Infallible> {
         // After an error, the module may have less than was sent, and another etcd may be at the address.
-        let progress = self.target.take(&Import::default()).await?;
+        let progress = self.target.take(&ImportRequest::default()).await?;
         ensure!(progress.importing, Opened);
         check_same_source(source, &mut self.target).await?;
         (self.revision, self.events_stream) = (progress.revision, None);
@@ -174,7 +174,7 @@ impl Mirror {
         // Not beyond the module's revision: it accepts gaps up to the compacted one.
         let compacted = source.compacted_since(self.compacted).await?.min(self.revision);
         if compacted > self.compacted {
-            self.send(&Import { compacted, ..Import::default() }).await?;
+            self.send(&ImportRequest { compacted, ..ImportRequest::default() }).await?;
             self.compacted = compacted;
         }
         Ok(())
@@ -220,7 +220,7 @@ impl Mirror {
         self.take(source, changes.all).await.map(|()| true)
     }
 
-    async fn take(&mut self, source: &Source, changes: Vec<Change>) -> anyhow::Result<()> {
+    async fn take(&mut self, source: &Source, changes: Vec<ImportChange>) -> anyhow::Result<()> {
         let mut chunk = ImportBatch::default();
         for change in changes {
             self.revision = self.revision.max(change.kv.mod_revision);
@@ -234,7 +234,7 @@ impl Mirror {
         self.send(&chunk.take()).await
     }
 
-    pub(super) async fn send(&mut self, import: &Import) -> anyhow::Result<()> {
+    pub(super) async fn send(&mut self, import: &ImportRequest) -> anyhow::Result<()> {
         let progress = self.target.take(import).await?;
         ensure!(progress.importing, Opened);
         Ok(())
@@ -244,18 +244,18 @@ impl Mirror {
 /// Watch events converted to changes, each with its position in its revision.
 #[derive(Default)]
 struct Changes {
-    all: Vec<Change>,
+    all: Vec<ImportChange>,
     bytes: usize,
 }
 
 impl Changes {
     fn add(&mut self, events: Vec<Event>) {
-        for Event { kind, kv, .. } in events {
+        for Event { r#type: kind, kv, .. } in events {
             let kv = kv.unwrap_or_default();
             self.bytes += kv.encoded_len();
             let before = self.all.last().filter(|before| before.kv.mod_revision == kv.mod_revision);
             let sub = before.map_or(0, |before| before.sub + 1);
-            self.all.push(Change { kv, deleted: kind == 1, sub });
+            self.all.push(ImportChange { kv, deleted: kind == 1, sub });
         }
     }
 

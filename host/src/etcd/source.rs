@@ -10,9 +10,11 @@ use clap::Args;
 use prost::Message;
 use raftlet_client::Url;
 use raftlet_etcd::grpc::{Channel, Messages, Rejection, tls};
+use raftlet_etcd::messages::watch_request::WatchOp;
 use raftlet_etcd::messages::{
-    AuthStatus, Header, Lease, LeaseId, LeaseTime, Leases, Login, Names, RangeRequest, RangeResponse, SnapshotPart,
-    Status, Token, WatchCreate, WatchRequest, WatchResponse,
+    AuthRoleListResponse, AuthStatusResponse, AuthUserListResponse, AuthenticateRequest, AuthenticateResponse,
+    ImportLease, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+    ResponseHeader, SnapshotResponse, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use raftlet_etcd::snapshot::Snapshot;
 use tokio::time::timeout;
@@ -101,8 +103,8 @@ impl SourceArgs {
         }
         let (Some(name), Some(password)) = (&self.user, read(&self.password_file)?) else { return Ok(source) };
         let password = String::from_utf8(password)?.trim_end_matches(['\r', '\n']).to_owned();
-        let login = Login { name: name.clone(), password };
-        let Token { token } = source.call("/etcdserverpb.Auth/Authenticate", &login).await?;
+        let login = AuthenticateRequest { name: name.clone(), password };
+        let AuthenticateResponse { token, .. } = source.call("/etcdserverpb.Auth/Authenticate", &login).await?;
         Ok(Source { channel: source.channel.with_token(&token)?, ..source })
     }
 }
@@ -114,12 +116,12 @@ impl Source {
         M::decode(response.map_err(explain)?).with_context(|| format!("invalid response to {method}"))
     }
 
-    pub async fn status(&self) -> anyhow::Result<Status> {
+    pub async fn status(&self) -> anyhow::Result<StatusResponse> {
         self.call("/etcdserverpb.Maintenance/Status", &()).await
     }
 
     /// The cluster's ID and its current revision, by a linearizable read.
-    pub async fn header(&self) -> anyhow::Result<Header> {
+    pub async fn header(&self) -> anyhow::Result<ResponseHeader> {
         let RangeResponse { header, .. } = self.call(RANGE, &one_key(0)).await?;
         header.context("the response has no header")
     }
@@ -151,38 +153,45 @@ impl Source {
 
     /// All changes from this revision on.
     pub async fn watch(&self, start_revision: i64, prev_kv: bool) -> anyhow::Result<Messages> {
-        let create = WatchCreate { key: ALL.into(), range_end: ALL.into(), start_revision, prev_kv };
-        let message = WatchRequest { create: Some(create) }.encode_to_vec();
+        let create = WatchCreateRequest {
+            key: ALL.into(),
+            range_end: ALL.into(),
+            start_revision,
+            prev_kv,
+            ..Default::default()
+        };
+        let message = WatchRequest { watch_op: Some(WatchOp::CreateRequest(create)) }.encode_to_vec();
         timeout(RESPONSE_TIMEOUT, self.channel.stream("/etcdserverpb.Watch/Watch", &message)).await?.map_err(explain)
     }
 
     pub async fn leases(&self) -> anyhow::Result<Vec<i64>> {
-        let Leases { leases } = self.call(LEASES, &()).await?;
+        let LeaseLeasesResponse { leases, .. } = self.call(LEASES, &()).await?;
         Ok(leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// `granted` is 0 if the lease has ended.
-    pub async fn lease_time(&self, id: i64) -> anyhow::Result<LeaseTime> {
-        self.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseId { id }).await
+    pub async fn lease_time(&self, id: i64) -> anyhow::Result<LeaseTimeToLiveResponse> {
+        self.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseTimeToLiveRequest { id, keys: false }).await
     }
 
     /// Returns the lease with its granted TTL. A lease that has just expired gets a short TTL, because the deletion of
     /// its keys is still to be mirrored.
-    pub async fn lease(&self, id: i64) -> anyhow::Result<Lease> {
+    pub async fn lease(&self, id: i64) -> anyhow::Result<ImportLease> {
         const ENDED: i64 = 60;
-        let LeaseTime { granted, .. } = self.lease_time(id).await?;
-        Ok(Lease { id, ttl: if granted > 0 { granted } else { ENDED } })
+        let LeaseTimeToLiveResponse { granted_ttl: granted, .. } = self.lease_time(id).await?;
+        Ok(ImportLease { id, ttl: if granted > 0 { granted } else { ENDED } })
     }
 
     /// Returns None for etcd 3.4, which lacks this call.
-    pub async fn auth(&self) -> anyhow::Result<Option<AuthStatus>> {
+    pub async fn auth(&self) -> anyhow::Result<Option<AuthStatusResponse>> {
         none_if_code(UNIMPLEMENTED, self.call(AUTH_STATUS, &()).await)
     }
 
     /// Whether there are users or roles. With authentication, this needs the root role, as a snapshot does.
     pub async fn has_users(&self) -> anyhow::Result<bool> {
-        let (users, roles): (Names, Names) = (self.call(USERS, &()).await?, self.call(ROLES, &()).await?);
-        Ok(!users.names.is_empty() || !roles.names.is_empty())
+        let (users, roles): (AuthUserListResponse, AuthRoleListResponse) =
+            (self.call(USERS, &()).await?, self.call(ROLES, &()).await?);
+        Ok(!users.users.is_empty() || !roles.roles.is_empty())
     }
 
     /// Downloads a snapshot to a temporary file, and validates it.
@@ -192,7 +201,7 @@ impl Source {
             let mut parts = self.channel.stream("/etcdserverpb.Maintenance/Snapshot", &[]).await.map_err(explain)?;
             let (progress, mut bytes) = (Progress::new(), 0);
             while let Some(part) = timeout(RESPONSE_TIMEOUT, parts.next()).await?.map_err(explain)? {
-                let SnapshotPart { blob, remaining_bytes } = SnapshotPart::decode(part)?;
+                let SnapshotResponse { blob, remaining_bytes, .. } = SnapshotResponse::decode(part)?;
                 bytes += blob.len() as u64;
                 progress.show("downloading the snapshot", Some((bytes, bytes + remaining_bytes)));
                 temp_file.file().write_all(&blob).map_err(write_error(&temp_file.directory))?;

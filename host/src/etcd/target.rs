@@ -9,7 +9,7 @@ use hyper::{Request, StatusCode};
 use prost::Message;
 use raftlet_client::http::{Connection, Response};
 use raftlet_contract::problems::ProblemType;
-use raftlet_etcd::messages::{Import, Taken};
+use raftlet_etcd::messages::{ImportRequest, ImportResponse};
 use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
 use serde_json::Value;
@@ -84,9 +84,9 @@ impl Target {
         )
     }
 
-    pub async fn take(&mut self, import: &Import) -> anyhow::Result<Taken> {
+    pub async fn take(&mut self, import: &ImportRequest) -> anyhow::Result<ImportResponse> {
         loop {
-            let progress: Taken = self.call(IMPORT, import).await?;
+            let progress: ImportResponse = self.call(IMPORT, import).await?;
             self.is_importing = progress.importing;
             if !progress.again {
                 return Ok(progress);

@@ -32,7 +32,7 @@ pub async fn written_keys(source: &Source, mut from: i64, to: i64) -> anyhow::Re
         else {
             bail!("{} has changed since revision {from}, and no longer has the history that shows how", source.url);
         };
-        for Event { kind, kv, prev_kv } in response.events {
+        for Event { r#type: kind, kv, prev_kv } in response.events {
             if kind == 1 && prev_kv.is_none() {
                 bail!(
                     "{} has deleted a key since revision {from}, and no longer has the history that shows whether its lease had expired",
@@ -41,7 +41,7 @@ pub async fn written_keys(source: &Source, mut from: i64, to: i64) -> anyhow::Re
             }
             let (kv, lease) = (kv.unwrap_or_default(), prev_kv.map_or(0, |before| before.lease));
             from = kv.mod_revision;
-            let has_expired = kind == 1 && lease != 0 && source.lease_time(lease).await?.granted <= 0;
+            let has_expired = kind == 1 && lease != 0 && source.lease_time(lease).await?.granted_ttl <= 0;
             keys.extend((!has_expired).then_some(kv.key));
         }
     }
@@ -67,7 +67,7 @@ impl Observer {
     pub async fn begin(source: &Source) -> anyhow::Result<Observer> {
         let (since, revision, mut leases) = (Instant::now(), source.revision().await?, Vec::new());
         for id in source.leases().await?.into_iter().take(LEASES_MAX) {
-            leases.push((id, source.lease_time(id).await?.left, Instant::now()));
+            leases.push((id, source.lease_time(id).await?.ttl, Instant::now()));
         }
         Ok(Observer { since, revision, leases })
     }
@@ -100,7 +100,7 @@ impl Observer {
     async fn check_leases(&self, source: &Source) -> anyhow::Result<()> {
         for (id, before, read) in &self.leases {
             let expected = before - read.elapsed().as_secs() as i64;
-            if source.lease_time(*id).await?.left > (expected + TTL_TOLERANCE_SECONDS).max(0) {
+            if source.lease_time(*id).await?.ttl > (expected + TTL_TOLERANCE_SECONDS).max(0) {
                 bail!(
                     "a client of {} still renews the lease {id:x}; `etcdctl lease timetolive {id:x} --keys` shows its keys. Stop \
                      all clients, and run --cutover again",

@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::resource_usage::{self, Sample};
 use raftlet_tests::steady_load::{FailedRequest, SteadyLoad};
@@ -123,8 +123,8 @@ fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Du
         let killed = turn % 3 == 0;
         let ended = cluster.exited(id);
         assert!(ended.is_none(), "node {id} had ended by itself: {ended:?}");
-        lock(&shared.windows).push((Instant::now(), None));
-        lock(&shared.pids)[id as usize - 1] = None;
+        shared.windows.lock().push((Instant::now(), None));
+        shared.pids.lock()[id as usize - 1] = None;
         if killed {
             cluster.kill(id);
         } else {
@@ -132,9 +132,9 @@ fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Du
             assert!(status.success(), "SIGTERM ended node {id} with {status}");
         }
         cluster.restart(id);
-        lock(&shared.pids)[id as usize - 1] = Some(cluster.pid(id));
+        shared.pids.lock()[id as usize - 1] = Some(cluster.pid(id));
         cluster.wait_ready(id);
-        if let Some(window) = lock(&shared.windows).last_mut() {
+        if let Some(window) = shared.windows.lock().last_mut() {
             window.1 = Some(Instant::now());
         }
     }
@@ -155,7 +155,7 @@ impl Shared {
                 let last = stats.latencies.len().saturating_sub(1);
                 stats.latencies.get((last as f64 * share).round() as usize).copied().unwrap_or_default()
             };
-            let pids = lock(&self.pids).clone();
+            let pids = self.pids.lock().clone();
             let node = |(pid, directory): (Option<u32>, &PathBuf)| {
                 Some(Node { sample: resource_usage::process(pid?)?, disk_bytes: resource_usage::disk_bytes(directory) })
             };
@@ -183,12 +183,8 @@ impl Shared {
     fn is_window(&self, from: Instant, to: Instant) -> bool {
         let overlaps =
             |(begin, end): &(Instant, Option<Instant>)| *begin <= to && end.is_none_or(|e| from <= e + GRACE);
-        lock(&self.windows).iter().any(overlaps)
+        self.windows.lock().iter().any(overlaps)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes the table and returns the summary, which it also prints.

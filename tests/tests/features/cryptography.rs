@@ -28,10 +28,6 @@ fn text(response: Response) -> String {
     String::from_utf8(response.body).expect("text")
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// One test, because compiling the JavaScript module takes most of the time.
 #[test]
 fn both_sdks_use_the_cryptography_of_the_host() {
@@ -133,7 +129,7 @@ fn hono_middleware(client: &mut Client, vectors: &Value) {
 
 fn digests(client: &mut Client) {
     let (tag, digest) = (crypto::hmac(Hash::Sha256, b"Jefe", b"sample"), crypto::digest(Hash::Sha1, b"abc"));
-    assert_eq!(client.get("/js/early").expect("a response").json(), json!([hex(&tag), hex(&digest)]));
+    assert_eq!(client.get("/js/early").expect("a response").json(), json!([hex::encode(&tag), hex::encode(&digest)]));
     assert_eq!(client.request("POST", "/rust/sha1", &[], b"abc").expect("a response").body, digest);
     assert_eq!(text(client.get("/js/unsupported").expect("a response")), "NotSupportedError");
 }
@@ -144,7 +140,7 @@ fn webhooks(client: &mut Client) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
         let tag = crypto::hmac(Hash::Sha256, HOOK_SECRET.as_bytes(), format!("{now}.{body}").as_bytes());
         for (time, status) in [(now, 200), (now + 1, 401)] {
-            let header = format!("t={time},v1={}", hex(&tag));
+            let header = format!("t={time},v1={}", hex::encode(&tag));
             let response = client.request("POST", "/js/hook", &[("stripe-signature", &header)], body.as_bytes());
             let response = response.expect("a response");
             assert_eq!(response.status, status, "{bytes} bytes: {response}");

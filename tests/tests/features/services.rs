@@ -5,10 +5,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
 use raftlet_tests::idempotency::retry_json;
@@ -75,7 +76,7 @@ fn every_job_of_a_queue_is_done() {
                     let response =
                         worker.send(&format!("DELETE /queues/mail/jobs/{id}?attempt={}", job["attempt"]), &Value::Null);
                     if response.status == 204 {
-                        *done.lock().unwrap().entry(job["job"].as_u64().expect("a number")).or_default() += 1;
+                        *done.lock().entry(job["job"].as_u64().expect("a number")).or_default() += 1;
                     }
                 }
             });
@@ -84,9 +85,9 @@ fn every_job_of_a_queue_is_done() {
             assert_eq!(producer.send("POST /queues/mail/jobs", &json!(number)).status, 201);
         }
         kill_leaders(&mut cluster, 3);
-        wait::until("all jobs are done", TIMEOUT, || (done.lock().unwrap().len() as u64 == JOBS).then_some(()));
+        wait::until("all jobs are done", TIMEOUT, || (done.lock().len() as u64 == JOBS).then_some(()));
     });
-    assert!(done.lock().unwrap().values().all(|times| *times == 1), "a job was done twice");
+    assert!(done.lock().values().all(|times| *times == 1), "a job was done twice");
 }
 
 #[test]
@@ -99,7 +100,7 @@ fn a_lock_has_one_holder_and_its_tokens_grow() {
     std::thread::scope(|scope| {
         for client in &clients {
             scope.spawn(|| {
-                while turns.lock().unwrap().len() < TURNS {
+                while turns.lock().len() < TURNS {
                     let locked = client.send(&format!("PUT /locks/one?seconds=2&holder={}", client.name), &Value::Null);
                     if locked.status != 200 {
                         std::thread::sleep(Duration::from_millis(5));
@@ -107,7 +108,7 @@ fn a_lock_has_one_holder_and_its_tokens_grow() {
                     }
                     let token = locked.json()["token"].as_u64().expect("a token");
                     {
-                        let mut turns = turns.lock().unwrap();
+                        let mut turns = turns.lock();
                         if turns.last().is_none_or(|last| *last < token) {
                             turns.push(token);
                         }
@@ -120,7 +121,7 @@ fn a_lock_has_one_holder_and_its_tokens_grow() {
         }
         kill_leaders(&mut cluster, 3);
     });
-    let turns = turns.into_inner().unwrap();
+    let turns = turns.into_inner();
     assert!(turns.is_sorted() && turns.len() >= TURNS, "{turns:?}");
 }
 
@@ -163,7 +164,7 @@ fn site(keys: Arc<Mutex<Vec<String>>>) -> SocketAddr {
                 let (name, value) = line.trim().split_once(": ").unwrap_or_default();
                 match name.to_ascii_lowercase().as_str() {
                     "content-length" => length = value.parse().unwrap_or(0),
-                    "idempotency-key" => keys.lock().unwrap().push(value.to_owned()),
+                    "idempotency-key" => keys.lock().push(value.to_owned()),
                     _ => {}
                 }
                 line.clear();
@@ -205,8 +206,8 @@ fn cron_makes_each_call_while_leaders_and_workers_are_killed() {
     assert_eq!(client.send("PUT /jobs/tick", &job).status, 200);
     let mut worker = Worker::start(&cluster);
     for _ in 0..3 {
-        let seen = keys.lock().unwrap().len();
-        wait::until("more calls", TIMEOUT, || (keys.lock().unwrap().len() >= seen + 2).then_some(()));
+        let seen = keys.lock().len();
+        wait::until("more calls", TIMEOUT, || (keys.lock().len() >= seen + 2).then_some(()));
         if rng.bool() {
             kill_leaders(&mut cluster, 1);
         }
@@ -218,7 +219,7 @@ fn cron_makes_each_call_while_leaders_and_workers_are_killed() {
         (cluster.client(1).get("/calls").ok().filter(|calls| calls.status == 200)?.json() == json!([])).then_some(())
     });
     drop(worker);
-    let keys = keys.lock().unwrap();
+    let keys = keys.lock();
     let different: BTreeSet<&String> = keys.iter().collect();
     // Only a call that was in flight when its worker was killed may be repeated.
     assert!(keys.len() - different.len() <= 3, "{keys:?}");

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 use raftlet_client::{Client, Task};
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
@@ -95,7 +96,7 @@ fn each_seat_is_sold_once_and_no_log_contains_a_credential() {
     let charges = Arc::new(Mutex::new((rng.fork(), BTreeMap::<String, u64>::new())));
     let (provider, end) = (charges.clone(), Arc::new(Notify::new()));
     let charge = async move |task: Task<Value>| {
-        let (rng, charges) = &mut *provider.lock().expect("no code panics under this lock");
+        let (rng, charges) = &mut *provider.lock();
         // It is retried after one second, then two, then four.
         let mut works = || task.attempt > 3 || rng.bool();
         if works() {
@@ -159,7 +160,7 @@ fn each_seat_is_sold_once_and_no_log_contains_a_credential() {
     assert_eq!((orders.len(), seats.len()), (SEATS, SEATS), "each seat is sold, and once");
     end.notify_one();
     runtime.block_on(working).expect("no panic").expect("it was told to stop");
-    let charged = &charges.lock().expect("no code panics under this lock").1;
+    let charged = &charges.lock().1;
     let paid: BTreeMap<&str, u64> = orders
         .iter()
         .map(|order| (order["receipt"].as_str().expect("text"), order["id"].as_u64().expect("a number")))

@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 use raftlet_client::{Client, Error, Task};
 use raftlet_tests::cluster::Options;
 use raftlet_tests::idempotency::retry_json;
@@ -65,7 +66,7 @@ impl Provider {
     }
 
     fn charges(&self) -> Vec<Charge> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).charges.values().cloned().collect()
+        self.seen.lock().charges.values().cloned().collect()
     }
 
     fn respond(&self, mut socket: &TcpStream) -> io::Result<()> {
@@ -98,7 +99,7 @@ impl Provider {
     }
 
     fn charge(&self, key: String, order: &str) -> ChargeResult {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         let ProviderState { rng, charges } = &mut *seen;
         let charge = charges.entry(key).or_default();
         order.clone_into(&mut charge.order);

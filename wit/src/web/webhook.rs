@@ -99,7 +99,7 @@ fn parse_stripe<'a>(value: &'a str, secret: &str) -> Signed<'a> {
         prefix: format!("{time}."),
         keys: keys.into_iter().map(String::into_bytes).collect(),
         presented: values("v1=").map(str::to_ascii_lowercase).collect(),
-        encode: |tag| tag.iter().map(|byte| format!("{byte:02x}")).collect(),
+        encode: crate::record_keys::to_hex,
     }
 }
 

@@ -124,5 +124,5 @@ impl Layer {
 
 /// The SHA-256 of these bytes.
 pub fn hex(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(bytes))
 }

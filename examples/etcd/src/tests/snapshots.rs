@@ -165,13 +165,13 @@ fn clients_cannot_supply_snapshot_cursor() {
 
 fn hash(host: &mut Host, revision: i64) -> u32 {
     let path = "/etcdserverpb.Maintenance/HashKV";
-    let first = request(path, &pb::HashKVRequest { revision });
+    let first = request(path, &pb::HashKvRequest { revision });
     let mut reply = host.send(first.clone());
     while reply.status == 204 {
         let query = header(&reply, FOLLOW).unwrap().to_owned();
         reply = host.send(Request { query, ..first.clone() });
     }
-    read::<pb::HashKVResponse>(&reply).unwrap().hash
+    read::<pb::HashKvResponse>(&reply).unwrap().hash
 }
 
 /// The numbers are those of etcd 3.7 after the same calls.

@@ -2,7 +2,9 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::*;
 
@@ -26,8 +28,8 @@ fn mock(respond: impl Fn(&str, usize) -> Option<(u16, &'static str, String)> + S
             let stream = stream.unwrap();
             let head = request(&stream);
             let first = head.lines().next().unwrap_or_default().to_owned();
-            let before = heads.lock().unwrap().len();
-            heads.lock().unwrap().push(head.to_lowercase());
+            let before = heads.lock().len();
+            heads.lock().push(head.to_lowercase());
             let Some((status, headers, body)) = respond(&first, before) else { continue };
             let length = format!("content-length: {}\r\n", body.len());
             // A test may set a wrong length on purpose.
@@ -65,7 +67,7 @@ impl Mock {
     }
 
     fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap().clone()
+        self.requests.lock().clone()
     }
 }
 

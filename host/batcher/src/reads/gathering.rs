@@ -1,12 +1,10 @@
 //! Delays a round of queries for clients that are about to send theirs. A round costs a read index and a module instance,
 //! however few queries it has. Without the delay, the clients of a busy node would split into many small rounds.
 
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-
-use crate::NO_PANIC;
 
 /// With fewer concurrent queries than this, the node isn't busy, and none is delayed.
 const EXPECTED_MIN: usize = 4;
@@ -29,7 +27,7 @@ struct Rounds {
 
 impl Gathering {
     fn lock(&self) -> MutexGuard<'_, Rounds> {
-        self.0.lock().expect(NO_PANIC)
+        self.0.lock()
     }
 
     /// How many queries the next round should wait for, and until when.

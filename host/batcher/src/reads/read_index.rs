@@ -1,14 +1,14 @@
 //! Shares read-index requests among concurrent rounds of all modules. A linearizable read waits until the leader's read
 //! index is applied, and may use only a request that was sent after the read arrived.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::{ROUNDS_MAX, ReadPort};
-use crate::NO_PANIC;
 
 type SharedReadIndex = Shared<BoxFuture<'static, Option<u64>>>;
 
@@ -28,8 +28,7 @@ impl<P: ReadPort> ReadIndexes<P> {
 
     /// Returns an index that covers every write acknowledged before the call, or `None` if no leader could confirm one.
     pub(super) async fn index(&self) -> Option<u64> {
-        let request =
-            self.next.lock().expect(NO_PANIC).get_or_insert_with(|| self.next_request().boxed().shared()).clone();
+        let request = self.next.lock().get_or_insert_with(|| self.next_request().boxed().shared()).clone();
         request.await
     }
 
@@ -39,7 +38,7 @@ impl<P: ReadPort> ReadIndexes<P> {
             let _turn = turns.acquire_owned().await.expect("never closed");
             let this = this.upgrade()?;
             // The request is about to be sent, so later callers need a new one.
-            this.next.lock().expect(NO_PANIC).take();
+            this.next.lock().take();
             this.port.read_index().await
         }
     }

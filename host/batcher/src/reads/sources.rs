@@ -3,13 +3,13 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raftlet_program::RequestError;
 
 use super::Waiting;
 use super::fair_queue::FairQueue;
-use crate::NO_PANIC;
 
 /// Returns the client's IPv4 address or its IPv6 /64 network, because one IPv6 user controls a whole /64.
 pub(super) fn source(client: SocketAddr) -> IpAddr {
@@ -77,7 +77,7 @@ impl Shares {
 
     /// A source's only request is accepted whatever its size.
     pub(super) fn take(self: &Arc<Self>, source: IpAddr, bytes: usize) -> Result<Share, RequestError> {
-        let mut all = self.used.lock().expect(NO_PANIC);
+        let mut all = self.used.lock();
         let used = all.entry(source).or_default();
         if *used > 0 && *used + bytes > self.bytes_max {
             return Err(RequestError::Overloaded { queued_bytes: *used, limit_bytes: self.bytes_max });
@@ -89,7 +89,7 @@ impl Shares {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let mut all = self.shares.used.lock().expect(NO_PANIC);
+        let mut all = self.shares.used.lock();
         match all.get_mut(&self.source) {
             Some(used) if *used > self.bytes => *used -= self.bytes,
             _ => drop(all.remove(&self.source)),
@@ -142,6 +142,6 @@ mod tests {
         let taken = [shares.take(one, 60).unwrap(), shares.take(one, 40).unwrap()];
         assert!(shares.take(one, 1).is_err() && shares.take(other, 500).is_ok());
         drop(taken);
-        assert!(shares.used.lock().unwrap().is_empty());
+        assert!(shares.used.lock().is_empty());
     }
 }

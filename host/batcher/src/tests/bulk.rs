@@ -30,7 +30,7 @@ async fn client_batch_is_proposed_immediately_and_unchanged() {
     let task = tokio::spawn(async move { batcher.submit_batch(given, 30, None, 0).await });
     b.settle().await;
     assert_eq!(b.sizes(), [1, 30]);
-    assert_eq!(b.port.taken.lock().unwrap()[1].1.as_ptr(), sent.as_ptr(), "not a byte was copied");
+    assert_eq!(b.port.taken.lock()[1].1.as_ptr(), sent.as_ptr(), "not a byte was copied");
     assert!(b.sealed_by("Bulk"));
     b.apply(1);
     let response = task.await.unwrap().unwrap();

@@ -1,13 +1,14 @@
 //! The apply thread must apply entries in log order with a real module, even after the gate has suspended apply.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::RaftStateMachine;
+use parking_lot::Mutex;
 use raftlet_contract::{Batch, Method};
 
 use raftlet_entry::codec::log_id;
@@ -28,7 +29,7 @@ impl ApplyObserver for Recorder {
     fn applied(&self, id: BatchId, _: LogId, replies: BatchReplies) {
         let letters =
             replies.into_each().iter().map(|r| if format!("{r:?}").contains("Trap") { 'T' } else { '.' }).collect();
-        self.0.lock().unwrap().push((id.sequence, letters));
+        self.0.lock().push((id.sequence, letters));
     }
 
     fn changed(&self, _: raftlet_state::ChangeResult) {}
@@ -96,12 +97,12 @@ impl Setup {
     /// Waits for this many events and returns them.
     async fn wait_for(&self, count: usize) -> Vec<(u64, String)> {
         let come = async {
-            while self.recorded.0.lock().unwrap().len() < count {
+            while self.recorded.0.lock().len() < count {
                 tokio::task::yield_now().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), come).await.expect("it comes soon");
-        std::mem::take(&mut *self.recorded.0.lock().unwrap())
+        std::mem::take(&mut *self.recorded.0.lock())
     }
 }
 
@@ -109,7 +110,7 @@ impl Setup {
 async fn entries_are_applied_in_order_before_apply_returns() {
     let mut setup = Setup::new().await;
     setup.apply((2..200).map(|index| batch(index, 1))).await;
-    let recorded = std::mem::take(&mut *setup.recorded.0.lock().unwrap());
+    let recorded = std::mem::take(&mut *setup.recorded.0.lock());
     assert!(recorded.into_iter().eq((2..200).map(|index| (index, ".".to_owned()))));
 }
 

@@ -85,8 +85,7 @@ fn outcome(call: &Call, limits: Limits) -> Result<String, LocalFault> {
 }
 
 fn hex(value: &Value) -> Vec<u8> {
-    let digits = value.as_str().unwrap();
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
+    hex::decode(value.as_str().unwrap()).unwrap()
 }
 
 fn argon2id(password_bytes: u32, salt_bytes: u32, numbers: [u32; 4]) -> Call {

@@ -9,8 +9,8 @@
 //!    a certificate for which a more specific token was revoked, or revoking would grant access.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use raftlet_program::{Caller, Credential};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -147,7 +147,7 @@ impl ClientCertificates {
         if presented.without_issuer != Some(credential) {
             return;
         }
-        let mut used = self.used_without_issuer.lock().expect("no code panics under this lock");
+        let mut used = self.used_without_issuer.lock();
         let has_warned = used.entry(credential).or_default();
         if !*has_warned && self.has_several_cas() {
             *has_warned = true;
@@ -162,7 +162,7 @@ impl ClientCertificates {
     /// Whether this token is known to accept its name from several CAs. The state has only a hash, so this node recognizes such a token
     /// once a client has used it here, or if the token has the same name as the certificate.
     pub fn trusts_several_cas(&self, credential: &Credential, caller: &Caller) -> bool {
-        let is_used = self.used_without_issuer.lock().expect("no code panics under this lock").contains_key(credential);
+        let is_used = self.used_without_issuer.lock().contains_key(credential);
         (is_used || *credential == named(&caller.name)) && self.has_several_cas()
     }
 

@@ -3,11 +3,12 @@
 //! another.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hyper::Uri;
 use hyper::header::HOST;
 use hyper::http::request::Parts;
+use parking_lot::Mutex;
 use raftlet_contract::problems::ProblemType;
 
 use crate::api::Api;
@@ -56,7 +57,7 @@ impl Route {
     /// catches up first, once for each connection.
     pub(crate) async fn confirm(&self, api: &dyn Api) -> Result<(), Problem> {
         let Resolved { name, module, confirmed } = &*self.0;
-        let confirmed = || confirmed.0.lock().expect("no code panics under this lock");
+        let confirmed = || confirmed.0.lock();
         if module.is_none() && *confirmed() != *name {
             api.catch_up().await.map_err(|error| Problem::from_query_error(&error))?;
             confirmed().clone_from(name);

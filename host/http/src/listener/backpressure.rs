@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use futures_util::stream::BoxStream;
 use hyper::Response;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::rt::Executor;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -92,7 +93,7 @@ impl Sender {
     }
 
     fn remaining(&self) -> MutexGuard<'_, Option<Bytes>> {
-        self.remaining.lock().expect("no code panics under this lock")
+        self.remaining.lock()
     }
 
     fn record_progress(&self, is_pending: bool) {
@@ -224,7 +225,7 @@ impl UnreadResponses {
     fn take(self: &Arc<Self>, bytes: usize, sender: Arc<Sender>) -> Slot {
         sender.record_progress(true);
         self.metrics.unread_replies_bytes.inc_by(bytes as u64);
-        let mut waiting = self.waiting.lock().expect("no code panics under this lock");
+        let mut waiting = self.waiting.lock();
         if waiting.bytes + bytes > self.limit {
             self.evict(&mut waiting, bytes);
         }
@@ -294,7 +295,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         self.sender.record_progress(false);
         self.sender.remaining().iter_mut().for_each(|remaining| *remaining = Bytes::new());
-        self.unread.waiting.lock().expect("no code panics under this lock").remove(self.number);
+        self.unread.waiting.lock().remove(self.number);
         self.unread.metrics.unread_replies_bytes.dec_by(self.bytes as u64);
     }
 }

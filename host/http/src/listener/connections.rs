@@ -3,11 +3,12 @@
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, watch};
 
@@ -84,9 +85,7 @@ impl Connections {
         let mut open = self.lock();
         let has_stream = |state: &ConnectionState| state.streams.load(Relaxed) > 0;
         let idle = open.iter().filter(|(number, state)| **number != newest && state.requests.load(Relaxed) == 0);
-        let idlest = idle.min_by_key(|(_, state)| {
-            (has_stream(state), *state.idle_since.lock().expect("no code panics under this lock"))
-        });
+        let idlest = idle.min_by_key(|(_, state)| (has_stream(state), *state.idle_since.lock()));
         let Some(state) = idlest.map(|(number, _)| *number).and_then(|number| open.remove(&number)) else {
             return false;
         };
@@ -95,7 +94,7 @@ impl Connections {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<ConnectionState>>> {
-        self.0.lock().expect("no code panics under this lock")
+        self.0.lock()
     }
 }
 
@@ -110,9 +109,8 @@ impl ConnectionGuard {
     }
 
     pub(crate) async fn run_upgrade(&self) {
-        let next = self.state.upgrade.lock().expect("no code panics under this lock").take();
-        let next =
-            next.and_then(|UpgradeSession(session)| session.lock().expect("no code panics under this lock").take());
+        let next = self.state.upgrade.lock().take();
+        let next = next.and_then(|UpgradeSession(session)| session.lock().take());
         if let Some(session) = next {
             let _open = StreamGuard::new(&self.state);
             tokio::select! { () = session => {}, () = self.ended() => {} }
@@ -139,13 +137,13 @@ impl RequestGuard {
 
     /// Sets the session that takes over the connection after this response.
     pub(crate) fn set_upgrade(&self, next: UpgradeSession) {
-        *self.0.upgrade.lock().expect("no code panics under this lock") = Some(next);
+        *self.0.upgrade.lock() = Some(next);
     }
 }
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        *self.0.idle_since.lock().expect("no code panics under this lock") = Instant::now();
+        *self.0.idle_since.lock() = Instant::now();
         self.0.requests.fetch_sub(1, Relaxed);
     }
 }

@@ -7,10 +7,11 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use memchr::memmem;
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, SerialNumber,
@@ -177,7 +178,7 @@ impl Certificates {
     fn make(&self, address: IpAddr, names: Vec<String>) -> Result<Cached, String> {
         let (config, at, modified_times) = match &self.source {
             Source::Cluster { authority, signer, .. } => {
-                let mut signer = signer.lock().expect("no code panics under this lock");
+                let mut signer = signer.lock();
                 signer.take_if(|(since, _)| since.elapsed() >= RENEW_AFTER);
                 let (since, authority) = match &*signer {
                     Some(current) => current,
@@ -211,7 +212,7 @@ impl Certificates {
             // A certificate from files is the same for all clients.
             Source::Files { .. } => ((IpAddr::from([0; 4]), None), Vec::new()),
         };
-        let mut cached = self.cached.lock().expect("no code panics under this lock");
+        let mut cached = self.cached.lock();
         let is_fresh = |cached: &mut Cached| match &self.source {
             Source::Cluster { .. } => cached.at.elapsed() < RENEW_AFTER && cached.names == names,
             Source::Files { certificate, key } => {
@@ -384,7 +385,7 @@ mod tests {
         let certificates = Certificates::from_files(certificate.clone(), key.clone()).unwrap();
         let logged = Arc::new(AtomicUsize::new(0));
         let reload = || {
-            certificates.cached.lock().unwrap().values_mut().for_each(|cached| cached.at -= CHECK_INTERVAL);
+            certificates.cached.lock().values_mut().for_each(|cached| cached.at -= CHECK_INTERVAL);
             certificates.config(IpAddr::from([127, 0, 0, 1]), None).unwrap();
             logged.load(Relaxed)
         };
@@ -409,6 +410,6 @@ mod tests {
         for name in (0..20).flat_map(|number| [format!("known{}", number % 3), format!("other{number}")]) {
             certificates.config(IpAddr::from([127, 0, 0, 1]), Some(&name)).unwrap();
         }
-        assert_eq!((calls.load(Relaxed), certificates.cached.lock().unwrap().len()), (1, 4));
+        assert_eq!((calls.load(Relaxed), certificates.cached.lock().len()), (1, 4));
     }
 }

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::future::poll_fn;
-use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::{FOLLOW_PARTS, FeedPart, Header, NEEDS_PARTS};
 use raftlet_program::{Changed, CommandReply};
 
@@ -61,7 +61,7 @@ impl Selection {
 
 impl FeedParts {
     fn lock(&self) -> MutexGuard<'_, Parts> {
-        self.0.lock().expect("no code panics under this lock")
+        self.0.lock()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

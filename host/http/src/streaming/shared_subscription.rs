@@ -12,10 +12,11 @@
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::Request;
 use tokio::task::JoinSet;
 
@@ -89,7 +90,7 @@ impl WaitingSubscriptions {
     }
 
     fn lock(&self) -> MutexGuard<'_, NextEvents> {
-        self.0.lock().expect("no code panics under this lock")
+        self.0.lock()
     }
 }
 
@@ -143,7 +144,7 @@ impl Subscriber {
         let Some((position, successor)) = &event.successor else {
             return Some((event.step.clone(), Subscriber::Ended));
         };
-        let claimed = successor.lock().expect("no code panics under this lock").claim(&app, position);
+        let claimed = successor.lock().claim(&app, position);
         let subscriber = match claimed {
             Some((position, next)) => Subscriber::Sharing { app, grant, position, next },
             None => Subscriber::Unshared(Box::new(Subscription::at(&app, position, grant))),

@@ -143,7 +143,7 @@ async fn only_the_host_sets_the_caller_headers() {
     };
     let both = vec![request(Put, "/kv/w/a"), request(Put, "/kv/w/b")];
     assert_eq!(rig.send_request(batch(both.clone(), WRITER)).await.status, 200);
-    let archive = rig.node.batches.lock().unwrap().pop().unwrap().0;
+    let archive = rig.node.batches.lock().pop().unwrap().0;
     let names: Vec<_> = Batch::access(&archive).unwrap().commands.iter().map(|c| caller(&c.to_request())).collect();
     assert_eq!(names, ["writer refunds,staff"; 2]);
     let seen = rig.send_request(batch([both, vec![request(Put, "/kv/x")]].concat(), WRITER)).await;

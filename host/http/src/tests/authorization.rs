@@ -38,7 +38,7 @@ impl Guarded {
         let callers = Arc::new(Mutex::new(BTreeSet::from(["alice"])));
         let known = callers.clone();
         let authenticator = Authenticator::new(None, true, move |credential| {
-            let name = known.lock().unwrap().first().copied()?;
+            let name = known.lock().first().copied()?;
             let caller = Caller::new(name, Access::Write, "/").expect("a name");
             (*credential == *blake3::hash(TOKEN.as_bytes()).as_bytes()).then_some(caller)
         });
@@ -54,10 +54,10 @@ impl Guarded {
 
     /// Applies the cause, and triggers an update that the client must not receive.
     fn trigger(&self, cause: Cause) {
-        let mut admission = self.rig.node.admission.lock().unwrap();
+        let mut admission = self.rig.node.admission.lock();
         match cause {
-            Revoked => self.callers.lock().unwrap().clear(),
-            OtherPermissions => *self.callers.lock().unwrap() = ["bob"].into(),
+            Revoked => self.callers.lock().clear(),
+            OtherPermissions => *self.callers.lock() = ["bob"].into(),
             OtherModule => admission.since = 9,
             Private => admission.is_public = false,
             ByHostOnly => admission.is_by_host_only = true,
@@ -68,7 +68,7 @@ impl Guarded {
     }
 
     fn commands(&self) -> usize {
-        self.rig.node.seen.lock().unwrap().iter().filter(|(_, consistency)| consistency.is_none()).count()
+        self.rig.node.seen.lock().iter().filter(|(_, consistency)| consistency.is_none()).count()
     }
 }
 
@@ -112,7 +112,7 @@ async fn a_long_poll_ends_without_the_next_response() {
         let mut client = guarded.rig.client().await;
         let more = format!("Prefer: wait=30\r\nIf-None-Match: {tag}\r\n");
         client.send(raw_request("GET", &more, Guarded::token(cause))).await;
-        guarded.rig.until("it waits", |rig| rig.node.seen.lock().unwrap().len() == 2).await;
+        guarded.rig.until("it waits", |rig| rig.node.seen.lock().len() == 2).await;
         guarded.trigger(cause);
         let rejected = client.reply().await;
         assert!(rejected.status >= 400, "{rejected:?}");

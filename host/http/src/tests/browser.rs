@@ -69,7 +69,7 @@ async fn a_request_has_one_valid_host() {
         let seen = rig.send_request(put(invalid)).await;
         assert_eq!((seen.status, seen.outcome().as_str()), (400, "rejected"), "{invalid:?}");
     }
-    assert!(rig.node.seen.lock().unwrap().is_empty());
+    assert!(rig.node.seen.lock().is_empty());
     assert_eq!(rig.send_request("GET /a HTTP/1.0\r\n\r\n").await.status, 200, "HTTP/1.0 has no Host");
 }
 
@@ -86,7 +86,7 @@ async fn cross_origin_writes_are_rejected() {
             assert_eq!((seen.status, seen.outcome().as_str()), (403, "rejected"), "{foreign}");
         }
     }
-    assert!(rig.node.seen.lock().unwrap().is_empty());
+    assert!(rig.node.seen.lock().is_empty());
     assert_eq!(rig.send_request(post("http://localhost:7701", "/a")).await.status, 200);
     // The browser shows the answer to its own pages only.
     let get = "GET /a HTTP/1.1\r\nHost: localhost:7701\r\nOrigin: https://evil.example\r\n\r\n";

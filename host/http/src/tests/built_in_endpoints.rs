@@ -11,7 +11,7 @@ async fn health_ready_and_metrics() {
     let rig = Rig::new(HttpLimits::default()).await;
     assert_eq!(get(&rig, "/_/health").await.body, b"ok\n");
     assert_eq!(get(&rig, "/_/ready").await.status, 200);
-    *rig.node.ready.lock().unwrap() = Err("no leader is known".into());
+    *rig.node.ready.lock() = Err("no leader is known".into());
     let reply = get(&rig, "/_/ready").await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, Some("1")));
     assert_eq!(reply.outcome(), "rejected");
@@ -73,7 +73,7 @@ async fn unknown_built_in_paths_and_methods_are_rejected() {
         let reply = rig.send_request(format!("OPTIONS {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")).await;
         assert_eq!((reply.status, reply.header("allow")), (204, Some(allow)));
     }
-    assert!(rig.node.seen.lock().unwrap().is_empty());
+    assert!(rig.node.seen.lock().is_empty());
     for path in ["/_", "/__/health", "/%5F/health", "/_x/"] {
         assert_eq!(get(&rig, path).await.status, 200, "{path} is the module's");
         assert_eq!(rig.node.last_request().0.path, path);
@@ -108,7 +108,7 @@ async fn generated_client_is_served_under_module_path() {
         let again = rig.send_request(head).await;
         assert_eq!((again.status, again.header("etag")), (status, Some(tag)));
     }
-    assert!(rig.node.seen.lock().unwrap().is_empty());
+    assert!(rig.node.seen.lock().is_empty());
     // This one names no routes, and that path is nobody else's.
     assert_eq!(get(&rig, "/_/client.js").await.status, 404);
     for path in ["/team/client.js", "/team/a/_/client.js", "/a/_/client.js"] {

@@ -44,7 +44,7 @@ async fn binary_batches_and_responses_pass_through_unchanged() {
     let seen = rig.send_request(post("", ARCHIVE, &body)).await;
     let bodies: Vec<_> = replies(&seen).into_iter().map(|reply| reply.body).collect();
     assert_eq!(bodies, [&b"one"[..], b"\0\xff", b""]);
-    let (sent, consistency) = rig.node.batches.lock().unwrap().pop().unwrap();
+    let (sent, consistency) = rig.node.batches.lock().pop().unwrap();
     assert_eq!((sent.as_ref(), consistency), (body.as_slice(), None));
     let echo =
         |body: &[u8]| Reply { status: 200, content_type: "text/plain".into(), headers: vec![], body: body.into() };
@@ -58,7 +58,7 @@ async fn a_module_receives_its_path_prefix() {
     let rig = Rig::new(HttpLimits::default()).await;
     let commands = vec![request(Put, "/team/a", b""), request(Put, "/a", b"")];
     assert_eq!(rig.send_request(post("", ARCHIVE, &archive(commands.clone()))).await.status, 200);
-    let (sent, _) = rig.node.batches.lock().unwrap().pop().unwrap();
+    let (sent, _) = rig.node.batches.lock().pop().unwrap();
     let [team, root] = commands.try_into().unwrap();
     let prefixed = Request { headers: vec![header("x-forwarded-prefix", "/team")], ..team };
     assert_eq!(sent.as_ref(), archive(vec![prefixed, root]));
@@ -96,7 +96,7 @@ async fn json_lines_convert_to_equivalent_archive() {
     let mut third = request(Method::Post, "/", b"");
     third.headers = vec![header("if-match", "1"), header("if-match", "2")];
     let commands = vec![first, request(Method::Patch, "/kv/b", b"\0\xff"), third];
-    let (sent, _) = rig.node.batches.lock().unwrap().pop().unwrap();
+    let (sent, _) = rig.node.batches.lock().pop().unwrap();
     assert_eq!(sent.as_ref(), archive(commands));
     // Without the last newline, and with the line ends of another system.
     let other = b"{\"method\":\"PUT\",\"path\":\"/a\"}\r\n{\"method\":\"PUT\",\"path\":\"/b\"}";
@@ -113,7 +113,7 @@ async fn consistency_applies_to_the_whole_batch() {
         ("?a&consistency=linearizable", Consistency::Linearizable),
     ] {
         assert_eq!(rig.send_request(post(query, ARCHIVE, &body)).await.status, 200);
-        assert_eq!(rig.node.batches.lock().unwrap().pop().unwrap().1, Some(consistency), "{query}");
+        assert_eq!(rig.node.batches.lock().pop().unwrap().1, Some(consistency), "{query}");
     }
     let seen = rig.send_request(post("?consistency=odd", ARCHIVE, &body)).await;
     assert_eq!((seen.status, seen.outcome().as_str()), (400, "rejected"));
@@ -262,5 +262,5 @@ async fn corrupt_archive_never_panics() {
     }
     println!("{accepted} were batches still");
     assert!(accepted > 0, "a byte of a body may be any");
-    assert_eq!(rig.node.batches.lock().unwrap().len(), accepted);
+    assert_eq!(rig.node.batches.lock().len(), accepted);
 }

@@ -89,7 +89,7 @@ async fn invalid_request_is_identified_and_fails_batch() {
         client.send(post("", ARCHIVE, &archive(vec![request(Get, "/a", b""), invalid]))).await;
         assert_rejected(&client.reply().await, 400, &["request 1:", word]);
     }
-    assert_eq!(rig.node.batches.lock().unwrap().len(), 0);
+    assert_eq!(rig.node.batches.lock().len(), 0);
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn invalid_json_line_is_identified() {
     let not_text = [good.as_bytes(), b"\n{\"method\":\"PUT\",\"path\":\"/\xff\"}"].concat();
     client.send(post("", LINES, &not_text)).await;
     assert_rejected(&client.reply().await, 400, &["request 1 (line 2):"]);
-    assert_eq!(rig.node.batches.lock().unwrap().len(), 0);
+    assert_eq!(rig.node.batches.lock().len(), 0);
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ async fn forwarded(rig: &Rig, name: &str, value: &[u8]) -> Vec<String> {
     let mut command = request(Method::Post, "/team/x", b"");
     command.headers.push(Header { name: name.into(), value: value.into() });
     assert_eq!(rig.send_request(post("", ARCHIVE, &archive(vec![command]))).await.status, 200);
-    let batches = rig.node.batches.lock().unwrap();
+    let batches = rig.node.batches.lock();
     let batch = Batch::access(&batches.last().unwrap().0).unwrap();
     assert_eq!(seen(&batch.commands[0].to_request().headers), single, "{} in a batch", value.escape_ascii());
     single

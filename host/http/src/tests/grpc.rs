@@ -85,7 +85,7 @@ async fn a_bidirectional_call_works() {
         message_tx.send(message(body)).unwrap();
         assert_eq!(part(&mut reply).await, message(body));
     }
-    let keys = rig.node.seen.lock().unwrap().iter().filter(|(request, _)| request.headers.len() == 2).count();
+    let keys = rig.node.seen.lock().iter().filter(|(request, _)| request.headers.len() == 2).count();
     assert_eq!(keys, 1, "a key is for one command");
     // The client only listens from now on.
     rig.node.set_behaviour(super::live::reply(204, "", &[(FOLLOW, "after=7")]));
@@ -105,7 +105,7 @@ async fn a_bidirectional_call_works() {
 
 /// The subscription cursor that the module received with the last message.
 fn cursor(rig: &Rig) -> Option<String> {
-    let seen = rig.node.seen.lock().unwrap();
+    let seen = rig.node.seen.lock();
     let message = seen.iter().rev().find(|(request, _)| request.method == Method::Post).expect("a message came");
     let cursor = message.0.headers.iter().find(|header| header.name == FOLLOW)?;
     Some(String::from_utf8(cursor.value.clone()).unwrap())
@@ -160,7 +160,7 @@ async fn a_reply_may_hold_several_messages() {
 async fn call_can_wait_for_deferred_response() {
     let rig = Rig::new(HttpLimits::default()).await;
     for (path, method, body) in [("/lock/Take", Method::Get, &b""[..]), ("/lock/Get", Method::Post, b"which")] {
-        rig.node.seen.lock().unwrap().clear();
+        rig.node.seen.lock().clear();
         rig.node.set_behaviour(reply(204, "", &[(FOLLOW, "ticket=7")]));
         let (message_tx, responses) = call(&rig, path, &[]).await;
         message_tx.send(message(b"which")).unwrap();

@@ -43,7 +43,7 @@ async fn oversized_body_is_rejected_with_or_without_content_length() {
         let seen = rig.send_request(allowed).await;
         assert_eq!((seen.status, seen.body.len()), (200, 1 << 20));
     }
-    assert_eq!(rig.node.seen.lock().unwrap().len(), 2);
+    assert_eq!(rig.node.seen.lock().len(), 2);
     for over in [put((1 << 20) + 1), chunked((1 << 20) + 1), put(3 << 20), chunked(3 << 20)] {
         let mut client = rig.client().await;
         // All of it is sent before anything is read: the refusal must survive that.
@@ -53,7 +53,7 @@ async fn oversized_body_is_rejected_with_or_without_content_length() {
         assert_eq!(seen.header("connection"), Some("close"));
         client.closed().await;
     }
-    assert_eq!(rig.node.seen.lock().unwrap().len(), 2, "none of them reached the node");
+    assert_eq!(rig.node.seen.lock().len(), 2, "none of them reached the node");
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn a_slow_body_is_timed_out() {
         assert_eq!((seen.status, seen.outcome().as_str()), (408, "rejected"));
         client.closed().await;
     }
-    assert!(rig.node.seen.lock().unwrap().is_empty());
+    assert!(rig.node.seen.lock().is_empty());
 }
 
 #[tokio::test]
@@ -260,7 +260,7 @@ async fn client_that_does_not_read_is_disconnected() {
     rig.node.set_behaviour(Behaviour::Reply(Reply { status: 200, content_type: String::new(), headers: vec![], body }));
     let mut client = rig.client().await;
     client.send("GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
-    rig.until("the reply", |rig| rig.node.seen.lock().unwrap().len() == 1).await;
+    rig.until("the reply", |rig| rig.node.seen.lock().len() == 1).await;
     rig.until("the cut", |rig| rig.metrics.connections_open.get() == 0).await;
     let mut reader = rig.client().await;
     reader.send("GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;

@@ -25,11 +25,11 @@ async fn event_stream_sends_first_response_and_each_change() {
     assert!(client.until("\n\n").await.contains("data: one\nid: 1\n\n"));
     // The same answer is no news.
     rig.node.changed.notify_one();
-    rig.until("asked again", |rig| rig.node.seen.lock().unwrap().len() == 2).await;
+    rig.until("asked again", |rig| rig.node.seen.lock().len() == 2).await;
     rig.node.set_behaviour(reply(404, "gone", &[]));
     rig.node.changed.notify_one();
     assert!(client.until("\n\n").await.contains("event: 404\ndata: gone\n"));
-    let queries: Vec<_> = rig.node.seen.lock().unwrap().iter().map(|(_, consistency)| *consistency).collect();
+    let queries: Vec<_> = rig.node.seen.lock().iter().map(|(_, consistency)| *consistency).collect();
     assert_eq!(queries, [Some(Consistency::Linearizable), Some(Consistency::Stale), Some(Consistency::Stale)]);
     // An answer that can't be given any more is the last event.
     rig.node.set_behaviour(Behaviour::Reject(RequestError::Quarantined("test".into())));
@@ -60,11 +60,11 @@ async fn a_feed_resumes_after_the_last_event() {
     client.head().await;
     assert!(client.until("\n\n").await.contains("data: 8 and 9\nid: ?after=9\n"));
     // Asked at once for what follows: that is nothing yet.
-    rig.until("asked again", |rig| rig.node.seen.lock().unwrap().len() == 2).await;
+    rig.until("asked again", |rig| rig.node.seen.lock().len() == 2).await;
     rig.node.set_behaviour(reply(200, "10", &[(FOLLOW, "after=10")]));
     rig.node.changed.notify_one();
     assert!(client.until("\n\n").await.contains("data: 10\nid: ?after=10\n"));
-    let queries: Vec<_> = rig.node.seen.lock().unwrap().iter().map(|(request, _)| request.query.clone()).collect();
+    let queries: Vec<_> = rig.node.seen.lock().iter().map(|(request, _)| request.query.clone()).collect();
     assert_eq!(queries[..3], ["after=7", "after=9", "after=9"]);
 }
 
@@ -106,7 +106,7 @@ async fn long_polling_returns_the_next_change() {
     assert_eq!((same.status, same.body.len()), (304, 0));
     let mut client = rig.client().await;
     client.send(request(&format!("Prefer: wait=30\r\nIf-None-Match: {tag}"))).await;
-    rig.until("waiting", |rig| rig.node.seen.lock().unwrap().len() == 3).await;
+    rig.until("waiting", |rig| rig.node.seen.lock().len() == 3).await;
     rig.node.set_behaviour(reply(200, "two", &[]));
     rig.node.changed.notify_one();
     let next = client.reply().await;

@@ -23,12 +23,13 @@ mod websocket;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftlet_contract::{Batch, Header, Replies, Reply, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -93,9 +94,9 @@ impl Node {
     ) -> Result<ModuleResponse, RequestError> {
         self.in_flight.fetch_add(1, SeqCst);
         let _in_flight = InFlightGuard(&self.in_flight);
-        let behaviour = self.behaviour.lock().unwrap().clone();
+        let behaviour = self.behaviour.lock().clone();
         let (body, after) = (request.body.clone(), request.query.parse::<u64>());
-        self.seen.lock().unwrap().push((request, consistency));
+        self.seen.lock().push((request, consistency));
         let echo = Reply { status: 200, content_type: "text/plain".into(), headers: vec![], body };
         let reply = match behaviour {
             Behaviour::Echo => module(echo),
@@ -128,7 +129,7 @@ impl Node {
     ) -> Result<BatchResponse, RequestError> {
         self.in_flight.fetch_add(1, SeqCst);
         let _in_flight = InFlightGuard(&self.in_flight);
-        if matches!(*self.behaviour.lock().unwrap(), Behaviour::Gate) {
+        if matches!(*self.behaviour.lock(), Behaviour::Gate) {
             self.gate.acquire().await.unwrap().forget();
         }
         let batch = Batch::access(&archive).expect("what reaches the node is an archive");
@@ -140,28 +141,28 @@ impl Node {
             body: body.to_vec(),
         };
         let from_archive = |replies| BatchReplies::from_archive(Replies { replies }.to_bytes().into()).unwrap();
-        let replies = match self.behaviour.lock().unwrap().clone() {
+        let replies = match self.behaviour.lock().clone() {
             Behaviour::Reply(reply) => from_archive(vec![reply; count]),
             Behaviour::Reject(error) => return Err(error),
             Behaviour::Fail(failure) => BatchReplies::Each(vec![CommandReply::Failed(failure); count]),
             Behaviour::Replay(first) => BatchReplies::Each(vec![CommandReply::Replayed(Box::new(first)); count]),
             _ => from_archive(batch.commands.iter().map(|command| echo(&command.body)).collect()),
         };
-        self.batches.lock().unwrap().push((archive, consistency));
+        self.batches.lock().push((archive, consistency));
         Ok(BatchResponse { index: 42, term: 7, id: RequestId::of_commands(42), replies })
     }
 
     pub(super) fn set_behaviour(&self, behaviour: Behaviour) {
-        *self.behaviour.lock().unwrap() = behaviour;
+        *self.behaviour.lock() = behaviour;
     }
 
     /// Whether its last request had this query string.
     pub(super) fn last_query_is(&self, query: &str) -> bool {
-        self.seen.lock().unwrap().last().is_some_and(|(request, _)| request.query == query)
+        self.seen.lock().last().is_some_and(|(request, _)| request.query == query)
     }
 
     pub(super) fn last_request(&self) -> (Request, Option<Consistency>) {
-        self.seen.lock().unwrap().last().expect("a request came through").clone()
+        self.seen.lock().last().expect("a request came through").clone()
     }
 }
 
@@ -191,7 +192,7 @@ impl Api for Node {
         consistency: Consistency,
         _: bool,
     ) -> Result<raftlet_program::SubscriptionResponse, RequestError> {
-        let changed: raftlet_program::Changed = match self.behaviour.lock().unwrap().clone() {
+        let changed: raftlet_program::Changed = match self.behaviour.lock().clone() {
             Behaviour::Feed(mut length) => {
                 length.mark_unchanged();
                 Box::pin(async move { length.changed().await.unwrap() })
@@ -271,11 +272,11 @@ impl Api for Node {
             is_by_host_only: path.starts_with("/team/own/"),
             is_compiling: false,
         };
-        Some(if is_open { *self.admission.lock().unwrap() } else { others })
+        Some(if is_open { *self.admission.lock() } else { others })
     }
 
     async fn overview(&self, _: Option<&Scope>) -> Vec<u8> {
-        format!("[{}]", self.seen.lock().unwrap().len()).into_bytes()
+        format!("[{}]", self.seen.lock().len()).into_bytes()
     }
 
     fn status(&self, _: Option<&Scope>) -> Status {
@@ -321,7 +322,7 @@ impl Api for Node {
     }
 
     fn ready(&self) -> Result<(), String> {
-        self.ready.lock().unwrap().clone()
+        self.ready.lock().clone()
     }
 
     fn metrics(&self, _: Option<&Scope>) -> String {

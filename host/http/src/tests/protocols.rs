@@ -179,7 +179,7 @@ async fn invalid_requests_are_rejected() {
     ] {
         assert_eq!(rig.send_request(format!("{bad}\r\n\r\n")).await.status, 400, "{bad:?}");
     }
-    assert!(rig.node.seen.lock().unwrap().is_empty());
+    assert!(rig.node.seen.lock().is_empty());
 }
 
 #[tokio::test]
@@ -208,7 +208,7 @@ async fn partial_and_encoded_bodies_are_rejected() {
     }
     let chunks = "Transfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n";
     assert_eq!(rig.send_request(format!("PUT /a HTTP/1.1\r\nHost: localhost\r\n{chunks}")).await.status, 501);
-    assert_eq!(rig.node.seen.lock().unwrap().len(), 1);
+    assert_eq!(rig.node.seen.lock().len(), 1);
 }
 
 /// Some clients report a stream error if the response arrives before they have finished sending.

@@ -52,7 +52,7 @@ async fn head_has_the_length_but_not_the_body() {
     let head = client.head().await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("content-length: 5\r\n"), "{head}");
     assert_eq!(client.reply().await.body, b"12345", "the next reply follows at once");
-    assert_eq!(rig.node.seen.lock().unwrap()[0].0.method, raftlet_contract::Method::Head);
+    assert_eq!(rig.node.seen.lock()[0].0.method, raftlet_contract::Method::Head);
 }
 
 #[tokio::test]
@@ -262,11 +262,11 @@ async fn the_idempotency_key_is_forwarded_unquoted_and_only_for_commands() {
         assert_eq!(rig.send_request(with_key("GET", &[given])).await.status, 200);
         assert_eq!(rig.node.last_request().0.headers, [], "{given}");
     }
-    let before = rig.node.seen.lock().unwrap().len();
+    let before = rig.node.seen.lock().len();
     for rejected in [vec!["a b"], vec![""], vec!["a", "a"], vec!["\"a"], vec!["\"a\"; x"]] {
         let seen = rig.send_request(with_key("POST", &rejected)).await;
         assert_eq!((seen.status, seen.outcome().as_str()), (400, "rejected"), "{rejected:?}");
         assert!(String::from_utf8_lossy(&seen.body).contains("/_/problems/bad-idempotency-key"));
     }
-    assert_eq!(rig.node.seen.lock().unwrap().len(), before, "what was refused didn't reach the node");
+    assert_eq!(rig.node.seen.lock().len(), before, "what was refused didn't reach the node");
 }

@@ -82,11 +82,11 @@ async fn readers_at_any_pace_get_every_item_once_and_in_order() {
         assert!(readers.iter().all(|reader| reader.last == *length.borrow()), "seed {seed}");
 
         // However they got there, they share one subscription again. It asks once more after its cursor has moved.
-        rig.node.seen.lock().unwrap().clear();
+        rig.node.seen.lock().clear();
         length.send_modify(|length| *length += 1);
         settle(&mut readers).await;
         assert!(readers.iter().all(|reader| reader.last == *length.borrow()), "seed {seed}");
-        assert_eq!(rig.node.seen.lock().unwrap().len(), 2, "seed {seed}");
+        assert_eq!(rig.node.seen.lock().len(), 2, "seed {seed}");
 
         drop(readers);
         rig.until("nothing is left of them", |_| Arc::strong_count(&app) == 1).await;

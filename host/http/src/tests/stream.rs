@@ -65,7 +65,7 @@ async fn a_disconnected_client_ends_its_subscription() {
         rig.until("it is followed", |rig| rig.node.last_query_is("after=1")).await;
         drop(client);
         rig.until("the connection ends", |rig| rig.metrics.connections_open.get() == 0).await;
-        rig.node.seen.lock().unwrap().clear();
+        rig.node.seen.lock().clear();
     }
     // As over TLS, which says something before it closes. That is seen when the query is asked again.
     rig.node.set_behaviour(reply(200, "one", &[(FOLLOW, "after=1"), (STREAM, "")]));

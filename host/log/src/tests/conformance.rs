@@ -1,13 +1,14 @@
 //! openraft's own conformance suite. It wants a state machine too: the smallest one that keeps what it is asked about.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::support;
@@ -31,7 +32,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         let meta = SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() };
         state.snapshot = Some(meta.clone());
         Ok(Snapshot { meta, snapshot: () })
@@ -43,7 +44,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Machine;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let state = self.0.lock().unwrap();
+        let state = self.0.lock();
         Ok((state.applied, state.membership.clone()))
     }
 
@@ -53,7 +54,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let mut state = self.0.lock().unwrap();
+            let mut state = self.0.lock();
             state.applied = Some(entry.log_id());
             if let EntryPayload::Membership(membership) = entry.payload {
                 state.membership = StoredMembership::new(state.applied, membership);
@@ -70,14 +71,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, _: ()) -> Result<(), io::Error> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         *state =
             State { applied: meta.last_log_id, membership: meta.last_membership.clone(), snapshot: Some(meta.clone()) };
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let state = self.0.lock().unwrap();
+        let state = self.0.lock();
         Ok(state.snapshot.clone().map(|meta| Snapshot { meta, snapshot: () }))
     }
 }

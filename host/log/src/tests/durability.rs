@@ -1,12 +1,13 @@
 //! Tests when and in which order operations are acknowledged, and what happens after a failed write.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 
 use futures_util::StreamExt;
 use openraft::RaftLogReader;
 use openraft::storage::{LeaderBoundedStreamError, RaftLogStorage};
+use parking_lot::Mutex;
 
 use super::support::{Gate, append, entries, entry, open, open_with, options, queue, read, read_indices, tamper};
 use crate::{LogOptions, commit_meta, keys};
@@ -69,7 +70,7 @@ async fn callbacks_run_newest_first() {
     gate.release();
     // All are answered then, and until then nothing may poll again: that would take the waker's place.
     log.close().await.unwrap();
-    assert_eq!(*order.lock().unwrap(), (1..20).rev().collect::<Vec<_>>());
+    assert_eq!(*order.lock(), (1..20).rev().collect::<Vec<_>>());
     first.await.unwrap().unwrap();
     for rx in &mut polled {
         rx.await.unwrap().unwrap();
@@ -83,7 +84,7 @@ struct OrderWaker {
 
 impl std::task::Wake for OrderWaker {
     fn wake(self: Arc<Self>) {
-        self.order.lock().unwrap().push(self.index);
+        self.order.lock().push(self.index);
     }
 }
 
@@ -201,7 +202,7 @@ async fn committed_is_saved_without_extra_sync_and_never_ahead_of_log() {
         let on_commit: crate::CommitObserver = Arc::new(move |_| notify.notify_one());
         let mut log = open_with(dir.path(), LogOptions { on_commit: Some(on_commit), ..options() }).unwrap();
         if committed == 5 {
-            while !crate::lock(&log.shared.view).writer_sleeps {
+            while !log.shared.view.lock().writer_sleeps {
                 tokio::task::yield_now().await;
             }
         }

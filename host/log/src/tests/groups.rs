@@ -11,7 +11,7 @@ use super::support::{
     Gate, append, entries, entry, open, open_with, options, queue, read, read_indices, tamper, wait_until_written,
 };
 use crate::record::{Damage, KIND_GROUP};
-use crate::{LogOptions, OpenError, SledLog, commit_meta, keys, lock};
+use crate::{LogOptions, OpenError, SledLog, commit_meta, keys};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{Entry, Vote};
 
@@ -30,7 +30,7 @@ async fn three_groups(dir: &Path) -> SledLog {
 
 fn group_keys(log: &SledLog) -> Vec<u64> {
     wait_until_written(log);
-    let guard = lock(&log.shared.disk);
+    let guard = log.shared.disk.lock();
     let keys = guard.as_ref().unwrap().range(keys::range(0, None)).map(Result::unwrap);
     keys.map(|(key, value)| {
         assert_eq!(value[1], KIND_GROUP);

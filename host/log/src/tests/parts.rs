@@ -1,11 +1,12 @@
 //! Tests commits that are written in several parts: a crash between any two parts must leave a valid log.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
+use parking_lot::Mutex;
 
 use super::journal::crash_copy;
 use super::support::{Gate, append, entries, entry, open, open_with, options, queue, read, tamper};
@@ -23,7 +24,7 @@ fn recorded(dir: &Path) -> Recorded {
     let copies = Arc::new(Mutex::new(Vec::new()));
     let (to, from) = (copies.clone(), dir.to_owned());
     let copy = move || {
-        to.lock().unwrap().push(crash_copy(&from));
+        to.lock().push(crash_copy(&from));
         Ok(())
     };
     let log = open_with(dir, LogOptions { before_sync: Some(Arc::new(copy)), ..options() }).unwrap();
@@ -32,7 +33,7 @@ fn recorded(dir: &Path) -> Recorded {
 
 impl Recorded {
     fn copies(&self) -> Vec<tempfile::TempDir> {
-        std::mem::take(&mut *self.copies.lock().unwrap())
+        std::mem::take(&mut *self.copies.lock())
     }
 }
 

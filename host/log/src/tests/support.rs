@@ -2,12 +2,13 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use crate::{LogOptions, OpenError, SledLog};
@@ -65,7 +66,7 @@ pub(crate) fn assert_no_blobs(dir: &Path) {
 pub(crate) fn wait_until_written(log: &SledLog) {
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     let is_written = || {
-        let view = log.shared.view.lock().unwrap();
+        let view = log.shared.view.lock();
         view.written == view.op_number
     };
     while !is_written() {
@@ -117,17 +118,17 @@ impl Gate {
 
     pub(crate) fn pass(&self) -> io::Result<()> {
         let (state, changed) = &*self.0;
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         state.waiting += 1;
         changed.notify_all();
-        state = changed.wait_while(state, |state| state.held).unwrap();
+        changed.wait_while(&mut state, |state| state.held);
         state.waiting -= 1;
         state.passed += 1;
         if state.fail { Err(io::Error::other("injected")) } else { Ok(()) }
     }
 
     fn set(&self, change: impl FnOnce(&mut GateState)) {
-        change(&mut self.0.0.lock().unwrap());
+        change(&mut self.0.0.lock());
         self.0.1.notify_all();
     }
 
@@ -144,15 +145,13 @@ impl Gate {
     }
 
     pub(crate) fn passed(&self) -> u32 {
-        self.0.0.lock().unwrap().passed
+        self.0.0.lock().passed
     }
 
     /// Until the writer stands before the gate.
     pub(crate) fn wait_until_held(&self) {
         let (state, changed) = &*self.0;
-        let state = state.lock().unwrap();
-        let (_state, timeout) =
-            changed.wait_timeout_while(state, Duration::from_secs(20), |state| state.waiting == 0).unwrap();
+        let timeout = changed.wait_while_for(&mut state.lock(), |state| state.waiting == 0, Duration::from_secs(20));
         assert!(!timeout.timed_out(), "the writer never came to a sync");
     }
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Writer, flusher, lock, sled_error};
+use super::{Writer, flusher, sled_error};
 use raftlet_disk::failpoint;
 
 /// The minimum number of purged values per deletion: about one sled leaf, which has to be rewritten anyway. More would
@@ -41,7 +41,7 @@ impl Writer {
             return Ok(());
         }
         let (oldest, more) = {
-            let _guard = lock(&self.shared.disk);
+            let _guard = self.shared.disk.lock();
             let (from, end) = (self.disk.oldest, self.disk.bounds.first);
             let count = values_max.min(self.parts.deletions_max);
             self.pending.remove(&self.disk.db, from, end, count).map_err(sled_error)?
@@ -61,7 +61,7 @@ impl Writer {
     pub(super) fn delete_beyond(&mut self) -> io::Result<()> {
         loop {
             let any = {
-                let _guard = lock(&self.shared.disk);
+                let _guard = self.shared.disk.lock();
                 let next = self.disk.bounds.next();
                 self.pending.remove_beyond(&self.disk.db, next, self.parts.deletions_max).map_err(sled_error)?
             };

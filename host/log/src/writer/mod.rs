@@ -27,7 +27,7 @@ use super::parts::{Parts, SyncAction, Unsynced};
 use super::pending::{Counts, Pending, Write};
 use super::queue::{Ack, Op, Queued};
 use super::view::Bounds;
-use super::{Shared, failed_error, lock, sled_error};
+use super::{Shared, failed_error, sled_error};
 use raftlet_disk::failpoint;
 use raftlet_entry::{BatchId, Entry, LogId, Vote};
 
@@ -89,7 +89,7 @@ enum Wake {
 
 impl Writer {
     pub(super) fn new(shared: Arc<Shared>, queue: Receiver<Queued>, disk: DiskState) -> io::Result<Self> {
-        let chunk_bytes = lock(&shared.marker).chunk_bytes;
+        let chunk_bytes = shared.marker.lock().chunk_bytes;
         let flusher = Flusher::start(disk.db.clone(), disk.flusher_file.try_clone()?, disk.sequence)?;
         #[cfg(test)]
         flusher.observe(shared.options.on_flush.clone());
@@ -122,8 +122,8 @@ impl Writer {
         let Writer { shared, disk, flusher, .. } = self;
         // The flusher thread holds a handle to the database.
         drop(flusher);
-        let failure = lock(&shared.view).failure.clone();
-        drop(lock(&shared.disk).take());
+        let failure = shared.view.lock().failure.clone();
+        drop(shared.disk.lock().take());
         // sled flushes on drop, and panics if that fails.
         let dropped = catch_unwind(AssertUnwindSafe(|| drop(disk)));
         let result = match (failure, dropped) {
@@ -171,14 +171,14 @@ impl Writer {
             Err(RecvTimeoutError::Timeout) => {}
         }
         {
-            let mut view = lock(&self.shared.view);
+            let mut view = self.shared.view.lock();
             if self.newer_committed(view.committed).is_some() {
                 return Ok(Wake::Committed);
             }
             view.writer_sleeps = true;
         }
         let next = self.queue.recv();
-        lock(&self.shared.view).writer_sleeps = false;
+        self.shared.view.lock().writer_sleeps = false;
         Ok(next.map_or(Wake::Disconnected, Wake::Op))
     }
 
@@ -205,7 +205,7 @@ impl Writer {
         // Store all acknowledgements first, so that every caller gets the error if something fails.
         let (ops, acks): (Vec<Op>, Vec<Ack>) = queued.into_iter().map(|queued| (queued.op, queued.ack)).unzip();
         self.acks = acks;
-        lock(&self.shared.view).writing = Some(started);
+        self.shared.view.lock().writing = Some(started);
         // The queue's memory is released when the commit is complete.
         let mut permits = Vec::new();
         for op in ops {
@@ -221,7 +221,7 @@ impl Writer {
                 self.delete_beyond()?;
             }
         }
-        let committed = lock(&self.shared.view).committed;
+        let committed = self.shared.view.lock().committed;
         if let Some(committed) = self.newer_committed(committed) {
             self.pending.mark_meta_changed();
             self.disk.committed = Some(committed);
@@ -229,12 +229,12 @@ impl Writer {
         self.write(started, newest)?;
         self.acknowledge();
         #[cfg(test)]
-        newest.into_iter().for_each(|newest| lock(&self.shared.view).written = newest);
+        newest.into_iter().for_each(|newest| self.shared.view.lock().written = newest);
         if self.watermark_synced.elapsed() >= WATERMARK_SYNC_INTERVAL {
             self.disk.watermark.sync()?;
             self.watermark_synced = Instant::now();
         }
-        lock(&self.shared.view).writing = None;
+        self.shared.view.lock().writing = None;
         Ok(())
     }
 
@@ -318,7 +318,7 @@ impl Writer {
                 self.disk.bounds = before.truncated(after);
                 let next = self.disk.bounds.next();
                 if next < before.next() {
-                    let _guard = lock(&self.shared.disk);
+                    let _guard = self.shared.disk.lock();
                     self.pending.truncate(&self.disk.db, next).map_err(read_error)?;
                 }
             }
@@ -358,7 +358,7 @@ impl Writer {
                 self.flusher.wait(upto)?;
             }
         }
-        let _guard = lock(&self.shared.disk);
+        let _guard = self.shared.disk.lock();
         write.apply(&self.disk.db).map_err(sled_error)
     }
 
@@ -382,7 +382,7 @@ impl Writer {
 
     fn durable(&mut self, newest: Option<u64>, commit: &Commit) {
         let tail_bytes = {
-            let mut view = lock(&self.shared.view);
+            let mut view = self.shared.view.lock();
             if let Some(newest) = newest {
                 view.tail.evict(newest);
             }
@@ -403,7 +403,7 @@ impl Writer {
     fn fail(&mut self, error: &io::Error) -> Ack {
         let failure: Arc<str> = error.to_string().into();
         tracing::error!(error = %failure, "the log can't be written any more; the node must stop");
-        lock(&self.shared.view).failure = Some(failure.clone());
+        self.shared.view.lock().failure = Some(failure.clone());
         for ack in self.acks.drain(..) {
             ack.complete(Err(failed_error(&failure)));
         }

@@ -15,11 +15,12 @@ pub mod round;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -35,7 +36,7 @@ use crate::{Leader, Proposals, Raft};
 use raftlet_config::ChecksConfig;
 use raftlet_entry::{Kind, NodeId};
 use raftlet_metrics::Metrics;
-use raftlet_state::health::{DigestKind, DigestMismatch, MismatchCause, Quarantine, hex};
+use raftlet_state::health::{DigestKind, DigestMismatch, MismatchCause, Quarantine};
 use raftlet_state::{Gate, ShortDigest};
 
 /// The audit interval while a node is in doubt. It is short because that node serves no requests meanwhile.
@@ -68,7 +69,7 @@ pub struct NoMajority {
 impl NoMajority {
     fn new(what: DigestKind, index: u64, by_digest: &BTreeMap<ShortDigest, Vec<NodeId>>) -> NoMajority {
         let digests: Vec<String> =
-            by_digest.iter().map(|(digest, nodes)| format!("{} on nodes {nodes:?}", hex(digest))).collect();
+            by_digest.iter().map(|(digest, nodes)| format!("{} on nodes {nodes:?}", hex::encode(digest))).collect();
         NoMajority { what, index, digests: digests.join(", ") }
     }
 }
@@ -132,7 +133,7 @@ impl Audit {
     }
 
     fn progress(&self) -> MutexGuard<'_, QuorumProgress> {
-        self.progress.lock().expect("no code panics under this lock")
+        self.progress.lock()
     }
 
     pub fn report(&self, indices: &[u64]) -> Report {
@@ -170,7 +171,7 @@ impl Audit {
                 self.gate.mismatch(DigestMismatch { what, index, reason: MismatchCause::Outvoted });
                 self.transfer_leadership().await;
             }
-            let (ours, theirs) = (hex(&ours), hex(&expected));
+            let (ours, theirs) = (hex::encode(&ours), hex::encode(&expected));
             self.gate.quarantine(Quarantine { what, index, ours, theirs, time_ms: now_ms() });
             self.raft.runtime_config().elect(false);
         }
@@ -186,7 +187,7 @@ impl Audit {
     /// Writes the quarantine file if this node is in quarantine and hasn't written it yet.
     fn save_quarantine(&self) {
         let Some(quarantine) = self.gate.health().quarantine else { return };
-        let mut quarantine_saved = self.quarantine_saved.lock().expect("no code panics under this lock");
+        let mut quarantine_saved = self.quarantine_saved.lock();
         if !*quarantine_saved {
             // This blocks the runtime briefly, which is acceptable for something so rare.
             match quarantine::write(&self.dir, &quarantine) {

@@ -2,9 +2,9 @@
 //! that peer in order to catch up. So every caller also announces its address in the handshake.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 
 use hyper::HeaderMap;
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_entry::{Member, NodeId};
 
 use crate::network::handshake::Peers;
@@ -54,7 +54,7 @@ impl Learned {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, LearnedAddress>> {
-        self.0.lock().expect("no code panics under this lock")
+        self.0.lock()
     }
 }
 

@@ -3,10 +3,11 @@
 //! frame, with a message that says what to do.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 
 use futures_util::future::join_all;
 use hyper::HeaderMap;
+use parking_lot::Mutex;
 use raftlet_entry::{FIRST_LEVEL, LEVEL, Member, NodeId};
 use raftlet_state::Feature;
 
@@ -107,7 +108,7 @@ impl Builds {
     /// The peer is incompatible.
     pub(crate) fn record(&self, node: NodeId, headers: &HeaderMap) -> Result<(), String> {
         let url = headers.get(CLIENT_URL).and_then(|url| url.to_str().ok()).map(str::to_owned);
-        self.reported.lock().expect("no code panics under this lock").insert(node, (Build::read(headers), url));
+        self.reported.lock().insert(node, (Build::read(headers), url));
         self.check(headers).map_err(|reason| format!("node {node} is incompatible: {reason}"))
     }
 
@@ -120,12 +121,12 @@ impl Builds {
 
     /// The build that a node reported in its last handshake.
     pub fn of(&self, node: NodeId) -> Option<Build> {
-        Some(self.reported.lock().expect("no code panics under this lock").get(&node)?.0.clone())
+        Some(self.reported.lock().get(&node)?.0.clone())
     }
 
     /// The client URL that a node reported in its last handshake, if any.
     pub fn client_url_of(&self, node: NodeId) -> Option<String> {
-        self.reported.lock().expect("no code panics under this lock").get(&node)?.1.clone()
+        self.reported.lock().get(&node)?.1.clone()
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -14,6 +13,7 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::TokioIo;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse};
+use parking_lot::Mutex;
 use raftlet_disk::{read_checked, write_checked};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::testing::{assert_golden, case, entry, membership};
@@ -314,8 +314,8 @@ async fn a_handshake_has_the_released_headers() {
     let service = service_fn(|request: Request<Incoming>| {
         let response =
             called.admit(&request, true).map(|_| called.upgrade_response()).unwrap_or_else(|rejection| rejection);
-        *received.lock().unwrap() = headers_of(response.status().to_string(), response.headers());
-        *sent.lock().unwrap() = request.map(drop);
+        *received.lock() = headers_of(response.status().to_string(), response.headers());
+        *sent.lock() = request.map(drop);
         std::future::ready(Ok::<_, Infallible>(response))
     });
     let serve = async {
@@ -327,9 +327,9 @@ async fn a_handshake_has_the_released_headers() {
     let (handshake, ()) = tokio::join!(caller.dial_at(2, &address, Some(0x1d02)), serve);
     let expected = Caller { node: 2, identity: 0x1d02, cluster: Some(0xc1) };
     assert_eq!(handshake.map(|(.., caller)| caller).unwrap(), expected);
-    let request: Request<()> = sent.into_inner().unwrap();
+    let request: Request<()> = sent.into_inner();
     let sent = headers_of(format!("{} {}", request.method(), request.uri()), request.headers());
-    let lines = [sent, received.into_inner().unwrap()];
+    let lines = [sent, received.into_inner()];
     assert_golden("handshake", lines.map(|text| text.escape_debug().to_string()));
 
     // Released nodes match these phrases.

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::header::{CONNECTION, HOST, UPGRADE};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{TlsConnector, TlsStream};
@@ -128,11 +129,11 @@ impl Peers {
     /// # Errors
     /// The keys or the identity can't be written.
     pub fn join(&self, cluster: u64, keys: &secret::Keys) -> io::Result<()> {
-        let mut me = self.me.write().expect("no code panics under this lock");
+        let mut me = self.me.write();
         secret::save(&self.dir, keys)?;
         let tls = Tls::of_member(keys, me.node).map_err(io::Error::other)?;
         me.join(&self.dir, cluster)?;
-        *self.tls.write().expect("no code panics under this lock") = Arc::new(tls);
+        *self.tls.write() = Arc::new(tls);
         Ok(())
     }
 
@@ -141,7 +142,7 @@ impl Peers {
     /// # Errors
     /// The keys can't be read or written, or the step is out of order.
     pub fn rekey(&self, step: &Rekey) -> io::Result<()> {
-        let me = self.me.write().expect("no code panics under this lock");
+        let me = self.me.write();
         let before = secret::of_member(&self.dir)?;
         let keys = step
             .applied_to(before.clone())
@@ -151,7 +152,7 @@ impl Peers {
         }
         let tls = Tls::of_member(&keys, me.node).map_err(io::Error::other)?;
         secret::save(&self.dir, &keys)?;
-        *self.tls.write().expect("no code panics under this lock") = Arc::new(tls);
+        *self.tls.write() = Arc::new(tls);
         if matches!(step, Rekey::Forget(_)) {
             self.key_retired.send_replace(());
         }
@@ -159,11 +160,11 @@ impl Peers {
     }
 
     pub fn tls(&self) -> Arc<Tls> {
-        self.tls.read().expect("no code panics under this lock").clone()
+        self.tls.read().clone()
     }
 
     pub fn identity(&self) -> Identity {
-        *self.me.read().expect("no code panics under this lock")
+        *self.me.read()
     }
 
     /// Opens an authenticated connection to `target`. For `known`, see [`Peers::address_of`].
@@ -225,7 +226,7 @@ impl Peers {
 
     /// The cluster id that a node reported when it was last dialled.
     pub fn cluster_of(&self, node: NodeId) -> Option<u64> {
-        self.clusters.lock().expect("no code panics under this lock").get(&node).copied().flatten()
+        self.clusters.lock().get(&node).copied().flatten()
     }
 
     async fn upgrade(
@@ -391,7 +392,7 @@ impl Peers {
     /// misconfigured, and they see the majority themselves. Only responses from addresses that this node dials count,
     /// because an incoming caller can claim anything.
     fn compare_clusters(&self, caller: Caller) {
-        let mut clusters = self.clusters.lock().expect("no code panics under this lock");
+        let mut clusters = self.clusters.lock();
         clusters.insert(caller.node, caller.cluster);
         let (Some(own_cluster), Some(peer_cluster)) = (self.identity().cluster, caller.cluster) else { return };
         let peers_in_cluster = clusters.values().filter(|cluster| **cluster == Some(peer_cluster)).count();
@@ -407,7 +408,7 @@ impl Peers {
 
     /// Logs an unreachable peer once per outage, however many attempts fail.
     fn unreachable(&self, node: NodeId, error: &DialError) {
-        let mut last_errors = self.last_errors.lock().expect("no code panics under this lock");
+        let mut last_errors = self.last_errors.lock();
         last_errors.entry(node).or_insert_with(|| {
             tracing::warn!(peer = node, "peer is unreachable: {error}");
             error.to_string()
@@ -415,13 +416,13 @@ impl Peers {
     }
 
     fn reachable(&self, node: NodeId) {
-        if self.last_errors.lock().expect("no code panics under this lock").remove(&node).is_some() {
+        if self.last_errors.lock().remove(&node).is_some() {
             tracing::info!(peer = node, "peer is reachable again");
         }
     }
 
     fn log_error_once(&self, node: NodeId, text: String) {
-        let mut last_errors = self.last_errors.lock().expect("no code panics under this lock");
+        let mut last_errors = self.last_errors.lock();
         if last_errors.get(&node) != Some(&text) {
             tracing::warn!(peer = node, "{text}");
             last_errors.insert(node, text);

@@ -8,12 +8,13 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures_util::{Stream, StreamExt};
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use parking_lot::{Mutex, MutexGuard};
 
 use raftlet_entry::{LogId, TypeConfig};
 
@@ -68,7 +69,7 @@ impl Pipeline {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -180,7 +181,7 @@ mod tests {
     fn requests_are_created_under_pipeline_lock() {
         let pipeline = Pipeline::default();
         let lock = pipeline.clone();
-        let input = stream::iter([request(0, 5)]).inspect(move |_| assert!(lock.0.try_lock().is_err()));
+        let input = stream::iter([request(0, 5)]).inspect(move |_| assert!(lock.0.try_lock().is_none()));
         let mut requests = Requests::new(input, pipeline);
         assert!(requests.next().now_or_never().flatten().is_some());
     }

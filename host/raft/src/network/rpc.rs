@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::network::message::{Call, Message, PeerResponse};
 use crate::network::{FrameReader, FrameWriter, Outgoing, Peers};
@@ -30,7 +32,7 @@ impl RpcClient {
     pub async fn call(&self, node: NodeId, call: Call) -> io::Result<PeerResponse> {
         // Take the connection out of the cache: a cancelled call then drops it, so that its response can't be mistaken
         // for a later call's.
-        let cached = self.open.lock().expect("no code panics under this lock").remove(&node);
+        let cached = self.open.lock().remove(&node);
         let exchange = async {
             let started = Instant::now();
             if let Some(open) = cached
@@ -45,7 +47,7 @@ impl RpcClient {
         };
         let (response, open) =
             tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        self.open.lock().expect("no code panics under this lock").insert(node, open);
+        self.open.lock().insert(node, open);
         Ok(response)
     }
 

@@ -1,9 +1,9 @@
 //! A rate limiter that all outgoing snapshot transfers share, so that they don't starve heartbeats and commits of
 //! network and disk bandwidth. `serving.rs` calls it before each chunk.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// A first-come, first-served limit in bytes per second.
@@ -27,7 +27,7 @@ impl Bandwidth {
         }
         let duration = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
         let from = {
-            let mut next_free = self.next_free.lock().expect("no code panics under this lock");
+            let mut next_free = self.next_free.lock();
             let now = Instant::now();
             // Idle time doesn't accumulate, so there is no burst after a pause.
             let from = next_free.map_or(now, |p| p.max(now));

@@ -5,10 +5,11 @@
 //! for another snapshot, cancels the current transfer.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::alias::SnapshotOf;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -72,7 +73,7 @@ impl Installer {
 
     /// Describes the progress of the running transfer, if there is one.
     pub fn progress(&self) -> Option<String> {
-        let job = self.job.lock().expect("no code panics under this lock");
+        let job = self.job.lock();
         let job = job.as_ref().filter(|job| job.result.borrow().is_none())?;
         let done = percent(*job.have.borrow(), job.bytes);
         let stale_transfers = self.inner.stale_transfers().map_or_else(String::new, |reason| format!("; {reason}"));
@@ -120,7 +121,7 @@ impl Installer {
         offer: &Offer,
         committed: Option<LogId>,
     ) -> Option<(watch::Receiver<u64>, watch::Receiver<Option<PeerResponse>>)> {
-        let mut job = self.job.lock().expect("no code panics under this lock");
+        let mut job = self.job.lock();
         if let Some(job) = &*job
             && job.result.has_changed().is_ok()
             && job.result.borrow().is_none()
@@ -148,7 +149,7 @@ impl Installer {
             offer: offer.clone(),
             source: self.inner.source(caller, offer),
         };
-        let mut tasks = self.tasks.lock().expect("no code panics under this lock");
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
             let response = task.run(&progress, cancelled).await;
@@ -161,11 +162,11 @@ impl Installer {
 
     /// Aborts the running job.
     pub fn stop(&self) {
-        self.tasks.lock().expect("no code panics under this lock").abort_all();
+        self.tasks.lock().abort_all();
     }
 
     fn clear_job(&self, name: &str) {
-        let mut job = self.job.lock().expect("no code panics under this lock");
+        let mut job = self.job.lock();
         // A newer job of the same name may be under way.
         let has_ended = |j: &Job| j.result.borrow().is_some() || j.result.has_changed().is_err();
         if job.as_ref().is_some_and(|j| j.name == name && has_ended(j)) {
@@ -266,8 +267,7 @@ impl InstallTask {
         raftlet_disk::failpoint!("transfer.after-install");
         let response = installed.map_err(|e| PeerResponse::Refused(format!("Raft has stopped: {e}")))?;
         tracing::info!("the snapshot {} from node {} is installed", self.offer.name, self.source.node);
-        self.inner.stale_transfers.lock().expect("no code panics under this lock").installed =
-            self.offer.meta.last_log_id;
+        self.inner.stale_transfers.lock().installed = self.offer.meta.last_log_id;
         Ok(response.vote)
     }
 
@@ -288,7 +288,7 @@ impl InstallTask {
 impl Inner {
     /// Records the start of a transfer, and warns if no entry was committed since the previous snapshot.
     fn record_start(&self, committed: Option<LogId>) {
-        let mut stale_transfers = self.stale_transfers.lock().expect("no code panics under this lock");
+        let mut stale_transfers = self.stale_transfers.lock();
         let got_nothing_since = stale_transfers.installed.is_some() && stale_transfers.installed == committed;
         stale_transfers.times = if got_nothing_since { stale_transfers.times + 1 } else { 0 };
         drop(stale_transfers);
@@ -299,19 +299,19 @@ impl Inner {
 
     /// Returns a warning if transfers were too slow more than once in a row.
     fn stale_transfers(&self) -> Option<String> {
-        let times = self.stale_transfers.lock().expect("no code panics under this lock").times;
+        let times = self.stale_transfers.lock().times;
         let help = "the cluster writes faster than snapshots can be transferred. Raise snapshot-bandwidth on all nodes";
         (times > 1).then(|| format!("{times} snapshots in a row were out of date when they arrived: {help}"))
     }
 
     fn is_damaged(&self, name: &str) -> bool {
-        let mut damaged = self.damaged.lock().expect("no code panics under this lock");
+        let mut damaged = self.damaged.lock();
         damaged.retain(|_, (_, last)| last.elapsed() < DAMAGED_RETRY_AFTER);
         damaged.get(name).is_some_and(|(times, _)| *times >= DAMAGED_MAX)
     }
 
     fn record_damaged(&self, name: &str) -> u32 {
-        let mut damaged = self.damaged.lock().expect("no code panics under this lock");
+        let mut damaged = self.damaged.lock();
         let (times, last) = damaged.entry(name.to_owned()).or_insert((0, Instant::now()));
         *times += 1;
         *last = Instant::now();

@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -189,15 +190,14 @@ impl SnapshotServer {
     /// Keeps the file open, so that a transfer can finish even after newer snapshots have replaced it.
     pub fn hold(&self, file: SnapshotFile) {
         let (name, until) = (file_name(&file), Instant::now() + HOLD_DURATION);
-        let before =
-            self.held.lock().expect("no code panics under this lock").insert(name.clone(), Held { file, until });
+        let before = self.held.lock().insert(name.clone(), Held { file, until });
         if before.is_none() {
             tokio::spawn(release_when_unused(Arc::downgrade(&self.held), name));
         }
     }
 
     fn find(&self, name: &str) -> Option<SnapshotFile> {
-        let held = self.held.lock().expect("no code panics under this lock").get(name).map(|h| h.file.clone());
+        let held = self.held.lock().get(name).map(|h| h.file.clone());
         let file = held.or_else(|| self.snapshots.retained().into_iter().find(|s| file_name(s) == name))?;
         self.hold(file.clone());
         Some(file)
@@ -250,7 +250,7 @@ impl SnapshotServer {
     /// Verifies a snapshot that can't be read or that a peer has reported as damaged, and replaces it if it is.
     pub async fn recheck(&self, file: SnapshotFile) {
         {
-            let mut rechecked = self.rechecked.lock().expect("no code panics under this lock");
+            let mut rechecked = self.rechecked.lock();
             rechecked.retain(|_, at| at.elapsed() < HOLD_DURATION);
             if rechecked.insert(file_name(&file), Instant::now()).is_some() {
                 return;
@@ -299,7 +299,7 @@ impl SnapshotServer {
 async fn release_when_unused(held: Weak<Mutex<HashMap<String, Held>>>, name: String) {
     let extended_until = || {
         let held = held.upgrade()?;
-        let mut held = held.lock().expect("no code panics under this lock");
+        let mut held = held.lock();
         let until = held.get(&name).map(|own| own.until).filter(|until| *until > Instant::now());
         if until.is_none() {
             held.remove(&name);
@@ -329,7 +329,7 @@ mod tests {
             Arc::new(Mutex::new(HashMap::from([("a".to_owned(), Held { file, until: started + HOLD_DURATION })])));
         let use_again = async {
             sleep_until(started + HOLD_DURATION / 2).await;
-            held.lock().unwrap().get_mut("a").unwrap().until = Instant::now() + HOLD_DURATION;
+            held.lock().get_mut("a").unwrap().until = Instant::now() + HOLD_DURATION;
         };
         tokio::join!(release_when_unused(Arc::downgrade(&held), "a".into()), use_again);
         assert_eq!((started.elapsed(), Arc::strong_count(&open)), (HOLD_DURATION * 3 / 2, 1));

@@ -6,11 +6,12 @@
 //! one per CPU, and more while long jobs keep others waiting.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use raftlet_disk::failpoint;
 use raftlet_entry::Entry;
 use raftlet_program::LocalFault;
@@ -132,7 +133,7 @@ impl Pool {
 
     fn lock(&self) -> Locked<'_> {
         // After a panic, `is_stopped` keeps the other threads from going on.
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// The main loop of the thread `apply`.
@@ -303,12 +304,12 @@ impl Pool {
                 idle_since = Instant::now();
             } else if has_job && !shared.has_standby {
                 shared.has_standby = true;
-                shared = self.work_arrived.wait_timeout(shared, delay).unwrap_or_else(PoisonError::into_inner).0;
+                self.work_arrived.wait_for(&mut shared, delay);
                 shared.has_standby = false;
             } else if shared.workers.count_ones() as usize <= self.cpus {
-                shared = self.work_arrived.wait(shared).unwrap_or_else(PoisonError::into_inner);
+                self.work_arrived.wait(&mut shared);
             } else if idle_since.elapsed() < IDLE {
-                shared = self.work_arrived.wait_timeout(shared, IDLE).unwrap_or_else(PoisonError::into_inner).0;
+                self.work_arrived.wait_for(&mut shared, IDLE);
             } else {
                 break;
             }

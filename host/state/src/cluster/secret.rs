@@ -19,7 +19,7 @@ pub struct ClusterSecret {
 
 /// Generates a secret, in the form of settings that are ready to be encrypted.
 pub fn generate_secret() -> Settings {
-    let text = Secret::generate().0.iter().map(|byte| format!("{byte:02x}")).collect();
+    let text = hex::encode(Secret::generate().0);
     Settings::from([(NAME.into(), text)])
 }
 

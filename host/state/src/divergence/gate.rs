@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::crash_marker::{CRASHES_MAX, CrashCount, CrashMarker};
 use crate::divergence::checkpoints::Checkpoints;
 use crate::divergence::ring::{Ring, ShortDigest, short};
-use crate::health::{Checksum, DigestKind, DigestMismatch, Health, MismatchCause, Poison, Quarantine, hex};
+use crate::health::{Checksum, DigestKind, DigestMismatch, Health, MismatchCause, Poison, Quarantine};
 use crate::{ConsistentState, ModuleHistory, skips};
 use raftlet_config::SkipEntry;
 use raftlet_entry::codec;
@@ -256,8 +256,8 @@ impl Gate {
                     index,
                     "the leader of term {term} had the digest {}, but this node has {}; the next divergence check \
                      will compare the current states",
-                    hex(&theirs),
-                    hex(&ours)
+                    hex::encode(&theirs),
+                    hex::encode(&ours)
                 );
             }
             return false;

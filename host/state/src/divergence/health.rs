@@ -85,13 +85,9 @@ impl Health {
     }
 }
 
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
 impl fmt::Display for Checksum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&hex::encode(&self.0))
     }
 }
 
@@ -129,8 +125,8 @@ impl fmt::Display for DigestMismatch {
                 f,
                 "its {what} at index {index} is {}, but the leader of term {term} has {}; waiting for the divergence \
                  check to decide which is correct",
-                hex(ours),
-                hex(theirs)
+                hex::encode(ours),
+                hex::encode(theirs)
             ),
             MismatchCause::NoMajority { digests } => {
                 write!(f, "the voters' {what}s at index {index} differ ({digests}) and no majority agrees; ")?;

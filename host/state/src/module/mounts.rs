@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::{Index, IndexMut};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use raftlet_program::schedule::{self, ScheduleKey};
 
 use super::Mount;
@@ -116,7 +117,7 @@ impl Mounts {
     /// The position of the module that has made a signature, which is identified by a hash. `search` finds it out, and its
     /// result is kept until a module's key may have changed.
     pub(crate) fn signer(&self, hash: [u8; 32], search: impl FnOnce() -> Option<usize>) -> Option<usize> {
-        let signers = || self.summary.signers.lock().expect("no code panics under this lock");
+        let signers = || self.summary.signers.lock();
         if let Some(known) = signers().get(&hash) {
             return *known;
         }

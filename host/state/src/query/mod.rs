@@ -5,11 +5,12 @@ pub(crate) mod subscribers;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::module::split;
@@ -63,7 +64,7 @@ impl Drop for ShutdownGuard {
 
 impl Jobs {
     fn queue(&self) -> MutexGuard<'_, FairQueue<Job>> {
-        self.queue.lock().expect("no code panics under this lock")
+        self.queue.lock()
     }
 
     /// The main loop of a query thread.
@@ -71,7 +72,7 @@ impl Jobs {
         let mut queue = self.queue();
         while !self.is_stopped.load(Relaxed) {
             let Some((module, job)) = queue.take() else {
-                queue = self.changed.wait(queue).expect("no code panics under this lock");
+                self.changed.wait(&mut queue);
                 continue;
             };
             drop(queue);

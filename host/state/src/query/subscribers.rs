@@ -5,9 +5,10 @@
 //! outdated wakes at once. Nothing is retained while there are no subscribers.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::overlay::Writes;
@@ -103,7 +104,7 @@ impl Subscribers {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("no code panics under this lock")
+        self.inner.lock()
     }
 }
 

@@ -13,8 +13,9 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::file::{BUILDING, Unlinked, free_gradually, sync_dir, write_unnamed};
@@ -141,18 +142,18 @@ impl Snapshots {
         names.sort_unstable_by(|a, b| b.cmp(a));
         for name in names {
             let path = dir.join(&name);
-            if lock(&snapshots.retained).len() == RETAINED_SNAPSHOTS {
+            if snapshots.retained.lock().len() == RETAINED_SNAPSHOTS {
                 fs::remove_file(&path).map_err(io)?;
                 drop(fs::remove_dir_all(path.with_extension(parts::EXTENSION)));
                 continue;
             }
             match snapshots.read(&path, &name).map_err(|e| e.at(&path)) {
-                Ok(retained) => lock(&snapshots.retained).push(retained),
+                Ok(retained) => snapshots.retained.lock().push(retained),
                 Err(SnapshotError::Damaged { reason, .. }) => snapshots.rename_damaged(&name, &reason).map_err(io)?,
                 Err(e) => return Err(e),
             }
         }
-        let older = lock(&snapshots.retained).get(1).cloned();
+        let older = snapshots.retained.lock().get(1).cloned();
         if let Some(older) = older.filter(|older| older.file.bytes > VERIFIED_AT_START_BYTES_MAX) {
             let snapshots = snapshots.clone();
             std::thread::Builder::new()
@@ -194,7 +195,7 @@ impl Snapshots {
 
     /// Newest first, at most two. The newest is verified.
     pub fn retained(&self) -> Vec<SnapshotFile> {
-        lock(&self.retained).iter().map(|retained| retained.file.clone()).collect()
+        self.retained.lock().iter().map(|retained| retained.file.clone()).collect()
     }
 
     /// A quick check, without reading them, that no file of a kept snapshot is missing or truncated. Blocks.
@@ -202,7 +203,7 @@ impl Snapshots {
     /// # Errors
     /// Names the first such file.
     pub fn check_lengths(&self, file: &SnapshotFile) -> Result<(), String> {
-        let retained = lock(&self.retained).iter().find(|retained| retained.file.path == file.path).cloned();
+        let retained = self.retained.lock().iter().find(|retained| retained.file.path == file.path).cloned();
         retained.map_or(Ok(()), |retained| retained.stored.check_lengths(&file.path))
     }
 
@@ -210,7 +211,7 @@ impl Snapshots {
     /// starts, which would otherwise begin with an empty state.
     pub fn gap(&self, purged: Option<u64>) -> Option<Gap> {
         let purged = purged?;
-        let snapshot = lock(&self.retained).first().map(|retained| retained.last().index);
+        let snapshot = self.retained.lock().first().map(|retained| retained.last().index);
         if snapshot.is_some_and(|index| index >= purged) {
             return None;
         }
@@ -219,7 +220,9 @@ impl Snapshots {
             Some(index) => format!("the newest usable snapshot in {dir} ends at entry {index}"),
             None => format!("there is no usable snapshot in {dir}"),
         };
-        let damaged: Vec<String> = lock(&self.damaged)
+        let damaged: Vec<String> = self
+            .damaged
+            .lock()
             .iter()
             .map(|(name, reason)| {
                 format!("{} is damaged: {reason}", self.dir.join(format!("{DAMAGED}{name}")).display())
@@ -244,12 +247,12 @@ impl Snapshots {
 
     /// Like [`Snapshots::build`], but never returns the file `damaged` as the existing snapshot.
     fn build_unless(&self, state: &ConsistentState, damaged: Option<&Path>) -> Result<SnapshotFile, SnapshotError> {
-        let _one_at_a_time = lock(&self.building);
+        let _one_at_a_time = self.building.lock();
         let Some(mut header) = Header::of(state) else {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "can't take a snapshot of an empty state");
             return Err(SnapshotError::Io { path: self.dir.clone(), error });
         };
-        let retained = lock(&self.retained).clone();
+        let retained = self.retained.lock().clone();
         if let Some(same) =
             retained.iter().find(|retained| retained.last() == header.last && Some(&*retained.file.path) != damaged)
         {
@@ -265,7 +268,7 @@ impl Snapshots {
         let plan = Plan::new(
             &header,
             &data,
-            &lock(&self.known),
+            &self.known.lock(),
             replaces_older.map(|both| both.each_ref().map(|retained| &*retained.stored)),
         );
         // A snapshot is due when the log has grown by the size of the last one, so it is rarely more than twice as large. That
@@ -285,7 +288,7 @@ impl Snapshots {
         };
         let stored = write().inspect_err(|_| drop(fs::remove_dir_all(&directory))).map_err(|e| e.at(&building))?;
         let path = self.name_durably(&building, &name).map_err(|error| SnapshotError::Io { path: building, error })?;
-        *lock(&self.known) = KnownDigests::of(&stored.header, &data.stores);
+        *self.known.lock() = KnownDigests::of(&stored.header, &data.stores);
         drop(retained);
         self.keep(RetainedSnapshot::new(stored, path))
     }
@@ -395,18 +398,18 @@ impl Snapshots {
     /// Renames a kept snapshot to `damaged-NAME`: it isn't used any more.
     pub fn mark_damaged(&self, file: &SnapshotFile, reason: &str) -> io::Result<()> {
         let Some(name) = file.path.file_name().map(|name| name.to_string_lossy().into_owned()) else { return Ok(()) };
-        lock(&self.retained).retain(|retained| retained.file.path != file.path);
+        self.retained.lock().retain(|retained| retained.file.path != file.path);
         self.rename_damaged(&name, reason)
     }
 
     /// Loads a snapshot into memory, and verifies it while reading. Blocks.
     pub fn load(&self, file: &SnapshotFile) -> Result<LoadedSnapshot, SnapshotError> {
-        let cached = lock(&self.loaded).take().filter(|(path, _)| *path == file.path);
+        let cached = self.loaded.lock().take().filter(|(path, _)| *path == file.path);
         let loaded = match cached {
             Some((_, loaded)) => loaded,
             None => StoredSnapshot::joined(file).and_then(|stored| stored.load()).map_err(|e| e.at(&file.path))?,
         };
-        *lock(&self.known) = KnownDigests::of(&loaded.header, &loaded.stores);
+        *self.known.lock() = KnownDigests::of(&loaded.header, &loaded.stores);
         Ok(loaded)
     }
 
@@ -414,8 +417,8 @@ impl Snapshots {
     fn read(&self, path: &Path, name: &str) -> Result<RetainedSnapshot, ReadError> {
         let stored = StoredSnapshot::open(path)?;
         check_name(&stored.header, name)?;
-        if lock(&self.retained).is_empty() {
-            *lock(&self.loaded) = Some((path.into(), stored.load()?));
+        if self.retained.lock().is_empty() {
+            *self.loaded.lock() = Some((path.into(), stored.load()?));
         } else if stored.bytes() <= VERIFIED_AT_START_BYTES_MAX {
             stored.files().try_for_each(|file| stored.verify_checksums(file))?;
         }
@@ -435,7 +438,7 @@ impl Snapshots {
     /// Adds a durable file and deletes those that it makes superfluous.
     fn keep(&self, new: RetainedSnapshot) -> Result<SnapshotFile, SnapshotError> {
         failpoint!("snapshot.before-delete");
-        let (mut retained, file) = (lock(&self.retained), new.file.clone());
+        let (mut retained, file) = (self.retained.lock(), new.file.clone());
         let at = retained.partition_point(|other| other.last() > new.last());
         retained.insert(at, new);
         let count = retained.len().min(RETAINED_SNAPSHOTS);
@@ -501,7 +504,7 @@ impl Snapshots {
             "a snapshot is damaged: {reason}; it was renamed to {} and is no longer used",
             damaged_path.display()
         );
-        lock(&self.damaged).push((name.into(), reason.into()));
+        self.damaged.lock().push((name.into(), reason.into()));
         Ok(())
     }
 }
@@ -543,9 +546,4 @@ fn is_name(name: &str) -> bool {
     let is_hex = |part: &str| part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     let parts: Vec<&str> = stem.split('-').collect();
     parts.iter().map(|part| part.len()).eq([16, 16, 8]) && parts.iter().all(|part| is_hex(part))
-}
-
-/// Ignores poisoning, because a panic can't leave the guarded data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,9 +9,10 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
+use parking_lot::Mutex;
 use raftlet_entry::{ReadAt, SnapshotFile};
 use serde::{Deserialize, Serialize};
 
@@ -178,7 +179,7 @@ impl StoredSnapshot {
                     }
                     Ok((sink, summary))
                 });
-                walked.lock().unwrap_or_else(PoisonError::into_inner).push((file, result));
+                walked.lock().push((file, result));
             }
         };
         thread::scope(|scope| {
@@ -188,7 +189,7 @@ impl StoredSnapshot {
             }
             work();
         });
-        let mut walked = walked.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut walked = walked.into_inner();
         walked.sort_by_key(|(file, _)| *file);
         walked.into_iter().map(|(_, result)| result).collect()
     }

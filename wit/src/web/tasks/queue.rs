@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::stored::{IndexEntry, State, StoredTask, Table, Unreadable};
 use crate::guest::{Context, KeyRange, Store};
+use crate::record_keys::{from_hex, to_hex};
 use crate::web::{Paging, Problem};
 
 /// A worker's error message is truncated to this length.
@@ -88,7 +89,7 @@ impl Queue {
         let (mut items, mut bytes, mut last, mut next) = (Vec::new(), 0, [&prefix[..], &after].concat(), None);
         while let Some(IndexEntry { key, id }) = self.table.first(&KeyRange::prefix(&prefix).after(&last)) {
             if items.len() == limit || bytes > PAGE_BYTES_MAX {
-                next = Some(last[prefix.len()..].iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+                next = Some(to_hex(&last[prefix.len()..]));
                 break;
             }
             last = key;
@@ -322,8 +323,4 @@ impl Queue {
 
 fn json_array(before: &str, items: &[Vec<u8>], after: &str) -> Vec<u8> {
     [before.as_bytes(), b"[", &items.join(&b','), b"]", after.as_bytes()].concat()
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }

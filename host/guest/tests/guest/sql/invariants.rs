@@ -1,9 +1,10 @@
 //! The promises of SQL, on seeded random histories. `RAFTLET_SEEDS` sets how many.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::types::ValueRef;
@@ -153,7 +154,7 @@ struct Recording(ModelStore, Arc<Mutex<Vec<BTreeSet<Vec<u8>>>>>);
 
 impl ReadStore for Recording {
     fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.1.lock().unwrap().last_mut().unwrap().insert(key.into());
+        self.1.lock().last_mut().unwrap().insert(key.into());
         self.0.get(key)
     }
 
@@ -162,7 +163,7 @@ impl ReadStore for Recording {
     }
 
     fn begin_query(&self, _: u32) {
-        self.1.lock().unwrap().push(BTreeSet::new());
+        self.1.lock().push(BTreeSet::new());
     }
 }
 
@@ -178,7 +179,7 @@ fn a_result_changes_only_with_a_key_that_its_query_has_read() {
         let observe = |model: &ModelStore| {
             let read_sets = Arc::default();
             let results = query(Box::new(Recording(model.clone(), Arc::clone(&read_sets))), &queries);
-            Vec::from_iter(results.into_iter().zip(std::mem::take(&mut *read_sets.lock().unwrap())))
+            Vec::from_iter(results.into_iter().zip(std::mem::take(&mut *read_sets.lock())))
         };
         let mut seen = observe(&model);
         for _ in 0..40 {

@@ -5,10 +5,11 @@ mod scenarios;
 mod simulation;
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::{Batch, Method, Replies, Reply, Request};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, Proposal, Upgrade};
@@ -146,7 +147,7 @@ impl Log {
     }
 
     fn lock(&self) -> MutexGuard<'_, Logged> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     fn len(&self) -> u64 {

@@ -45,7 +45,7 @@ impl Node {
         let unblocked = Mutex::new(unblocked);
         let hook = move |input: &[u8]| {
             if input.starts_with(blocked.as_bytes()) {
-                let _ = unblocked.lock().unwrap().recv();
+                let _ = unblocked.lock().recv();
             }
         };
         let gate = Gate::open(dir.path(), &[], None).unwrap();

@@ -1,8 +1,7 @@
 //! Installs snapshots into a running state machine, and checks the order of its notifications.
 
-use std::sync::Mutex;
-
 use openraft::storage::RaftStateMachine;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::snapshot::Snapshots;
@@ -20,7 +19,7 @@ struct Recorder {
 impl Recorder {
     fn record(&self, event: String) {
         let readable = self.view.get().map_or(0, |view| view.borrow().applied_index());
-        self.events.lock().unwrap().push((event, readable));
+        self.events.lock().push((event, readable));
     }
 }
 
@@ -89,7 +88,7 @@ impl Setup {
     /// Waits for this many events and returns them.
     async fn wait_for(&self, count: usize) -> Vec<(String, u64)> {
         let arrived = async {
-            while self.recorder.events.lock().unwrap().len() < count {
+            while self.recorder.events.lock().len() < count {
                 tokio::task::yield_now().await;
             }
         };
@@ -98,7 +97,7 @@ impl Setup {
     }
 
     fn events(&self) -> Vec<(String, u64)> {
-        std::mem::take(&mut *self.recorder.events.lock().unwrap())
+        std::mem::take(&mut *self.recorder.events.lock())
     }
 }
 
