@@ -1,11 +1,18 @@
 #!/bin/sh
-# Compiles the workspace's own crates in `cargo xtask test`. clippy's driver is a rustc, so the lints need no second compilation.
+# Wraps rustc in `cargo xtask test`. cargo doesn't take this kind of wrapper for a change, so the tests reuse what `cargo raftlet` has
+# built, and the other way round.
 #
-# Test binaries aren't optimised, because optimising one takes longer than running it. Cargo's profiles can't express that: they give
-# a crate's unit tests the optimisation level of the crate.
-for argument; do
-    if [ "$argument" = --test ]; then
-        exec clippy-driver "$@" -C opt-level=0
-    fi
-done
-exec clippy-driver "$@"
+# clippy's driver is a rustc, so the lints need no second compilation. It compiles everything except the product's libraries and
+# binary, which it sees with their unit tests. What it compiles isn't optimized, because that would take longer than running it.
+# Cargo's profiles can't express this: they give a crate's unit tests the optimization level of the crate.
+case $CARGO_MANIFEST_DIR/ in
+"${0%xtask/*}"target/* | "${CARGO_HOME:-$HOME/.cargo}"/*) exec $RAFTLET_RUSTC_WRAPPER "$@" ;;
+"${0%xtask/*}"*) ;;
+*) exec $RAFTLET_RUSTC_WRAPPER "$@" ;;
+esac
+case "$CARGO_CRATE_NAME $* " in
+*" --test "* | raftlet_tests* | raftlet_sqlite* | raftlet_native*) ;;
+raftlet*) exec $RAFTLET_RUSTC_WRAPPER "$@" -D warnings ;;
+instructions*) exec $RAFTLET_RUSTC_WRAPPER clippy-driver "$@" -D warnings ;;
+esac
+exec $RAFTLET_RUSTC_WRAPPER clippy-driver "$@" -D warnings -C opt-level=0

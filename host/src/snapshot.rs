@@ -160,7 +160,7 @@ fn to_json(file: &Path, summary: &Summary) -> serde_json::Value {
     let members: Vec<_> = header.membership.nodes().collect();
     let members: Vec<_> =
         members.into_iter().map(|(id, member)| json!({ "id": id, "peer_address": member.address })).collect();
-    let module = |m: &MountHeader| json!({ "path": m.activation.path, "digest": hex::encode(&m.activation.digest), "keys": m.keys, "idempotency_keys": m.idempotency_keys });
+    let module = |m: &MountHeader| json!({ "path": m.activation.path, "digest": hex::encode(m.activation.digest), "keys": m.keys, "idempotency_keys": m.idempotency_keys });
     let modules: Vec<_> = header.mounts.iter().map(module).collect();
     json!({
         "file": file.display().to_string(),
@@ -176,7 +176,7 @@ fn to_json(file: &Path, summary: &Summary) -> serde_json::Value {
         "keys": summary.keys,
         "bytes": summary.bytes,
         "idempotency_keys": summary.idempotency_keys,
-        "digest": hex::encode(&summary.digest),
+        "digest": hex::encode(summary.digest),
     })
 }
 

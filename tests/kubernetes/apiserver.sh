@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a Kubernetes API server on a Raftlet cluster in etcd's place, kills each node, and checks that no object and no event is lost.
 #
-#   RAFTLET=target/debug/raftlet tests/kubernetes/apiserver.sh
+#   RAFTLET=target/quick/raftlet tests/kubernetes/apiserver.sh
 #
 # RAFTLET_MODULE is the module (default: `etcd`). RAFTLET_PORT is the first node's port (default: 21000); the API
 # server's is three higher.
@@ -18,7 +18,7 @@ if [ ${#missing[@]} -gt 0 ]; then
     echo "missing on the PATH: ${missing[*]}. Kubernetes' programs are in conda-forge's kubernetes-server and kubernetes-client." >&2
     exit 1
 fi
-RAFTLET=$(realpath "${RAFTLET:-target/debug/raftlet}")
+RAFTLET=$(realpath "${RAFTLET:-target/quick/raftlet}")
 port=${RAFTLET_PORT:-21000}
 api=$((port + 3))
 cd "$(dirname "$0")"

@@ -2,11 +2,11 @@
 # Runs the integration tests of Kubernetes' server for custom resources, as they are, on a Raftlet cluster with etcd's API.
 # All 83 of version 0.37 pass.
 #
-#   RAFTLET=target/debug/raftlet tests/kubernetes/extensions.sh [go test's arguments]
+#   RAFTLET=target/quick/raftlet tests/kubernetes/extensions.sh [go test's arguments]
 #
 # RAFTLET_PORT is the first node's port, 21000 unless it says otherwise.
 set -euo pipefail
-raftlet=$(realpath "${RAFTLET:-target/debug/raftlet}")
+raftlet=$(realpath "${RAFTLET:-target/quick/raftlet}")
 port=${RAFTLET_PORT:-21000}
 cd "$(dirname "$0")"
 work=$(mktemp -d)

@@ -2,11 +2,11 @@
 # Migrates a Kubernetes API server under load from etcd to a Raftlet cluster, and back to another etcd. No object may be
 # lost.
 #
-#   PATH=target/programs/bin:target/etcd:$PATH RAFTLET=target/debug/raftlet tests/kubernetes/move.sh
+#   PATH=target/programs/bin:target/etcd:$PATH RAFTLET=target/quick/raftlet tests/kubernetes/move.sh
 #
 # The PATH has kube-apiserver, kubectl, etcdctl, etcdutl, and etcd's `server`. RAFTLET_PORT is the first of ten ports, 22000 otherwise.
 set -euo pipefail
-RAFTLET=$(realpath "${RAFTLET:-target/debug/raftlet}")
+RAFTLET=$(realpath "${RAFTLET:-target/quick/raftlet}")
 port=${RAFTLET_PORT:-22000}
 work=$(mktemp -d)
 declare -A pids=()

@@ -2,11 +2,11 @@
 # Runs the storage tests of Kubernetes' API server, as they are, on Raftlet clusters with etcd's API.
 # All 205 of version 0.37 pass; those of lists, updates and watches also while a node is killed every two seconds.
 #
-#   RAFTLET=target/debug/raftlet tests/kubernetes/run.sh [go test's arguments]
+#   RAFTLET=target/quick/raftlet tests/kubernetes/run.sh [go test's arguments]
 #
 # RAFTLET_MODULE is the module, `etcd` unless it says otherwise. RAFTLET_KILL_EVERY=2s kills a node every two seconds.
 set -euo pipefail
-RAFTLET=$(realpath "${RAFTLET:-target/debug/raftlet}")
+RAFTLET=$(realpath "${RAFTLET:-target/quick/raftlet}")
 export RAFTLET RAFTLET_MODULE="${RAFTLET_MODULE:-etcd}"
 cd "$(dirname "$0")"
 # A copy of the tests, in which our server stands in for theirs.

@@ -7,7 +7,7 @@
 #
 # Needs what run.sh needs, without Patroni's sources. PORT is the first of 10 ports.
 set -euo pipefail
-rounds=${1:-7} port=${PORT:-17000} server=$(realpath "${ETCD:-${RAFTLET:-target/debug/raftlet}}") as=() work=$(mktemp -d)
+rounds=${1:-7} port=${PORT:-17000} server=$(realpath "${ETCD:-${RAFTLET:-target/quick/raftlet}}") as=() work=$(mktemp -d)
 [ "$(id -u)" != 0 ] || as=(setpriv --reuid=postgres --regid="$(id -g postgres)" --clear-groups)
 cd "$work"
 mkdir pg

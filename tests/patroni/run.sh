@@ -8,7 +8,7 @@
 # `pip install "patroni[etcd3,psycopg3]" behave psutil coverage`. As root, it runs as the user postgres, because PostgreSQL wants that.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
-RAFTLET=$(realpath "${RAFTLET:-target/debug/raftlet}")
+RAFTLET=$(realpath "${RAFTLET:-target/quick/raftlet}")
 # BUILD_NUMBER: it waits five times as long, for slow machines.
 export RAFTLET RAFTLET_MODULE="${RAFTLET_MODULE:-etcd}" RAFTLET_NODES="${RAFTLET_NODES:-3}" DCS=etcd3 BUILD_NUMBER=1
 work=$(mktemp -d)

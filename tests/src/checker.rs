@@ -155,7 +155,7 @@ impl<'p> Search<'p> {
     }
 
     fn run(&mut self) -> CheckResult {
-        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        let deadline = Instant::now() + crate::wait::blocking();
         let mut root = Vec::new();
         self.apply_reads(&mut root);
         let mut choices: Vec<Choice> = Vec::new();

@@ -14,38 +14,36 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::http::Client;
+use crate::node::{Node, TAIL_LINES};
 use crate::ports::Reserved;
-use crate::process::{Process, Signal, Usage, assert_no_panic, tail, usage};
+use crate::process::{Process, Signal, Usage, tail, usage};
 use crate::proxy::{self, Network};
-use crate::slots::{self, Slot};
 use crate::{paths, wait, wall_clock};
 
-/// Generous, because each node compiles its module, and a JavaScript engine takes minutes on a busy machine.
-pub const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// A node compiles its modules when it starts, and a JavaScript module takes the longest.
+pub const START_TIMEOUT: Duration = wait::LONG.saturating_mul(4);
 /// The timeout for an election and its effects.
 pub const ELECTION_TIMEOUT: Duration = wait::LONG;
 /// How long all nodes may take to apply what they have, on a slow machine, and with a module that takes long.
 const APPLY_TIMEOUT: Duration = wait::LONG;
 /// How long a graceful stop may take.
-pub const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+pub const STOP_TIMEOUT: Duration = wait::LONG;
 /// How long a node may take to detect or do something by itself, and to log it.
 const LOG_TIMEOUT: Duration = wait::LONG;
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Arguments that prevent spurious elections and request timeouts on a busy machine. Real elections take longer too.
 pub const LONG_TIMEOUTS: [&str; 3] = ["--election-min=10s", "--election-max=15s", "--request-timeout=5m"];
-const TAIL_LINES: usize = 40;
 
 #[derive(Debug)]
 pub struct Cluster {
     // Dropped first, so that nobody writes into the directory when it goes.
-    nodes: Vec<Node>,
+    nodes: Vec<Member>,
     peers: Vec<(u64, SocketAddr)>,
     /// Stay reserved, so that no other test's node listens where this cluster's still dial.
     retired_ports: Vec<Reserved>,
     network: Option<Network>,
     options: Options,
     directory: TempDir,
-    _slot: Option<Slot>,
 }
 
 /// How the nodes are started.
@@ -64,15 +62,9 @@ pub struct Options {
 }
 
 #[derive(Debug)]
-struct Node {
-    id: u64,
-    listen: Reserved,
-    peer: Reserved,
-    process: Option<Process>,
+struct Member {
+    node: Node,
     paused: bool,
-    binary: PathBuf,
-    /// Additional environment variables for its next start.
-    environment: Vec<(String, String)>,
     /// A node bootstraps the cluster only at its first start.
     started_before: bool,
     /// The length of its stderr output before its last start.
@@ -122,42 +114,24 @@ impl Cluster {
     }
 
     pub fn start_with(nodes: u64, options: Options) -> Cluster {
-        let mut cluster = Self::prepare(nodes, options, Some(slots::take()));
-        cluster.restart_all();
-        cluster
-    }
-
-    /// Starts a second cluster in the same test. It shares the first one's slot.
-    pub fn start_beside(other: &Cluster, nodes: u64) -> Cluster {
-        Self::start_beside_with(other, nodes, Options::default())
-    }
-
-    pub fn start_beside_with(_other: &Cluster, nodes: u64, options: Options) -> Cluster {
-        let mut cluster = Self::prepare(nodes, options, None);
+        let mut cluster = Self::prepare(nodes, options);
         cluster.restart_all();
         cluster
     }
 
     /// Reserves ports and creates directories, without starting a process.
-    pub fn prepare(nodes: u64, options: Options, slot: Option<Slot>) -> Cluster {
-        let reserve = || Reserved::any().expect("a free port");
-        let binary = options.binary.clone().unwrap_or_else(paths::raftlet);
-        let node = |id| Node {
-            id,
-            listen: reserve(),
-            peer: reserve(),
-            process: None,
-            paused: false,
-            binary: binary.clone(),
-            environment: Vec::new(),
-            started_before: false,
-            log_len_at_start: 0,
-        };
-        let nodes: Vec<Node> = (1..=nodes).map(node).collect();
-        let peers: Vec<(u64, SocketAddr)> = nodes.iter().map(|n| (n.id, n.peer.address())).collect();
-        let network = options.proxied.then(|| Network::between(&peers).expect("ports for the links"));
+    pub fn prepare(nodes: u64, options: Options) -> Cluster {
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
-        Cluster { peers, retired_ports: Vec::new(), network, nodes, options, directory, _slot: slot }
+        let member = |id| {
+            let mut node = Node::new(directory.path(), &format!("node-{id}"));
+            node.binary = options.binary.clone().unwrap_or_else(paths::raftlet);
+            Member { node, paused: false, started_before: false, log_len_at_start: 0 }
+        };
+        let nodes: Vec<Member> = (1..=nodes).map(member).collect();
+        let peers: Vec<(u64, SocketAddr)> =
+            (1..).zip(&nodes).map(|(id, member)| (id, member.node.peer.address())).collect();
+        let network = options.proxied.then(|| Network::between(&peers).expect("ports for the links"));
+        Cluster { peers, retired_ports: Vec::new(), network, nodes, options, directory }
     }
 
     pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
@@ -183,7 +157,7 @@ impl Cluster {
 
     /// The node's data directory.
     pub fn data(&self, id: u64) -> PathBuf {
-        self.directory.path().join(format!("node-{id}"))
+        self.node(id).dir.clone()
     }
 
     /// The whole cluster's temporary directory.
@@ -194,13 +168,12 @@ impl Cluster {
     /// Returns the node's stderr output from all its runs. A background thread writes the log, so a line may appear
     /// after its effect; use `wait_for_log` to wait for one.
     pub fn log(&self, id: u64) -> String {
-        let path = self.directory.path().join(format!("node-{id}.err"));
-        String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+        self.node(id).log()
     }
 
     /// Whether the node has written anything to stderr since its last start.
     pub fn has_logged(&self, id: u64) -> bool {
-        self.log(id).len() > self.node(id).log_len_at_start
+        self.log(id).len() > self.member(id).log_len_at_start
     }
 
     /// Waits until the node's log contains the text after this byte offset.
@@ -214,12 +187,8 @@ impl Cluster {
 
     /// The command line of a node.
     pub fn arguments(&self, id: u64, bootstrap: bool) -> Vec<OsString> {
-        let node = self.node(id);
-        let mut args: Vec<OsString> = ["node", "start", "--id"].map(Into::into).into();
-        args.push(id.to_string().into());
-        args.extend(["--dir".into(), self.data(id).into()]);
-        args.extend(["--listen".into(), node.listen.address().to_string().into()]);
-        args.extend(["--peer-listen".into(), node.peer.address().to_string().into()]);
+        let mut args = self.node(id).command_line();
+        args.extend(["--id".into(), id.to_string().into()]);
         args.extend(["--peers".into(), proxy::peer_list(self.network.as_ref(), &self.peers, id).into()]);
         if bootstrap {
             args.push("--bootstrap".into());
@@ -242,7 +211,7 @@ impl Cluster {
 
     /// Starts a node that does not run. Node 1 bootstraps at its first start. Does not wait.
     pub fn restart(&mut self, id: u64) {
-        let bootstrap = id == 1 && !self.node(id).started_before;
+        let bootstrap = id == 1 && !self.member(id).started_before;
         let args = self.arguments(id, bootstrap);
         self.restart_with_args(id, &args);
     }
@@ -275,25 +244,19 @@ impl Cluster {
 
     /// Starts a node that does not run with these arguments.
     pub fn restart_with_args(&mut self, id: u64, args: &[OsString]) {
-        let directory = self.directory.path().to_owned();
-        let log_len = self.log(id).len();
-        let clock = self.options.clocks.then(|| wall_clock::environment(&directory, id)).into_iter().flatten();
-        let node = self.node_mut(id);
-        assert!(node.process.is_none(), "node {id} runs already");
-        let mut environment = std::mem::take(&mut node.environment);
-        environment.extend(clock);
-        let name = format!("node-{id}");
-        node.process = Some(Process::start_binary(&node.binary, &name, &directory, args, &environment, Signal::KILL));
-        node.started_before = true;
-        node.log_len_at_start = log_len;
-        node.paused = false;
+        assert!(!self.is_running(id), "node {id} runs already");
+        let clock = self.options.clocks.then(|| wall_clock::environment(self.directory(), id)).into_iter().flatten();
+        let member = self.member_mut(id);
+        (member.started_before, member.log_len_at_start, member.paused) = (true, member.node.log().len(), false);
+        member.node.environment.extend(clock);
+        member.node.run_as(args);
     }
 
     /// Starts all nodes that do not run and waits until all are ready.
     #[track_caller]
     pub fn restart_all(&mut self) {
         for id in self.ids() {
-            if self.node(id).process.is_none() {
+            if !self.is_running(id) {
                 self.restart(id);
             }
         }
@@ -305,31 +268,28 @@ impl Cluster {
     /// SIGKILL.
     pub fn kill(&mut self, id: u64) {
         self.running(id).kill();
-        self.node_mut(id).process = None;
+        self.node_mut(id).kill();
     }
 
     /// SIGKILL for all, one right after the other.
     pub fn kill_all(&mut self) {
-        for node in &mut self.nodes {
-            if let Some(process) = &mut node.process {
-                process.signal(Signal::KILL);
-            }
+        for member in self.nodes.iter_mut().filter(|member| member.node.is_started()) {
+            member.node.process().signal(Signal::KILL);
         }
-        // Dropping waits for its end.
-        self.nodes.iter_mut().for_each(|node| node.process = None);
+        self.nodes.iter_mut().for_each(|member| member.node.kill());
     }
 
     /// SIGSTOP: the process stays alive but doesn't respond.
     #[track_caller]
     pub fn pause(&mut self, id: u64) {
         self.running(id).pause();
-        self.node_mut(id).paused = true;
+        self.member_mut(id).paused = true;
     }
 
     /// SIGCONT.
     pub fn resume(&mut self, id: u64) {
         self.running(id).signal(Signal::CONT);
-        self.node_mut(id).paused = false;
+        self.member_mut(id).paused = false;
     }
 
     /// Any other signal.
@@ -348,26 +308,26 @@ impl Cluster {
     #[track_caller]
     pub fn wait_exit(&mut self, id: u64) -> ExitStatus {
         let status = self.running(id).wait(STOP_TIMEOUT);
-        self.node_mut(id).process = None;
+        self.node_mut(id).kill();
         status
     }
 
     /// Returns the node's exit status, if it has exited.
     pub fn exited(&mut self, id: u64) -> Option<ExitStatus> {
-        self.node_mut(id).process.as_mut().and_then(Process::exited)
+        self.node_mut(id).exited()
     }
 
     pub fn is_paused(&self, id: u64) -> bool {
-        self.node(id).paused
+        self.member(id).paused
     }
 
     pub fn is_running(&self, id: u64) -> bool {
-        self.node(id).process.is_some()
+        self.node(id).is_started()
     }
 
     #[track_caller]
     pub fn pid(&self, id: u64) -> u32 {
-        self.node(id).process.as_ref().expect("the node runs").pid()
+        self.node(id).pid()
     }
 
     /// Returns a running node's resource usage.
@@ -376,9 +336,9 @@ impl Cluster {
         usage(self.pid(id))
     }
 
-    /// None if the node is stopped or paused, or doesn't respond within two seconds.
+    /// None if the node is stopped or paused, or doesn't respond.
     pub fn status(&self, id: u64) -> Option<Status> {
-        if self.node(id).process.is_none() || self.node(id).paused {
+        if !self.is_running(id) || self.member(id).paused {
             return None;
         }
         let response = self.client(id).response_timeout(STATUS_TIMEOUT).get("/_/status").ok()?;
@@ -398,13 +358,7 @@ impl Cluster {
 
     #[track_caller]
     pub fn wait_ready(&mut self, id: u64) {
-        wait::until(&format!("node {id} is ready"), START_TIMEOUT, || {
-            if let Some(status) = self.exited(id) {
-                panic!("node {id} ended ({status}) before it was ready:\n{}", tail(&self.log(id), TAIL_LINES));
-            }
-            let response = self.client(id).response_timeout(STATUS_TIMEOUT).get("/_/ready").ok()?;
-            (response.status == 200).then_some(())
-        });
+        self.node_mut(id).wait_ready();
     }
 
     /// Waits until a quorum follows one leader in one term, and returns the leader's id.
@@ -438,7 +392,7 @@ impl Cluster {
     /// As soon as two nodes, or one node at two times, show different digests at the same index.
     #[track_caller]
     pub fn wait_converged(&self) -> String {
-        let running = self.nodes.iter().filter(|n| n.process.is_some() && !n.paused).count();
+        let running = self.nodes.iter().filter(|n| n.node.is_started() && !n.paused).count();
         let mut seen: HashMap<u64, (u64, String)> = HashMap::new();
         let converged = wait::poll(APPLY_TIMEOUT, || {
             let statuses = self.statuses();
@@ -458,30 +412,31 @@ impl Cluster {
         converged.unwrap_or_else(|| panic!("not all of {running} nodes applied the same index: {:#?}", self.statuses()))
     }
 
-    fn node(&self, id: u64) -> &Node {
+    fn member(&self, id: u64) -> &Member {
         &self.nodes[id as usize - 1]
     }
 
-    fn node_mut(&mut self, id: u64) -> &mut Node {
+    fn member_mut(&mut self, id: u64) -> &mut Member {
         &mut self.nodes[id as usize - 1]
     }
 
+    fn node(&self, id: u64) -> &Node {
+        &self.member(id).node
+    }
+
+    fn node_mut(&mut self, id: u64) -> &mut Node {
+        &mut self.member_mut(id).node
+    }
+
+    #[track_caller]
     fn running(&mut self, id: u64) -> &mut Process {
-        self.node_mut(id).process.as_mut().unwrap_or_else(|| panic!("node {id} does not run"))
+        self.node_mut(id).process()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // All at once, so that no node logs the death of another.
         self.kill_all();
-        let failed = std::thread::panicking();
-        for id in self.ids() {
-            let log = self.log(id);
-            if failed {
-                println!("--- the end of node {id}'s log\n{}", tail(&log, TAIL_LINES));
-            } else {
-                assert_no_panic(&format!("node {id}"), &log);
-            }
-        }
     }
 }

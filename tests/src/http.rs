@@ -12,8 +12,6 @@ use socket2::SockRef;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const HOOK_RETRIES: usize = 10;
-/// The response timeout. It exceeds all of the server's own timeouts, so that those fire first.
-const RESPONSE_TIMEOUT: Duration = crate::wait::LONG;
 
 /// One connection to one node, opened when needed.
 #[derive(Debug)]
@@ -50,7 +48,7 @@ pub enum Outcome {
 
 impl Client {
     pub fn new(address: SocketAddr) -> Client {
-        Client { address, response_timeout: RESPONSE_TIMEOUT, stream: None, connections: 0 }
+        Client { address, response_timeout: crate::wait::blocking(), stream: None, connections: 0 }
     }
 
     /// The node's address.
@@ -87,9 +85,7 @@ impl Client {
     ) -> Result<Response, Failure> {
         let bytes = encode(method, target, headers, body);
         let reused = self.stream.is_some();
-        let is_timeout = |response: &Response| {
-            response.status == 503 && String::from_utf8_lossy(&response.body).contains("/_/problems/query-timeout")
-        };
+        let is_timeout = |response: &Response| response.is_problem("query-timeout");
         let mut result = self.exchange(&bytes, method == "HEAD");
         for _ in 0..HOOK_RETRIES {
             if method == "POST" && result.as_ref().is_ok_and(is_timeout) {
@@ -160,6 +156,17 @@ impl Client {
 }
 
 impl Response {
+    /// The error code, such as `no-leader`, if this is one of the host's problem documents.
+    pub fn problem(&self) -> Option<String> {
+        let document: serde_json::Value = serde_json::from_slice(&self.body).ok()?;
+        Some(document["type"].as_str()?.strip_prefix("/_/problems/")?.to_owned())
+    }
+
+    /// Whether this is a problem document with this error code. Tests match that, and not the wording.
+    pub fn is_problem(&self, code: &str) -> bool {
+        self.problem().is_some_and(|problem| problem == code)
+    }
+
     /// The first header of this (lower-case) name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())

@@ -62,7 +62,7 @@ pub fn retry_with_headers(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Response {
-    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let deadline = Instant::now() + crate::wait::blocking();
     for node in (0..nodes.len()).cycle().skip(first % nodes.len()) {
         let mut client = Client::new(nodes[node]).response_timeout(Duration::from_secs(12));
         let last = match client.request(method, target, headers, body) {

@@ -12,7 +12,6 @@ use crate::cluster::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::http::Client;
 use crate::ports::{self, Reserved};
 use crate::process::{self, Process, Signal, assert_no_panic, tail};
-use crate::slots::{self, Slot};
 use crate::wait;
 
 /// A launcher's directory and ports, which outlive its individual runs.
@@ -23,15 +22,13 @@ pub struct Launcher {
     port: u16,
     directory: tempfile::TempDir,
     _reserved_ports: Vec<Reserved>,
-    _slot: Slot,
 }
 
 impl Launcher {
     pub fn new(nodes: u16) -> Launcher {
-        let slot = slots::take();
         let (port, reserved) = ports::for_launcher(nodes);
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
-        Launcher { process: None, nodes, port, directory, _reserved_ports: reserved, _slot: slot }
+        Launcher { process: None, nodes, port, directory, _reserved_ports: reserved }
     }
 
     /// The number of nodes at the next start, limited by the reserved ports.

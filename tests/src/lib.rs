@@ -3,7 +3,7 @@
 //! `tests/tests/`. Start reading at `cluster.rs`, then `load.rs`.
 //!
 //! Environment variables: `RAFTLET_BIN` (the binary), `RAFTLET_GUESTS` (the directory of built modules), `RAFTLET_SEED`
-//! (reproduces a run), `RAFTLET_TEST_CLUSTERS` (concurrent clusters, 2 by default), and the lengths of the
+//! (reproduces a run), `RAFTLET_WAIT_FACTOR` (stretches timeouts), and the lengths of the
 //! fault-injection tests (`RAFTLET_KILLS`, `RAFTLET_SOAK_SECONDS` and others; see `docs/internals/testing.md`).
 
 mod admin;
@@ -20,12 +20,12 @@ pub mod history;
 pub mod hostile;
 pub mod http;
 pub mod idempotency;
-pub mod joining_node;
 pub mod launcher;
 pub mod load;
 pub mod model;
 pub mod nemesis;
 pub mod netns;
+pub mod node;
 pub mod object_store;
 pub mod paths;
 pub mod payload;
@@ -40,7 +40,6 @@ pub mod report;
 pub mod resource_usage;
 pub mod seed;
 pub mod settings;
-pub mod slots;
 pub mod snapshots;
 pub mod steady_load;
 pub mod transports;
@@ -52,4 +51,5 @@ pub use cluster::{Cluster, Status};
 pub use http::{Client, Response};
 pub use launcher::Launcher;
 pub use load::{Ledger, Load, WriteOutcome};
+pub use node::Node;
 pub use process::Process;

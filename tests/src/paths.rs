@@ -9,7 +9,7 @@ use crate::released;
 pub fn raftlet() -> PathBuf {
     let path = match env::var_os("RAFTLET_BIN") {
         Some(name) if name == "released" => released::binary(),
-        given => given.map_or_else(|| target().join("debug/raftlet"), PathBuf::from),
+        given => given.map_or_else(|| profile().join("raftlet"), PathBuf::from),
     };
     assert!(
         path.is_file(),
@@ -34,7 +34,7 @@ pub fn guest(name: &str) -> PathBuf {
 /// The recorder of file operations, to be loaded below a process: `RAFTLET_RECORDER`, else the dev build of this
 /// workspace.
 pub fn recorder() -> PathBuf {
-    let built = || target().join("debug/libraftlet_recorder.so");
+    let built = || profile().join("libraftlet_recorder.so");
     let path = env::var_os("RAFTLET_RECORDER").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
@@ -50,10 +50,14 @@ pub fn code(binary: &Path) -> PathBuf {
     target().join(if binary.starts_with(target().join("released")) { "code-released" } else { "code" })
 }
 
+/// The directory of the binaries that were built with this test's profile.
+pub fn profile() -> PathBuf {
+    // A test binary is target/PROFILE/deps/NAME.
+    let own = env::current_exe().expect("the test binary has a path");
+    own.ancestors().nth(2).expect("the test binary is in a target directory").into()
+}
+
 /// The workspace's target directory, also when `CARGO_TARGET_DIR` moved it.
 pub fn target() -> PathBuf {
-    // A test binary is target/debug/deps/NAME.
-    let own = env::current_exe().expect("the test binary has a path");
-    let target = own.ancestors().nth(3).map(Path::to_path_buf);
-    target.expect("the test binary is in a target directory")
+    profile().parent().expect("the test binary is in a target directory").into()
 }

@@ -19,7 +19,6 @@ use crate::load::WriteOutcome;
 const KEYS: usize = 64;
 /// One request in so many is a read that must find the client's last write.
 const READ_EVERY: usize = 10;
-const RESPONSE_TIMEOUT: Duration = crate::wait::LONG;
 /// A client that went to another node tries its own again after so many requests: else all would end up on one.
 const FAILOVER_REQUESTS: usize = 200;
 /// The delay after a failed connection, which would otherwise be retried in a busy loop.
@@ -34,6 +33,8 @@ pub struct FailedRequest {
     pub idle: Duration,
     /// The outcome of a write.
     pub outcome: Option<WriteOutcome>,
+    /// The type of the response's problem document.
+    pub problem: Option<String>,
     pub description: String,
 }
 
@@ -170,7 +171,7 @@ impl Worker {
     }
 
     fn connect(&self) -> Client {
-        Client::new(self.addresses[self.at % self.addresses.len()]).response_timeout(RESPONSE_TIMEOUT)
+        Client::new(self.addresses[self.at % self.addresses.len()]).response_timeout(crate::wait::blocking())
     }
 
     fn write(&self, client: &mut Client, path: &str, number: u64) -> WriteOutcome {
@@ -182,14 +183,28 @@ impl Worker {
         if outcome == WriteOutcome::Acknowledged {
             stats.latencies.push(started.elapsed());
         } else {
-            let description = format!("{outcome:?} PUT {path}: {}", describe(result));
-            stats.failures.push(self.failure(started, Some(outcome), description));
+            stats.failures.push(self.failure(started, Some(outcome), &format!("{outcome:?} PUT {path}"), result));
         }
         outcome
     }
 
-    fn failure(&self, started: Instant, outcome: Option<WriteOutcome>, description: String) -> FailedRequest {
-        FailedRequest { started, ended: Instant::now(), idle: self.last_response.elapsed(), outcome, description }
+    fn failure(
+        &self,
+        started: Instant,
+        outcome: Option<WriteOutcome>,
+        request: &str,
+        result: Result<Response, crate::http::Failure>,
+    ) -> FailedRequest {
+        let problem = result.as_ref().ok().and_then(Response::problem);
+        let description = format!("{request}: {}", describe(result));
+        FailedRequest {
+            started,
+            ended: Instant::now(),
+            idle: self.last_response.elapsed(),
+            outcome,
+            problem,
+            description,
+        }
     }
 
     /// Returns false if the node didn't respond.
@@ -203,8 +218,7 @@ impl Worker {
             assert!(mismatch.is_none(), "{}", mismatch.unwrap_or_default());
             return true;
         }
-        let description = format!("GET {}: {}", key.path, describe(result));
-        let failure = self.failure(started, None, description);
+        let failure = self.failure(started, None, &format!("GET {}", key.path), result);
         self.stats.lock().failures.push(failure);
         false
     }

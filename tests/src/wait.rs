@@ -1,36 +1,64 @@
 //! Waits for a condition instead of sleeping for a fixed time.
+//!
+//! A timeout of [`LONG`] or more only ends a test that has failed. So it stretches while the machine has more runnable threads than
+//! cores, and by the factor in `RAFTLET_WAIT_FACTOR`, for slow machines. Shorter timeouts are exact.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-/// The timeout for something that must happen. It is long because it only ends tests that have failed, however busy the
-/// machine is.
-pub const LONG: Duration = Duration::from_secs(600);
+use crate::settings;
+
+/// The timeout for something that must happen.
+pub const LONG: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
+const LOAD_MAX: f64 = 10.0;
+
+/// By how much a long timeout is stretched at the moment.
+fn slowdown() -> f64 {
+    static FACTOR: LazyLock<f64> = LazyLock::new(|| settings::number("RAFTLET_WAIT_FACTOR", 1).max(1) as f64);
+    static CORES: LazyLock<f64> = LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from) as f64);
+    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let load: f64 = load.split(' ').next().and_then(|average| average.parse().ok()).unwrap_or(0.0);
+    *FACTOR * (load / *CORES).clamp(1.0, LOAD_MAX)
+}
+
+/// The timeout for a call that blocks, such as a read from a socket. It exceeds a node's own timeouts, so that those fire first.
+pub fn blocking() -> Duration {
+    LONG.mul_f64(4.0 * slowdown())
+}
 
 /// Polls until `probe` gives something.
 ///
 /// # Panics
 /// When `timeout` has passed; the message has `what`.
 #[track_caller]
-pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
-    match poll(timeout, &mut probe) {
+pub fn until<T>(what: &str, timeout: Duration, probe: impl FnMut() -> Option<T>) -> T {
+    let started = Instant::now();
+    match poll(timeout, probe) {
         Some(found) => found,
-        None => panic!("waited {timeout:?} in vain until {what}"),
+        None => panic!("timed out after {:.1?} waiting until {what}", started.elapsed()),
     }
 }
 
 /// Polls until `probe` gives something or `timeout` has passed.
+#[track_caller]
 pub fn poll<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + timeout;
+    let (mut waited, mut last) = (Duration::ZERO, Instant::now());
     loop {
         if let Some(found) = probe() {
+            if timeout >= LONG && waited > timeout / 3 {
+                println!("slow wait at {}: {waited:.1?} of {timeout:?}", std::panic::Location::caller());
+            }
             return Some(found);
         }
-        if Instant::now() >= deadline {
+        let step = std::mem::replace(&mut last, Instant::now()).elapsed();
+        waited += if timeout >= LONG { step.div_f64(slowdown()) } else { step };
+        if waited >= timeout {
             return None;
         }
-        std::thread::sleep(POLL);
+        thread::sleep(POLL);
     }
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
 use crate::compatibility::RELEASED;
-use crate::{stress, toolchain};
+use crate::toolchain;
 
 /// The SDK and the client.
 const PACKAGES: [&str; 2] = ["raftlet-machine", "raftlet-client"];
@@ -23,7 +23,7 @@ pub fn check(sh: &Shell) -> Result<()> {
     })?;
     let program = install(sh)?;
     // All builds share their compiled dependencies.
-    let target = stress::target(sh).join("api");
+    let target = crate::build::target_dir(sh).join("api");
     let packages = PACKAGES.iter().flat_map(|package| ["--package", package]);
     // Semver lets a minor version before 1.0 break the API. Raftlet is stricter: a release only adds to it.
     cmd!(sh, "{program} semver-checks --baseline-rev {RELEASED} --release-type minor --all-features {packages...}")

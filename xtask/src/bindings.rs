@@ -23,7 +23,7 @@ const OPTIONS: [&str; 10] = [
 
 pub fn build(sh: &Shell) -> Result<()> {
     let tools = sh.current_dir().join("target/tools");
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
+    let cargo = crate::build::cargo_path();
     let install = ["--locked", "--no-default-features", "--features", "rust", "--version", VERSION];
     cmd!(sh, "{cargo} install {install...} --root {tools} wit-bindgen-cli").run()?;
     let made = tools.join("made");

@@ -1,4 +1,4 @@
-//! `cargo xtask proof programs`: backward compatibility with an earlier commit. Runs that commit's system tests, with
+//! `cargo xtask stress compatibility`: backward compatibility with an earlier commit. Runs that commit's system tests, with
 //! its client and modules built by its SDK, against the current binary. Then tests the current client against the last
 //! release's binary.
 
@@ -9,14 +9,14 @@ use xshell::{Shell, cmd};
 
 use crate::earlier::{self, Earlier};
 use crate::guests::OUT_DIR;
-use crate::stress::has_test;
+use crate::stress;
 
-pub const NAME: &str = "programs";
+pub const NAME: &str = "compatibility";
 pub const ABOUT: &str = "an earlier commit's tests, client and modules against the current binary; --from COMMIT";
 
 /// The commit of the last release.
 pub const RELEASED: &str = "276121a";
-/// What clients, modules and operators do. The commit's other tests are about faults, and the present ones have those, too.
+/// The last release's test binaries for what clients, modules and operators do. The commit's other tests are about faults, and the present ones have those, too.
 const TESTS: [&str; 24] = [
     "backups",
     "bad_input",
@@ -51,8 +51,8 @@ const DIFFERENT: [(&str, &[&str]); 1] = [(
 
 /// `program` is the current binary.
 pub fn run(sh: &Shell, from: Option<&str>, program: &Path) -> Result<()> {
-    let cargo = &std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-    let Earlier { source, target } = earlier::check_out(sh, from.unwrap_or(RELEASED), "debug")?;
+    let cargo = &crate::build::cargo_path();
+    let Earlier { source, target } = earlier::check_out(sh, from.unwrap_or(RELEASED))?;
     let guests = source.join(OUT_DIR);
     {
         let _source = sh.push_dir(&source);
@@ -62,7 +62,9 @@ pub fn run(sh: &Shell, from: Option<&str>, program: &Path) -> Result<()> {
         cmd!(sh, "{cargo} xtask javascript").run()?;
         println!("=== running the earlier tests against {}", program.display());
         DIFFERENT.iter().for_each(|(why, tests)| println!("skipping these tests, because {why}: {}", tests.join(", ")));
-        let tests = TESTS.iter().filter(|test| has_test(&source, test)).flat_map(|test| ["--test", test]);
+        let exists =
+            |test: &&&str| [".rs", "/main.rs"].iter().any(|end| sh.path_exists(format!("tests/tests/{test}{end}")));
+        let tests = TESTS.iter().filter(exists).flat_map(|test| ["--test", test]);
         let skipped = DIFFERENT.iter().flat_map(|(_, tests)| *tests).flat_map(|test| ["--skip", test]);
         cmd!(sh, "{cargo} test --locked --workspace --no-fail-fast {tests...} -- --test-threads 2 {skipped...}")
             .env("RAFTLET_BIN", program)
@@ -71,7 +73,8 @@ pub fn run(sh: &Shell, from: Option<&str>, program: &Path) -> Result<()> {
             .context("the earlier commit's tests fail against the current binary")?;
     }
     println!("=== testing the current client against the last release");
-    cmd!(sh, "{cargo} test --locked --workspace --test client -- --test-threads 2")
+    sh.cmd(stress::system_test(sh, "features")?)
+        .args(["client::", "--test-threads=2"])
         .env("RAFTLET_BIN", "released")
         .env("RAFTLET_GUESTS", &guests)
         .run()

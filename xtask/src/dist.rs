@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use xshell::{Shell, cmd};
 
-use crate::{bench, setup, stress};
+use crate::{bench, setup};
 
 const PROFILE: &str = "host/package/profile.xz";
 
@@ -39,7 +39,7 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
 
 /// Builds `target/dist/raftlet`, and returns its path.
 pub fn build(sh: &Shell) -> Result<PathBuf> {
-    let out = sh.create_dir(stress::target(sh).join("dist"))?;
+    let out = sh.create_dir(crate::build::target_dir(sh).join("dist"))?;
     let (packed, profile) = (out.join("profile.xz"), out.join("profile"));
     // With its time, by which cargo sees whether it is another one.
     cmd!(sh, "cp --preserve=timestamps {PROFILE} {packed}").run()?;
@@ -70,7 +70,7 @@ pub fn build_static(sh: &Shell) -> Result<Option<PathBuf>> {
         return Ok(None);
     }
     println!("=== static build for systems without glibc");
-    let directory = stress::target(sh).join("dist/static");
+    let directory = crate::build::target_dir(sh).join("dist/static");
     compile(sh, "build", &target, &directory, &[])?;
     Ok(Some(directory.join(target).join("dist/raftlet")))
 }
@@ -81,7 +81,7 @@ fn is_installed(sh: &Shell, program: &str) -> bool {
 
 /// Writes `PROFILE`.
 fn record_profile(sh: &Shell) -> Result<()> {
-    let directory = stress::target(sh).join("counting");
+    let directory = crate::build::target_dir(sh).join("counting");
     let (raw_profiles, profile) = (directory.join("counts"), directory.join("profile"));
     let merge = llvm_profdata(sh)?;
     println!("=== instrumented build");
@@ -115,7 +115,7 @@ fn host(sh: &Shell) -> Result<String> {
 /// With a directory for each flag, the next build compiles only what has changed. With a target that is named, cargo passes
 /// the flags to the crates of the binary, but not to macros and build scripts.
 fn compile(sh: &Shell, command: &str, target: &str, directory: &Path, flags: &[&str]) -> Result<()> {
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
+    let cargo = crate::build::cargo_path();
     // Makes the binary independent of the checkout's path.
     let here = format!("--remap-path-prefix={}=.", sh.current_dir().display());
     let _flags = sh.push_env("CARGO_ENCODED_RUSTFLAGS", [flags, &[&here]].concat().join("\x1f"));

@@ -1,14 +1,10 @@
 //! Checks out another commit into `target/earlier/source` and builds it in `target/earlier/target`, for compatibility
 //! tests. Later runs build incrementally. Never modifies the working tree.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
-
-use crate::mutations::copy;
-use crate::stress;
 
 pub struct Earlier {
     pub source: PathBuf,
@@ -16,9 +12,9 @@ pub struct Earlier {
     pub target: PathBuf,
 }
 
-/// Gets the source of this commit. `profile` is the directory that its build will have below the target.
-pub fn check_out(sh: &Shell, commit: &str, profile: &str) -> Result<Earlier> {
-    let directory = stress::target(sh).join("earlier");
+/// Gets the source of this commit.
+pub fn check_out(sh: &Shell, commit: &str) -> Result<Earlier> {
+    let directory = crate::build::target_dir(sh).join("earlier");
     let (source, target) = (directory.join("source"), directory.join("target"));
     let name = format!("{commit}^{{commit}}");
     let commit = cmd!(sh, "git rev-parse --verify {name}").read().with_context(|| format!("no commit {commit}"))?;
@@ -28,23 +24,15 @@ pub fn check_out(sh: &Shell, commit: &str, profile: &str) -> Result<Earlier> {
     }
     // git updates the modification time of changed files only, so cargo rebuilds only those.
     cmd!(sh, "git -C {source} checkout --quiet --force --detach {commit}").run()?;
-    let ours = stress::target(sh).join(profile);
-    if !target.join(profile).exists() && ours.join(".fingerprint").is_dir() {
-        println!("reusing the workspace's compiled dependencies");
-        let listed = cmd!(sh, "git -C {source} ls-files -z").quiet().read()?;
-        let files: BTreeSet<PathBuf> = listed.split('\0').filter(|file| !file.is_empty()).map(PathBuf::from).collect();
-        copy::link_dependencies(&ours, &target.join(profile), &copy::packages(&source, &files)?)?;
-    }
     Ok(Earlier { source, target })
 }
 
 /// Builds the program of this commit, and returns its path.
 pub fn build(sh: &Shell, commit: &str, release: bool) -> Result<PathBuf> {
     let (profile, flag): (_, &[&str]) = if release { ("release", &["--release"]) } else { ("debug", &[]) };
-    let Earlier { source, target } = check_out(sh, commit, profile)?;
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
+    let Earlier { source, target } = check_out(sh, commit)?;
+    let cargo = crate::build::cargo_path();
     let _source = sh.push_dir(&source);
-    // With the features that the workspace's own program is built with: see `stress.rs`.
     let args: &[&str] = if release { &["--package", "raftlet"] } else { &["--workspace", "--bin", "raftlet"] };
     cmd!(sh, "{cargo} build --locked {flag...} {args...}").env("CARGO_TARGET_DIR", &target).run()?;
     Ok(target.join(profile).join("raftlet"))

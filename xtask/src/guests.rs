@@ -1,53 +1,47 @@
-//! Builds the guests as core modules, which the host turns into components. The build must be reproducible across
-//! checkouts, because the binary embeds `host/modules/kv.wasm` and CI compares it with a fresh build.
+//! Builds the guests as core modules, which the host turns into components. The build of the embedded ones must be reproducible across
+//! checkouts, because CI compares `host/modules` with a fresh build.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
-use wit_parser::Resolve;
 use xshell::{Shell, cmd};
 
+use crate::build;
 use crate::toolchain::{self, Compiler, TARGET, Toolchain};
 
-/// (package, crate file, module file).
-type Guest = (&'static str, &'static str, &'static str);
-const GUESTS: [Guest; 8] = [
-    ("guest-kv", "guest_kv", "kv"),
-    ("counter", "counter", "counter"),
-    ("counter2", "counter2", "counter2"),
-    ("etcd-rules", "etcd_rules", "etcd-rules"), // not beside etcd, its library, which would export itself, too
-    ("hostile", "hostile", "hostile"),
-    ("later", "later", "later"),
-    ("ranges", "ranges", "ranges"),
-    ("watch", "watch", "watch"),
+/// Packages that cargo builds together, and therefore with the same features of the SDK.
+struct Group {
+    packages: &'static [&'static str],
+    /// The features of all of them, so that building only some doesn't compile the SDK again.
+    features: &'static str,
+    /// Whether calls are inlined more eagerly than with the settings that a user's project has.
+    is_inlined: bool,
+}
+
+const fn group(features: &'static str, packages: &'static [&'static str]) -> Group {
+    Group { packages, features, is_inlined: false }
+}
+
+/// The guests that the binary embeds, each with a sidecar that describes it.
+const EMBEDDED: [Group; 2] = [Group { is_inlined: true, ..group("guest", &["guest-kv"]) }, group("guest", &["etcd"])];
+/// `host-crypto` and `sql` would make the others need feature level 4. `grpc` changes no module that doesn't use it, but without it
+/// syn would have other features, and cargo would compile everything that uses a derive macro again.
+const OTHERS: [Group; 5] = [
+    Group {
+        is_inlined: true,
+        ..group("guest", &["counter", "counter2", "etcd-rules", "hostile", "later", "ranges", "watch"])
+    },
+    group("grpc", &["calls", "chat", "cron", "ledger", "limits", "lock", "queue", "seats", "seats2", "users"]),
+    group("grpc auth", &["members", "shop"]),
+    group("grpc auth host-crypto", &["crypto-rust", "tickets"]),
+    group("grpc sql", &["library", "sql", "tpcb"]),
 ];
-/// Guests that use the SDK's `axum` feature. They are built separately, so that cargo doesn't enable it for the others,
-/// and with the settings that a user's project has.
-const SERVICES: [Guest; 11] = [
-    ("calls", "calls", "calls"),
-    ("chat", "chat", "chat"),
-    ("cron", "cron", "cron"),
-    ("etcd", "etcd", "etcd"),
-    ("ledger", "ledger", "ledger"),
-    ("limits", "limits", "limits"),
-    ("lock", "lock", "lock"),
-    ("queue", "queue", "queue"),
-    ("seats", "seats", "seats"),
-    ("seats2", "seats2", "seats2"),
-    ("users", "users", "users"),
-];
-/// Guests that use the SDK's `auth` feature, built separately for the same reason.
-const PUBLIC: [Guest; 2] = [("members", "members", "members"), ("shop", "shop", "shop")];
-/// With the feature `host-crypto` too, which would make the others need feature level 4.
-const HOST_CRYPTO: [Guest; 2] = [("crypto-rust", "crypto_rust", "crypto-rust"), ("tickets", "tickets", "tickets")];
-/// With the feature `sql`.
-const SQL: [Guest; 3] = [("library", "library", "library"), ("sql", "sql", "sql"), ("tpcb", "tpcb", "tpcb")];
-/// Guests that the binary embeds, each with a sidecar that describes it.
-const EMBEDDED: [&str; 2] = ["kv", "etcd"];
 const EMBEDDED_DIR: &str = "host/modules";
-/// The output directory, relative to the workspace root. Tests find it through `RAFTLET_GUESTS`.
+/// The output directory of `cargo xtask guests`, relative to the workspace root.
 pub const OUT_DIR: &str = "target/guests";
+/// The profiles in `Cargo.toml`.
+const OPTIMIZED: &str = "guest";
+const FOR_TESTS: &str = "test-guest";
 
 #[derive(clap::Args, Default)]
 pub struct Options {
@@ -62,76 +56,95 @@ pub struct Options {
     pub compiler: Option<Compiler>,
 }
 
-/// Builds all guests and returns the directory they are in.
-pub fn build(sh: &Shell, options: &Options) -> Result<PathBuf> {
-    let toolchain = Toolchain::get(sh, options.compiler)?;
+/// `cargo xtask guests`: builds all guests with full optimization, or only the embedded ones to update or check them.
+pub fn build(sh: &Shell, options: &Options) -> Result<()> {
+    let (toolchain, out) = (Toolchain::get(sh, options.compiler)?, sh.current_dir().join(OUT_DIR));
     println!("building guests with {}", toolchain.identity);
-    let inlined = format!("-Cllvm-args=-inline-threshold={INLINE_THRESHOLD}");
-    let mut cores = compile(sh, &toolchain, &GUESTS, &[], Some(inlined))?;
-    cores.extend(compile(sh, &toolchain, &SERVICES, &[], None)?);
-    // These don't use gRPC. But without the feature, syn would have other features than above, and cargo would compile it and
-    // everything that uses a derive macro again.
-    let grpc = ["--features", "raftlet-machine/grpc"];
-    cores.extend(compile(sh, &toolchain, &PUBLIC, &grpc, None)?);
-    cores.extend(compile(sh, &toolchain, &HOST_CRYPTO, &grpc, None)?);
-    cores.extend(compile(sh, &toolchain, &SQL, &grpc, None)?);
-    let out = sh.current_dir().join(OUT_DIR);
-    sh.create_dir(&out)?;
-    for (name, file) in cores {
-        let core = sh.read_binary_file(file)?;
-        check_contract(&core).with_context(|| format!("{name} does not match the WIT contract"))?;
-        println!("{OUT_DIR}/{name}.wasm  {} bytes", core.len());
-        sh.write_file(out.join(name).with_extension("wasm"), core)?;
+    let others = if options.bless || options.check { &[][..] } else { &OTHERS };
+    for group in EMBEDDED.iter().chain(others) {
+        compile(sh, &toolchain, OPTIMIZED, group, group.packages, &out)?;
     }
-    if options.bless {
-        EMBEDDED.iter().try_for_each(|name| bless(sh, &toolchain, name, &built(sh, name)?))?;
+    for name in embedded_names() {
+        let fresh = sh.read_binary_file(out.join(name).with_extension("wasm"))?;
+        if options.bless {
+            bless(sh, &toolchain, name, &fresh)?;
+        } else if options.check {
+            check(sh, &toolchain, name, &fresh)?;
+        }
     }
-    if options.check {
-        check_embedded(sh, options.compiler)?;
-    }
-    Ok(out)
+    Ok(())
 }
 
-/// Fails if a module that the binary embeds differs from the one that was last built.
-pub fn check_embedded(sh: &Shell, compiler: Option<Compiler>) -> Result<()> {
-    let toolchain = Toolchain::get(sh, compiler)?;
-    EMBEDDED.iter().try_for_each(|name| check(sh, &toolchain, name, &built(sh, name)?))
+/// Fails if a module that the binary embeds differs from what its source builds.
+pub fn check_embedded(sh: &Shell) -> Result<()> {
+    build(sh, &Options { check: true, ..Options::default() })
 }
 
-fn built(sh: &Shell, name: &str) -> Result<Vec<u8>> {
-    sh.read_binary_file(format!("{OUT_DIR}/{name}.wasm")).context("`cargo xtask guests` builds the modules")
+/// The directory of the tests' modules. They find it through `RAFTLET_GUESTS`.
+pub fn test_dir(sh: &Shell) -> PathBuf {
+    build::target_dir(sh).join("test-guests")
 }
 
-/// Builds the core modules, and returns the name and the file of each.
+/// Builds these guests, or all, as quickly as tests allow. The embedded ones are copied.
+pub fn build_for_tests(sh: &Shell, only: Option<&[String]>) -> Result<()> {
+    let (toolchain, out) = (Toolchain::get(sh, None)?, sh.create_dir(test_dir(sh))?);
+    for name in embedded_names() {
+        sh.copy_file(files(name).0, &out)?;
+    }
+    for group in &OTHERS {
+        let is_wanted = |package: &&str| only.is_none_or(|only| only.iter().any(|name| name == package));
+        let packages: Vec<&str> = group.packages.iter().copied().filter(is_wanted).collect();
+        if !packages.is_empty() {
+            compile(sh, &toolchain, FOR_TESTS, &Group { is_inlined: false, ..*group }, &packages, &out)?;
+        }
+    }
+    Ok(())
+}
+
+fn module_name(package: &str) -> &str {
+    package.trim_start_matches("guest-")
+}
+
+fn embedded_names() -> impl Iterator<Item = &'static str> {
+    EMBEDDED.iter().flat_map(|group| group.packages).map(|package| module_name(package))
+}
+
+/// Builds these packages of a group, and copies their modules into `out`.
 fn compile(
     sh: &Shell,
     toolchain: &Toolchain,
-    guests: &[Guest],
-    features: &[&str],
-    flag: Option<String>,
-) -> Result<Vec<(&'static str, PathBuf)>> {
-    // With `--remap-path-prefix`, cargo keeps only one build of a crate for all flags. In one directory, the passes would overwrite each
+    profile: &str,
+    group: &Group,
+    packages: &[&str],
+    out: &Path,
+) -> Result<()> {
+    // With `--remap-path-prefix`, cargo keeps only one build of a crate for all flags. In one directory, the groups would overwrite each
     // other's dependencies, and every run would compile everything again.
-    let suffix = if flag.is_some() { "-inlined" } else { "" };
-    let target_dir = sh.current_dir().join(format!("target/guests-build/{}{suffix}", toolchain.name()));
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-    let packages = guests.iter().flat_map(|(package, ..)| ["--package", package]);
-    let args = [features, toolchain.cargo_args()].concat();
+    let suffix = if group.is_inlined { "-inlined" } else { "" };
+    let target_dir = build::target_dir(sh).join(format!("guests-build/{}{suffix}", toolchain.name()));
+    let (cargo, args) = (build::cargo_path(), toolchain.cargo_args());
+    let selection = packages.iter().map(|package| format!("--package={package}"));
+    let features = group.features.split(' ').map(|feature| format!("--features=raftlet-machine/{feature}"));
     // Ignore the flags in the caller's environment, which would change the output.
-    let flags: Vec<_> = rustflags(sh, toolchain)?.into_iter().chain(flag).collect();
-    let mut build = cmd!(
-        sh,
-        "{cargo} build --quiet --locked --lib --profile guest --target {TARGET} --target-dir {target_dir} {packages...} {args...}"
-    )
-    .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
-    .env_remove("RUSTFLAGS")
-    .env_remove("CARGO_INCREMENTAL");
-    for (name, value) in toolchain.cargo_env() {
-        build = build.env(name, value);
+    let mut flags = rustflags(sh, toolchain)?;
+    flags.extend(group.is_inlined.then(|| format!("-Cllvm-args=-inline-threshold={INLINE_THRESHOLD}")));
+    cmd!(sh, "{cargo} build --quiet --locked --lib --profile {profile} --target {TARGET} --target-dir {target_dir}")
+        .args(selection.chain(features))
+        .args(args)
+        .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
+        .env_remove("RUSTFLAGS")
+        .env_remove("CARGO_INCREMENTAL")
+        .envs(toolchain.cargo_env().iter().copied())
+        .quiet()
+        .run()
+        .context("failed to build the guests")?;
+    for package in packages {
+        let built = target_dir.join(TARGET).join(profile).join(package.replace('-', "_")).with_extension("wasm");
+        let (module, file) = (sh.read_binary_file(built)?, out.join(module_name(package)).with_extension("wasm"));
+        println!("{}  {} bytes", file.strip_prefix(sh.current_dir()).unwrap_or(&file).display(), module.len());
+        sh.write_file(file, module)?;
     }
-    build.run().context("failed to build the guests")?;
-    let built = target_dir.join(TARGET).join("guest");
-    Ok(guests.iter().map(|(_, file, name)| (*name, built.join(file).with_extension("wasm"))).collect())
+    Ok(())
 }
 
 /// An instance's memory is searched for written pages after each batch, its stack too, and the default is 1 MiB.
@@ -162,21 +175,6 @@ pub fn rustflags(sh: &Shell, toolchain: &Toolchain) -> Result<Vec<String>> {
         remaps.iter().map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display())).collect();
     flags.push(format!("-Clink-arg=-zstack-size={STACK_BYTES}"));
     Ok(flags)
-}
-
-/// Validates a module as the host does: it must convert to a component that matches its metadata.
-fn check_contract(core: &[u8]) -> Result<()> {
-    // The SDK doesn't name the functions that came later: see `host/guest/src/inspect.rs`.
-    let mut resolve = Resolve { all_features: true, ..Resolve::default() };
-    resolve.push_str("machine.wit", include_str!("../../wit/wit/machine.wit"))?;
-    let later =
-        "package raftlet:host; world later { import raftlet:machine/store@0.1.0; import raftlet:machine/crypto@0.1.0;
-                 import raftlet:machine/sql@0.1.0; }";
-    let package = resolve.push_str("later.wit", later)?;
-    let world = resolve.select_world(&[package], None)?;
-    let mut core = core.to_vec();
-    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8)?;
-    ComponentEncoder::default().module(&core)?.validate(true).encode().map(drop)
 }
 
 /// The sidecar's three facts about the embedded module.

@@ -43,13 +43,8 @@ pub fn run(sh: &Shell, accept: bool) -> Result<()> {
 
 /// The bench binary, of the build that the tests use, so that nothing is compiled again.
 fn build(sh: &Shell) -> Result<PathBuf> {
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-    let messages =
-        cmd!(sh, "{cargo} build --locked --workspace --all-targets --message-format=json-render-diagnostics")
-            .envs(crate::checks::LINTING)
-            // The baseline is for the unmodified profile in `Cargo.toml`.
-            .env_remove("CARGO_PROFILE_DEV_OPT_LEVEL")
-            .read()?;
+    let selection = ["--workspace", "--bench", BENCH, "--message-format=json-render-diagnostics"];
+    let messages = crate::build::cargo(sh, "build").args(selection).read()?;
     let executable =
         messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()).find_map(|message| {
             let target = &message["target"];

@@ -1,21 +1,20 @@
-//! Tests the JavaScript SDK in `wit/js`, the example project and the manual's examples, and builds the JavaScript
-//! modules that the system tests run.
+//! The JavaScript packages: the SDK in `wit/js`, the example project, the manual's examples, and the modules that system tests run.
 
-use anyhow::{Result, ensure};
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
 use xshell::{Shell, cmd};
 
-use crate::guests::OUT_DIR;
-use crate::tally::Tally;
-use crate::{prerequisites, stress};
+use crate::{build, guests, prerequisites, setup};
 
-const PACKAGE: &str = "wit/js";
+const SDK: &str = "wit/js";
 const EXAMPLE: &str = "examples/todo-js";
-const MANUAL: &str = "tests/manual";
 const SQL: &str = "tests/sql";
-/// The directories in which `npm test` runs. The SDK comes first, because the others need its dependencies.
-const TESTED: [&str; 4] = [PACKAGE, EXAMPLE, MANUAL, SQL];
-const STATUS_PAGE: &str = "host/http/src/endpoints/status_page";
 const GUEST: &str = "tests/guests/members/js";
+/// The directories in which `npm test` runs. The SDK comes first, because the others need its dependencies.
+const TESTED: [&str; 4] = [SDK, EXAMPLE, "tests/manual", SQL];
+const STATUS_PAGE: &str = "host/http/src/endpoints/status_page";
 /// (directory, file) of each module that tests run.
 const MODULES: [(&str, &str); 4] = [
     (EXAMPLE, "todo-js.wasm"),
@@ -24,40 +23,43 @@ const MODULES: [(&str, &str); 4] = [
     (SQL, "sql-js.wasm"),
 ];
 
-/// `cargo xtask javascript`, for which a missing Node.js is an error.
+/// `cargo xtask javascript`: builds the modules next to those of `cargo xtask guests`, and runs the tests.
 pub fn run(sh: &Shell) -> Result<()> {
-    let mut tally = Tally::new(true);
-    let result = test(sh, &mut tally);
-    print!("{tally}");
-    result
+    setup::require(sh, prerequisites::NODE)?;
+    let _path = sh.push_env("PATH", prerequisites::search_path(&build::target_dir(sh)));
+    build(sh, &sh.current_dir().join(guests::OUT_DIR))?;
+    tests(sh).try_for_each(|(name, mut command)| {
+        anyhow::ensure!(command.status()?.success(), "{name} failed");
+        Ok(())
+    })
 }
 
-/// Runs the tests, then builds the modules into the directory of the other guests.
-pub fn test(sh: &Shell, tally: &mut Tally) -> Result<()> {
-    let failures_before = tally.failures();
-    let target = stress::target(sh);
-    if prerequisites::NODE.is_installed(&target) {
-        let _path = sh.push_env("PATH", prerequisites::search_path(&target));
-        for directory in TESTED {
-            cmd!(sh, "npm ci --no-audit --no-fund --prefer-offline --prefix {directory}").run()?;
-            let tested = cmd!(sh, "npm test --prefix {directory}").ignore_status().output()?;
-            let output = String::from_utf8_lossy(&[tested.stdout, tested.stderr].concat()).into_owned();
-            tally.add_node(directory, &output, tested.status.success());
-            if tally.failures() > failures_before {
-                println!("{output}");
-            }
-        }
-        cmd!(sh, "{PACKAGE}/node_modules/.bin/tsc --project {STATUS_PAGE}").run()?;
-        cmd!(sh, "npm ci --no-audit --no-fund --prefer-offline --prefix {GUEST}").run()?;
-        let out = sh.create_dir(OUT_DIR)?;
-        for (directory, module) in MODULES {
-            cmd!(sh, "npm run build --prefix {directory}").run()?;
-            sh.copy_file(sh.current_dir().join(directory).join("dist").join(module), out.join(module))?;
-        }
-    } else {
-        TESTED.iter().for_each(|directory| tally.add_missing(directory, prerequisites::NODE));
+/// Installs all packages' dependencies, and builds the modules into `out`.
+pub fn build(sh: &Shell, out: &Path) -> Result<()> {
+    for directory in TESTED.into_iter().chain([GUEST]) {
+        cmd!(sh, "npm ci --no-audit --no-fund --prefer-offline --prefix {directory}").run()?;
     }
-    let failures = tally.failures() - failures_before;
-    ensure!(failures == 0, "failures: {failures}");
+    sh.create_dir(out)?;
+    for (directory, module) in MODULES {
+        cmd!(sh, "npm run --silent build --prefix {directory}").run()?;
+        sh.copy_file(sh.current_dir().join(directory).join("dist").join(module), out.join(module))?;
+    }
     Ok(())
+}
+
+/// Whether the tests' modules are newer than the SDK and their own sources.
+pub fn is_built(sh: &Shell) -> bool {
+    MODULES.iter().all(|(directory, module)| {
+        let built = guests::test_dir(sh).join(module);
+        let generated = ["(", "-name", "node_modules", "-o", "-name", "dist", ")", "-prune"];
+        let newer = cmd!(sh, "find {SDK} {directory} {generated...} -o -type f -newer {built} -print").ignore_stderr();
+        newer.read().is_ok_and(|files| files.is_empty())
+    })
+}
+
+/// The name and the command of each test.
+pub fn tests(sh: &Shell) -> impl Iterator<Item = (String, Command)> {
+    let packages = TESTED.map(|directory| (directory, cmd!(sh, "npm test --prefix {directory}")));
+    let page = ("status page", cmd!(sh, "{SDK}/node_modules/.bin/tsc --project {STATUS_PAGE}"));
+    packages.into_iter().chain([page]).map(|(name, command)| (format!("javascript::{name}"), command.into()))
 }

@@ -9,7 +9,7 @@ const TARGET: &str = "aarch64-apple-darwin";
 
 pub fn check(sh: &Shell) -> Result<()> {
     toolchain::add_target(sh, TARGET).with_context(|| format!("there is no standard library for {TARGET}"))?;
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
+    let cargo = crate::build::cargo_path();
     cmd!(sh, "{cargo} check --locked --workspace --exclude xtask --exclude raftlet-tests --exclude raftlet-sqlite --target {TARGET}")
         // For this target only, so that the macros and build scripts of the tests' build are reused.
         .envs(toolchain::WITHOUT_C.map(|(name, program)| (format!("{name}_{TARGET}"), program)))

@@ -1,14 +1,16 @@
 //! `cargo xtask ...`: the commands that developers and CI run. This file only reads the command line.
 //!
-//! - Tests and checks: `checks.rs` lists the steps, `suite.rs` runs the tests in Rust, `setup.rs` installs what they need.
+//! - Tests: `checks.rs` has the steps, `tiers.rs` selects the tests, `build.rs` builds them, `runner.rs` runs them, and `setup.rs`
+//!   installs what they need.
 //! - Modules: `guests.rs` and `javascript.rs` build them, `toolchain.rs` finds their compiler, `bindings.rs` generates the SDK's bindings,
 //!   and `sqlite.rs` builds SQLite.
-//! - Long fault-injection tests: `stress.rs`, `mutations.rs` and `compatibility.rs`. `earlier.rs` checks out another commit for them.
+//! - Long tests: `stress.rs`, `mutations.rs` and `compatibility.rs`. `earlier.rs` checks out another commit for them.
 //! - Releases: `dist.rs` builds the binary, `package/` packages it, `bench/` compares it with etcd.
 
 mod api;
 mod bench;
 mod bindings;
+mod build;
 mod checks;
 mod compatibility;
 mod dist;
@@ -22,12 +24,12 @@ mod package;
 #[path = "../../tests/src/prerequisites/list.rs"]
 mod prerequisites;
 mod references;
+mod runner;
 mod setup;
 mod sqlite;
 mod steps;
 mod stress;
-mod suite;
-mod tally;
+mod tiers;
 mod toolchain;
 mod tutorial;
 
@@ -48,7 +50,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run all tests, then check the format, references and embedded modules; skips tests that need a missing program
+    /// Run the lints and the quick tier of tests, a larger tier, or some tests
     Test(checks::Options),
     /// Install the third-party programs that some tests and the release checks need
     Setup,
@@ -57,9 +59,6 @@ enum Command {
         /// Run only the steps with this in their name
         #[arg(long, value_name = "STEP")]
         only: Option<String>,
-        /// Run all steps except this one
-        #[arg(long, value_name = "STEP", conflicts_with = "only", value_parser = checks::RELEASE_STEPS)]
-        skip: Option<String>,
     },
     /// Build the modules into target/guests/*.wasm
     Guests(guests::Options),
@@ -67,7 +66,7 @@ enum Command {
     Bindings,
     /// Build host/sqlite into target/sqlite-build, for a new feature level; needs clang-19 and wasi-libc
     Sqlite,
-    /// Test the JavaScript example and build it into target/guests/todo-js.wasm
+    /// Test the JavaScript packages, and build their modules into target/guests
     Javascript,
     /// Follow the tutorials in docs/start, and check their results
     Tutorial,
@@ -78,7 +77,8 @@ enum Command {
         accept: bool,
     },
     /// Run the long form of a fault-injection, soak or mutation test
-    Proof(stress::Options),
+    #[command(alias = "proof")]
+    Stress(stress::Options),
     /// Build target/dist/raftlet for packages and benchmarks, with profile-guided optimisation
     Dist(dist::Options),
     /// Build a Debian package, an archive and a container image into target/package
@@ -104,15 +104,15 @@ fn run(command: Command) -> Result<bool> {
     sh.change_dir(workspace());
     match command {
         Command::Test(options) => return checks::test(&sh, &options),
-        Command::ReleaseCheck { only, skip } => return checks::release(&sh, only.as_deref(), skip.as_deref()),
+        Command::ReleaseCheck { only } => return checks::release(&sh, only.as_deref()),
         Command::Setup => setup::run(&sh),
-        Command::Guests(options) => guests::build(&sh, &options).map(drop),
+        Command::Guests(options) => guests::build(&sh, &options),
         Command::Bindings => bindings::build(&sh),
         Command::Sqlite => sqlite::build(&sh),
         Command::Javascript => javascript::run(&sh),
-        Command::Tutorial => tutorial::run(&sh, &stress::target(&sh).join("debug")),
+        Command::Tutorial => tutorial::run(&sh, &build::binaries(&sh)),
         Command::Instructions { accept } => instructions::run(&sh, accept),
-        Command::Proof(options) => stress::run(&sh, &options),
+        Command::Stress(options) => stress::run(&sh, &options),
         Command::Dist(options) => dist::run(&sh, &options),
         Command::Package(options) => package::make(&sh, &options),
         Command::Bench(options) => bench::run(&sh, &options),

@@ -1,4 +1,4 @@
-//! Mutation tests. Each bug in `tests/mutations.toml` is applied to a copy of the source in `target/planted`, and
+//! Mutation tests. Each bug in `tests/mutations.toml` is applied to a copy of the source in `target/mutations`, and
 //! one of its listed tests must then fail. The tests first run on the unmodified copy, because a test that always fails
 //! shows nothing. The workspace itself is never modified.
 
@@ -41,7 +41,7 @@ struct Edit {
 enum Check {
     /// `unit CRATE FILTER`: of one crate, named without `raftlet-`.
     Unit { krate: String, filter: String },
-    /// `system FILE [FILTER] [VARIABLE=VALUE ...]`: in `tests/tests/`, with the binary of the copy.
+    /// `system MODULE [FILTER] [VARIABLE=VALUE ...]`: a module of the system tests, such as `faults::soak`, with the binary of the copy.
     System { test: String, filter: Option<String>, variables: Vec<(String, String)> },
 }
 
@@ -85,8 +85,8 @@ pub fn run(sh: &Shell, only: Option<&str>) -> Result<()> {
         println!("| {name} | {} | {seconds} |", caught.as_deref().unwrap_or("**nothing**"));
     }
     let missed = table.iter().filter(|(_, caught, _)| caught.is_none()).count();
-    println!("{} of {} planted bugs were caught", table.len() - missed, table.len());
-    if missed > 0 { bail!("{missed} planted bugs were not caught") } else { Ok(()) }
+    println!("{} of {} mutations were caught", table.len() - missed, table.len());
+    if missed > 0 { bail!("{missed} mutations were not caught") } else { Ok(()) }
 }
 
 fn read(root: &Path) -> Result<Vec<Mutation>> {
@@ -152,7 +152,7 @@ impl Check {
                 }
                 Check::System { test: test.into(), filter, variables }
             }
-            _ => bail!("a check is `unit CRATE FILTER` or `system FILE [FILTER] [VARIABLE=VALUE ...]`, not {line:?}"),
+            _ => bail!("a check is `unit CRATE FILTER` or `system MODULE [FILTER] [VARIABLE=VALUE ...]`, not {line:?}"),
         };
         Ok(check)
     }
@@ -174,18 +174,10 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::stress;
+    use crate::tiers::Filter;
 
     fn root() -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
-    }
-
-    /// The names of the top-level functions of a system test, which is a file or a directory.
-    fn functions_of(test: &str) -> Vec<String> {
-        let path = root().join("tests/tests").join(test);
-        let files = fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path());
-        let sources: String = files.chain([path.with_extension("rs")]).flat_map(fs::read_to_string).collect();
-        sources.lines().filter_map(|line| Some(line.strip_prefix("fn ")?.split_once('(')?.0.to_owned())).collect()
     }
 
     /// Fails as soon as a line that a bug replaces has changed.
@@ -211,16 +203,22 @@ mod tests {
 
     #[test]
     fn every_mutation_names_existing_test() {
+        let targets = crate::build::test_targets(&Shell::new().unwrap()).unwrap();
+        let mut missing = Vec::new();
         for mutation in read(&root()).unwrap() {
             assert!(!mutation.caught_by.is_empty(), "{}", mutation.name);
             for check in mutation.caught_by {
-                if let Check::System { test, filter, .. } = &check {
-                    assert!(stress::has_test(&root(), test), "{}: there is no {test} in tests/tests", mutation.name);
-                    let matches = |filter: &String| functions_of(test).iter().any(|name| name.contains(filter));
-                    assert!(filter.iter().all(matches), "{}: `{check}` matches no test", mutation.name);
+                let name = match &check {
+                    Check::Unit { krate, filter } => format!("raftlet-{krate}::{filter}"),
+                    Check::System { test, filter, .. } => format!("{test}::{}", filter.as_deref().unwrap_or_default()),
+                };
+                let filter = Filter::new(&name, &targets);
+                if !targets.iter().any(|target| filter.may_match(target)) {
+                    missing.push(format!("{}: `{check}` matches no test", mutation.name));
                 }
             }
         }
+        assert!(missing.is_empty(), "{}", missing.join("\n"));
     }
 
     #[test]

@@ -5,11 +5,10 @@ use anyhow::{Context, Result, ensure};
 use xshell::{Shell, cmd};
 
 use crate::prerequisites::{self, Prerequisite, Source};
-use crate::stress;
 
 /// Installs what is missing, with one call of each package manager. Fails if anything is still missing afterwards.
 pub fn run(sh: &Shell) -> Result<()> {
-    let target = stress::target(sh);
+    let target = crate::build::target_dir(sh);
     let missing = || prerequisites::ALL.into_iter().filter(|prerequisite| !prerequisite.is_installed(&target));
     let (mut debian, mut conda) = (Vec::new(), Vec::new());
     for prerequisite in missing() {
@@ -32,7 +31,7 @@ pub fn run(sh: &Shell) -> Result<()> {
 
 /// Fails, and says how to get it, unless it is installed.
 pub fn require(sh: &Shell, prerequisite: Prerequisite) -> Result<()> {
-    ensure!(prerequisite.is_installed(&stress::target(sh)), "this {}", prerequisite.install_hint());
+    ensure!(prerequisite.is_installed(&crate::build::target_dir(sh)), "this {}", prerequisite.install_hint());
     Ok(())
 }
 
@@ -68,7 +67,7 @@ fn install_with_micromamba(sh: &Shell, packages: &[&str]) -> Result<()> {
     if packages.is_empty() {
         return Ok(());
     }
-    let prefix = stress::target(sh).join(prerequisites::CONDA_PREFIX);
+    let prefix = crate::build::target_dir(sh).join(prerequisites::CONDA_PREFIX);
     // `create` would remove what an earlier run has installed.
     let verb = if prefix.join("conda-meta").is_dir() { "install" } else { "create" };
     cmd!(sh, "micromamba {verb} --yes --quiet --prefix {prefix} --channel conda-forge {packages...}")

@@ -44,7 +44,7 @@ const OPTIONS: [&str; 22] = [
 pub fn build(sh: &Shell) -> Result<()> {
     let version = cmd!(sh, "{CLANG} -dumpversion").read().context("install Debian's clang-19 and wasi-libc")?;
     let toolchain = Toolchain::get(sh, None)?;
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
+    let cargo = crate::build::cargo_path();
     let target_dir = sh.current_dir().join("target/sqlite-build");
     let [headers, libraries] = LIBC;
     let args = toolchain.cargo_args();

@@ -28,9 +28,11 @@ impl Steps {
 
     /// Runs the step if it is selected. Returns false if it failed.
     pub fn run(&mut self, name: &str, step: impl FnOnce() -> Result<()>) -> bool {
-        if !self.includes(name) {
-            return true;
-        }
+        !self.includes(name) || self.record(name, step)
+    }
+
+    /// Runs the step in any case.
+    pub fn record(&mut self, name: &str, step: impl FnOnce() -> Result<()>) -> bool {
         println!("\n=== {name}");
         let stopwatch = Stopwatch::start();
         let result = step();

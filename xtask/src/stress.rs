@@ -1,13 +1,15 @@
-//! `cargo xtask proof NAME`: the long forms of the fault-injection and soak tests in `tests/`. This file builds what
+//! `cargo xtask stress NAME`: the long forms of the fault-injection and soak tests in `tests/`. This file builds what
 //! they need and passes their length in an environment variable. Mutation tests are in `mutations.rs`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use xshell::{Shell, cmd};
 
-use crate::guests::{self, OUT_DIR};
+use crate::{build, guests, prerequisites};
 use crate::{compatibility, earlier, mutations};
 
 /// How a test's length is set: an environment variable and its default.
@@ -20,87 +22,85 @@ enum Length {
     All(&'static str, u64),
 }
 
-struct Proof {
+struct StressTest {
     name: &'static str,
-    /// The files in `tests/tests/`.
-    tests: &'static [&'static str],
+    /// What the names of its tests begin with.
+    filter: &'static str,
     length: Length,
     about: &'static str,
 }
 
-const PROOFS: [Proof; 11] = [
-    Proof {
+const STRESS_TESTS: [StressTest; 11] = [
+    StressTest {
         name: "linearizability",
-        tests: &["linearizability"],
+        filter: "faults::linearizability::",
         length: Length::Minutes("RAFTLET_LIN_SECONDS", 30),
         about: "checks concurrent clients' histories under process and network faults",
     },
-    Proof {
+    StressTest {
         name: "power-cut",
-        tests: &["power_cut"],
+        filter: "faults::power_cut::",
         length: Length::Count("RAFTLET_CUTS", 1_000),
         about: "simulates power cuts, and starts nodes on what the disk could hold afterwards",
     },
-    Proof {
+    StressTest {
         name: "crash-loop",
-        tests: &["crash_loop"],
+        filter: "faults::crash_loop::",
         length: Length::Count("RAFTLET_KILLS", 500),
         about: "SIGKILL of one, two and all nodes under load, with verification after each round",
     },
-    Proof {
+    StressTest {
         name: "failpoints",
-        tests: &["failpoints", "failpoints_apart"],
+        filter: "faults::failpoints",
         length: Length::All("RAFTLET_FAILPOINT_ERRORS", 2),
         about: "a crash, and where possible an I/O error, at each failpoint of the host",
     },
-    Proof {
+    StressTest {
         name: "bit-rot",
-        tests: &["bit_rot"],
+        filter: "faults::bit_rot::",
         length: Length::Count("RAFTLET_ROTS", 10),
         about: "flipped bytes in each kind of file of a stopped follower and leader",
     },
-    Proof {
+    StressTest {
         name: "soak",
-        tests: &["soak"],
+        filter: "faults::soak::resource",
         length: Length::Minutes("RAFTLET_SOAK_SECONDS", 60),
         about: "full load with a rolling restart; memory, descriptors, disk and latency stay flat",
     },
-    Proof {
+    StressTest {
         name: "schedule",
-        tests: &["time"],
+        filter: "features::schedule::",
         length: Length::Count("RAFTLET_REQUESTS", 10_000),
         about: "scheduled requests while leaders are killed, a module is replaced and a backup restored",
     },
-    Proof {
+    StressTest {
         name: "deploy",
-        tests: &["deploy"],
+        filter: "features::deploy::",
         length: Length::Minutes("RAFTLET_DEPLOY_SECONDS", 1),
         about: "modules are replaced, added and removed while 50 clients write and read",
     },
-    Proof {
+    StressTest {
         name: "feed",
-        tests: &["client"],
+        filter: "features::client::",
         length: Length::Minutes("RAFTLET_FEED_SECONDS", 10),
         about: "a change feed delivers each change once and in order while leaders are killed",
     },
-    Proof {
+    StressTest {
         name: "etcd",
-        tests: &["etcd"],
+        filter: "external::etcd::",
         length: Length::Count("RAFTLET_ETCD_REQUESTS", 100_000),
         about: "etcd and the etcd module respond identically to random requests; needs Go",
     },
-    Proof {
+    StressTest {
         name: UPGRADE,
-        tests: &["upgrade"],
+        filter: "compatibility::upgrade::",
         length: Length::Minutes("RAFTLET_UPGRADE_SECONDS", 30),
         about: "rolling upgrades and rollbacks between the last release and this build, under faults and load",
     },
 ];
-/// This test preloads `tests/recorder` into its nodes, which must be built separately.
-pub const RECORDED: &str = "power_cut";
 const UPGRADE: &str = "upgrade";
-const PLANTED: &str = "planted-bugs";
-const PLANTED_ABOUT: &str = "mutation tests: each bug in tests/planted/bugs.toml must make a test fail";
+const MUTATIONS: &str = "mutations";
+const MUTATIONS_ABOUT: &str = "mutation tests: each bug in tests/mutations.toml must make a test fail";
 
 #[derive(clap::Args, Debug, Default, PartialEq, Eq)]
 pub struct Options {
@@ -115,13 +115,13 @@ pub struct Options {
     /// Random seed, to reproduce a run
     #[arg(long)]
     seed: Option<u64>,
-    /// Test the release build (not for failpoints and planted-bugs)
+    /// Test the release build (not for failpoints and mutations)
     #[arg(long)]
     release: bool,
-    /// Run only this failpoint, or these planted bugs
+    /// Run only this failpoint, or these mutations
     #[arg(long, value_name = "NAME,NAME")]
     only: Option<String>,
-    /// The earlier commit, for upgrade and programs [default: the last release]
+    /// The earlier commit, for upgrade and compatibility [default: the last release]
     #[arg(long, value_name = "COMMIT")]
     from: Option<String>,
 }
@@ -131,39 +131,35 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
         list();
         return Ok(());
     };
-    if name == PLANTED {
+    // With their former names.
+    if name == MUTATIONS || name == "planted-bugs" {
         options.only_these(&["only"])?;
-        require_guests(sh)?;
+        guests::build_for_tests(sh, None)?;
         return mutations::run(sh, options.only.as_deref());
     }
-    if name == compatibility::NAME {
+    if name == compatibility::NAME || name == "programs" {
         options.only_these(&["release", "from"])?;
-        let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-        return compatibility::run(sh, options.from.as_deref(), &binary(sh, &cargo, options.release)?);
+        return compatibility::run(sh, options.from.as_deref(), &binary(sh, options.release)?);
     }
-    let proof = PROOFS.iter().find(|p| p.name == name);
-    let proof = proof.with_context(|| format!("unknown test {name}; `cargo xtask proof` lists them"))?;
-    let mut variables = variables(proof, options)?;
+    let test = STRESS_TESTS.iter().find(|p| p.name == name);
+    let test = test.with_context(|| format!("unknown test {name}; `cargo xtask stress` lists them"))?;
+    let mut variables = variables(test, options)?;
     let started = Instant::now();
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-    let binary = binary(sh, &cargo, options.release)?;
-    require_guests(sh)?;
-    if proof.tests.contains(&RECORDED) {
-        cmd!(sh, "{cargo} build --locked --package raftlet-recorder").run()?;
-    }
+    let binary = binary(sh, options.release)?;
+    guests::build_for_tests(sh, None)?;
     if let Some(commit) = &options.from {
         let old = earlier::build(sh, commit, options.release)?;
         variables.push(("RAFTLET_OLD_BIN", old.display().to_string()));
     }
-    println!("{} on {}", proof.name, binary.display());
-    let tests = proof.tests.iter().flat_map(|test| ["--test", test]);
+    println!("{} on {}", test.name, binary.display());
     // Those with this in their names need what only dev builds have.
     let skipped: &[&str] = if options.release { &["--skip", "failpoint"] } else { &[] };
-    // `--workspace` only selects the same features as other builds, so that no dependency is compiled again.
-    let mut command =
-        cmd!(sh, "{cargo} test --locked --workspace {tests...} -- --nocapture --test-threads 2 {skipped...}")
-            .env("RAFTLET_BIN", binary)
-            .env("RAFTLET_GUESTS", sh.current_dir().join(OUT_DIR));
+    let mut command = sh
+        .cmd(system_test(sh, test.filter)?)
+        .args(filter_args(test.filter))
+        .args(["--nocapture", "--test-threads=2"])
+        .args(skipped);
+    command = command.env("RAFTLET_BIN", binary).envs(environment(sh));
     for (name, value) in variables {
         println!("{name}={value}");
         command = command.env(name, value);
@@ -174,7 +170,7 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
 }
 
 fn list() {
-    for Proof { name, length, about, .. } in &PROOFS {
+    for StressTest { name, length, about, .. } in &STRESS_TESTS {
         let length = match length {
             Length::Minutes(_, default) => format!("--minutes {default}"),
             Length::Count(_, default) => format!("--count {default}"),
@@ -183,21 +179,21 @@ fn list() {
         println!("{name:16} {length:14} {about}");
     }
     println!("{:16} {:14} {}", compatibility::NAME, "", compatibility::ABOUT);
-    println!("{PLANTED:16} {:14} {PLANTED_ABOUT}", "");
+    println!("{MUTATIONS:16} {:14} {MUTATIONS_ABOUT}", "");
 }
 
 /// The environment of the test.
-fn variables(proof: &Proof, options: &Options) -> Result<Vec<(&'static str, String)>> {
-    let (allowed, mut variables) = match proof.length {
+fn variables(test: &StressTest, options: &Options) -> Result<Vec<(&'static str, String)>> {
+    let (allowed, mut variables) = match test.length {
         Length::Minutes(name, default) => {
             ("minutes", vec![(name, (options.minutes.unwrap_or(default) * 60).to_string())])
         }
         Length::Count(name, default) => ("count", vec![(name, options.count.unwrap_or(default).to_string())]),
         Length::All(name, all) => ("only", vec![(name, all.to_string())]),
     };
-    match proof.length {
+    match test.length {
         Length::All(..) => options.only_these(&["seed", "only"])?,
-        _ if proof.name == UPGRADE => options.only_these(&[allowed, "seed", "release", "from"])?,
+        _ if test.name == UPGRADE => options.only_these(&[allowed, "seed", "release", "from"])?,
         _ => options.only_these(&[allowed, "seed", "release"])?,
     }
     variables.extend(options.seed.map(|seed| ("RAFTLET_SEED", seed.to_string())));
@@ -206,30 +202,36 @@ fn variables(proof: &Proof, options: &Options) -> Result<Vec<(&'static str, Stri
 }
 
 /// The binary under test: `RAFTLET_BIN` if it is set, else a fresh build.
-fn binary(sh: &Shell, cargo: &str, release: bool) -> Result<PathBuf> {
+fn binary(sh: &Shell, release: bool) -> Result<PathBuf> {
+    build::system_under_test(sh)?;
     if let Some(given) = std::env::var_os("RAFTLET_BIN") {
-        return Ok(given.into());
+        return Ok(std::path::absolute(given)?);
     }
     if release {
+        let cargo = build::cargo_path();
         cmd!(sh, "{cargo} build --locked --release --package raftlet").run()?;
-        return Ok(target(sh).join("release/raftlet"));
+        return Ok(build::target_dir(sh).join("release/raftlet"));
     }
-    // With a test of some package, so that the features are those of `cargo xtask test`.
-    cmd!(sh, "{cargo} build --locked --workspace --bin raftlet --test cluster").run()?;
-    Ok(target(sh).join("debug/raftlet"))
+    Ok(build::binaries(sh).join("raftlet"))
 }
 
-/// The workspace's target directory.
-pub fn target(sh: &Shell) -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| sh.current_dir().join("target"), PathBuf::from)
+/// Builds the binary of the system tests whose names begin with `prefix`, such as `faults::soak::`.
+pub fn system_test(sh: &Shell, prefix: &str) -> Result<PathBuf> {
+    let mut targets = build::test_targets(sh)?;
+    targets.retain(|target| target.is_system_test() && prefix.split("::").next() == Some(&target.suite));
+    let built = build::tests_command(sh, &targets).stderr(Stdio::inherit()).output()?;
+    let executable = build::executables(&targets, &String::from_utf8(built.stdout)?)?.pop();
+    Ok(executable.with_context(|| format!("there are no system tests {prefix}"))?.1)
 }
 
-/// Some tests host other modules than the built-in one.
-fn require_guests(sh: &Shell) -> Result<()> {
-    if sh.path_exists(sh.current_dir().join(OUT_DIR).join("hostile.wasm")) {
-        return Ok(());
-    }
-    guests::build(sh, &guests::Options::default()).map(drop)
+/// That binary's argument which selects those tests.
+pub fn filter_args(prefix: &str) -> Option<&str> {
+    Some(prefix.split_once("::")?.1)
+}
+
+/// What system tests need in their environment.
+pub fn environment(sh: &Shell) -> [(&'static str, OsString); 2] {
+    [("RAFTLET_GUESTS", guests::test_dir(sh).into()), ("PATH", prerequisites::search_path(&build::target_dir(sh)))]
 }
 
 impl Options {
@@ -245,28 +247,21 @@ impl Options {
         ];
         match given.iter().find(|(name, given)| *given && !allowed.contains(name)) {
             Some((name, _)) => {
-                bail!("--{name} does not apply to this test; see `cargo xtask proof --help`")
+                bail!("--{name} does not apply to this test; see `cargo xtask stress --help`")
             }
             None => Ok(()),
         }
     }
 }
 
-/// Whether the system tests have one of this name: a file, or a directory with its `main.rs`.
-pub fn has_test(root: &std::path::Path, name: &str) -> bool {
-    let tests = root.join("tests/tests");
-    tests.join(name).with_extension("rs").is_file() || tests.join(name).join("main.rs").is_file()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
 
     #[test]
     fn options_become_the_tests_environment() {
         let options = Options { count: Some(7), seed: Some(9), release: true, ..Options::default() };
-        let crash_loop = PROOFS.iter().find(|p| p.name == "crash-loop").unwrap();
+        let crash_loop = STRESS_TESTS.iter().find(|p| p.name == "crash-loop").unwrap();
         let variables = variables(crash_loop, &options).unwrap();
         assert_eq!(variables, [("RAFTLET_KILLS", "7".to_string()), ("RAFTLET_SEED", "9".to_string())]);
         let minutes = Options { minutes: Some(1), ..Options::default() };
@@ -274,10 +269,11 @@ mod tests {
     }
 
     #[test]
-    fn every_proof_has_its_test() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        for test in PROOFS.iter().flat_map(|proof| proof.tests) {
-            assert!(has_test(root, test), "there is no {test} in tests/tests");
+    fn every_stress_test_has_its_test() {
+        let targets = build::test_targets(&Shell::new().unwrap()).unwrap();
+        for StressTest { filter, .. } in STRESS_TESTS {
+            let parsed = crate::tiers::Filter::new(filter, &targets);
+            assert!(targets.iter().any(|target| target.is_system_test() && parsed.may_match(target)), "{filter}");
         }
     }
 }

@@ -12,6 +12,7 @@ use std::ffi::OsString;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -34,6 +35,13 @@ const TUTORIALS: [Tutorial; 4] = [
     // Reloading works as it does for Rust, and would compile the JavaScript engine a second time.
     Tutorial { page: "docs/start/tutorial-javascript.md", example: None, last_step: |_, _| Ok(()) },
 ];
+/// The port that the tutorials print, or another one if somebody's cluster has that. A node also takes the ports 1,000 below and above.
+static PORT: LazyLock<u16> = LazyLock::new(|| {
+    let is_free = |base: &u16| {
+        [base - 1_000, *base, base + 1_000].iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+    };
+    (8080..8999).step_by(20).find(is_free).unwrap_or(8080)
+});
 const TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// `binaries` is the directory that contains `raftlet`.
@@ -42,10 +50,12 @@ pub fn run(sh: &Shell, binaries: &Path) -> Result<()> {
     TUTORIALS.iter().try_for_each(|tutorial| follow(sh, binaries, &toolchain, tutorial).context(tutorial.page))
 }
 
+fn with_port(text: &str) -> String {
+    text.replace(":8080", &format!(":{}", *PORT))
+}
+
 fn follow(sh: &Shell, binaries: &Path, toolchain: &Toolchain, tutorial: &Tutorial) -> Result<()> {
-    // Otherwise the tutorial's requests would go to somebody else's server.
-    drop(TcpListener::bind("127.0.0.1:8080").context("the tutorials need port 8080; stop the process that uses it")?);
-    let text = sh.read_file(tutorial.page)?;
+    let text = with_port(&sh.read_file(tutorial.page)?);
     let work = sh.current_dir().join("target/tutorial");
     sh.remove_path(&work)?;
     sh.create_dir(&work)?;
@@ -85,7 +95,7 @@ fn follow(sh: &Shell, binaries: &Path, toolchain: &Toolchain, tutorial: &Tutoria
 /// Ignores the order of the items, and the tests.
 fn compare_with_example(sh: &Shell, project: &Path, example: &str) -> Result<()> {
     let read = |file: &str| -> Result<[String; 2]> {
-        Ok([sh.read_file(project.join(file))?, sh.read_file(format!("{example}/{file}"))?])
+        Ok([sh.read_file(project.join(file))?, with_port(&sh.read_file(format!("{example}/{file}"))?)])
     };
     let code = |text: &String| -> BTreeSet<String> {
         items(text).into_iter().filter(|item| name(item) != "mod tests").map(str::to_owned).collect()
@@ -118,14 +128,12 @@ impl Reader {
         println!("{commands}");
         let mut shell = Command::new("bash");
         shell.args(["-e", "-c"]).current_dir(&self.dir).envs(self.environment.clone()).stdin(Stdio::null());
-        // A reader's builds don't run this repository's lints, which `xtask test` passes down in the environment.
-        for (name, _) in crate::checks::LINTING {
-            shell.env_remove(name);
-        }
         let (before, last) = commands.trim().rsplit_once('\n').unwrap_or(("", commands.trim()));
         if last.starts_with("raftlet dev") || last.starts_with("cargo run") {
             // `exec` replaces the shell, so that a signal reaches the command.
-            let server = shell.arg(format!("{before}\nexec {last}"));
+            let port =
+                if last.starts_with("raftlet") && *PORT != 8080 { format!("--port {}", *PORT) } else { String::new() };
+            let server = shell.arg(format!("{before}\nexec {} {port}", last.split(" #").next().unwrap_or(last)));
             let server = if last.starts_with("raftlet") { server.envs(self.wasm_environment.clone()) } else { server };
             return wait_for_node(self.left_running.push_mut(server.spawn()?)).with_context(|| last.to_owned());
         }
@@ -147,7 +155,7 @@ impl Reader {
         let before = sh.read_file(&file)?;
         let started = Instant::now();
         sh.write_file(&file, before.replace("this seat is taken", "sorry, it is taken"))?;
-        let hold = ["-s", "-X", "POST", "http://localhost:8080/events/concert/seats/1?customer=bob"];
+        let hold = ["-s", "-X", "POST", &with_port("http://localhost:8080/events/concert/seats/1?customer=bob")];
         while !String::from_utf8_lossy(&Command::new("curl").args(hold).output()?.stdout).contains("sorry") {
             ensure!(started.elapsed() < TIMEOUT, "the edited module was not deployed");
             std::thread::sleep(Duration::from_millis(200));
@@ -227,8 +235,10 @@ fn buy(sh: &Shell) -> Result<()> {
     let cookies = sh.create_temp_dir()?;
     let request = |path: &str, body: Option<&str>| -> Result<String> {
         let mut curl = Command::new("curl");
-        curl.args(["-s", "-H", "origin: http://localhost:8080", "-b"]).arg(cookies.path().join("jar")).arg("-c");
-        curl.arg(cookies.path().join("jar")).arg(format!("http://localhost:8080{path}"));
+        curl.args(["-s", "-H", &with_port("origin: http://localhost:8080"), "-b"])
+            .arg(cookies.path().join("jar"))
+            .arg("-c");
+        curl.arg(cookies.path().join("jar")).arg(format!("http://localhost:{}{path}", *PORT));
         curl.args(body.into_iter().flat_map(|body| ["-H", "content-type: application/json", "-d", body]));
         Ok(String::from_utf8(curl.output()?.stdout)?)
     };
@@ -255,8 +265,8 @@ fn wait_for_node(server: &mut Child) -> Result<()> {
         }
         // The module is compiled for minutes, and starting curl ten times a second would take a tenth of a core.
         let mut curl = Command::new("curl");
-        curl.args(["-sf", "localhost:8080/_/ready"]).stdout(Stdio::null());
-        if TcpStream::connect("127.0.0.1:8080").is_ok() && curl.status()?.success() {
+        curl.args(["-sf", &with_port("localhost:8080/_/ready")]).stdout(Stdio::null());
+        if TcpStream::connect(("127.0.0.1", *PORT)).is_ok() && curl.status()?.success() {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(100));

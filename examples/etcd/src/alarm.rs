@@ -83,7 +83,7 @@ impl Kv<'_> {
         let is_known = all.contains(&one);
         let alarms = match request.action() {
             AlarmAction::Activate if request.alarm() != AlarmType::None => {
-                all.extend((!is_known).then(|| one.clone()));
+                all.extend((!is_known).then_some(one));
                 vec![one]
             }
             AlarmAction::Deactivate if is_known => {

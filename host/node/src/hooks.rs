@@ -93,7 +93,7 @@ fn mark(state: &State, request: &Request) -> Option<Header> {
     let mut original = request.clone();
     original.headers.retain(|header| header.name != IDEMPOTENCY_KEY);
     let hash = key.derive(&[b"original", &Batch { commands: vec![original] }.to_bytes()]);
-    Some(Header { name: BEFORE.into(), value: hex::encode(&hash.0).into() })
+    Some(Header { name: BEFORE.into(), value: hex::encode(hash.0).into() })
 }
 
 /// The command as it is logged, after its hook has given this response.

@@ -34,7 +34,7 @@ pub(super) fn module_status(mount: &Mount) -> ModuleStatus {
         schema: *schema,
         routes: routes.to_vec(),
         digest: hex::encode(digest),
-        previous_digest: module.previous.as_ref().map(|previous| hex::encode(&previous.activation.digest)),
+        previous_digest: module.previous.as_ref().map(|previous| hex::encode(previous.activation.digest)),
         keys: map.len(),
         bytes: map.bytes(),
         limits: *limits,

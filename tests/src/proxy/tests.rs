@@ -18,13 +18,13 @@ fn pair() -> (Network, net::TcpListener) {
 
 fn dial(network: &Network) -> net::TcpStream {
     let stream = net::TcpStream::connect(network.address(1, 2)).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(crate::wait::blocking())).unwrap();
     stream
 }
 
 fn accept(listener: &net::TcpListener) -> net::TcpStream {
     let (stream, _) = listener.accept().unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(crate::wait::blocking())).unwrap();
     stream
 }
 
@@ -38,7 +38,7 @@ fn assert_silent(stream: &mut net::TcpStream) {
     stream.set_read_timeout(Some(SILENCE)).unwrap();
     let received = stream.read(&mut [0; 8]);
     assert!(matches!(&received, Err(e) if e.kind() == io::ErrorKind::WouldBlock), "{received:?}");
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(crate::wait::blocking())).unwrap();
 }
 
 #[test]

@@ -10,7 +10,6 @@ use std::time::Duration;
 use raftlet_tests::cluster::{START_TIMEOUT, STOP_TIMEOUT};
 use raftlet_tests::ports::{self, Reserved};
 use raftlet_tests::process::{Process, Signal, run, run_binary};
-use raftlet_tests::slots::{self, Slot};
 use raftlet_tests::{Client, paths, prerequisites, released, wait};
 
 const TIMEOUT: Duration = wait::LONG;
@@ -24,7 +23,6 @@ struct Project {
     dev: Process,
     port: u16,
     _held: Vec<Reserved>,
-    _slot: Slot,
 }
 
 impl Project {
@@ -35,14 +33,13 @@ impl Project {
 
     /// `args`: the project's name, and more arguments.
     fn start_created_by(binary: &Path, directory: &Path, new_args: &[&str], prepare: impl FnOnce(&Path)) -> Project {
-        let slot = slots::take();
         let project = directory.join(new_args[0]);
         let dir = project.to_str().expect("a plain path");
         let made = run_binary(binary, &[&["module", "new"], new_args, &["--dir", dir]].concat(), TIMEOUT);
         assert!(made.status.success(), "{made:?}");
         prepare(&project);
         let (port, held) = ports::for_launcher(1);
-        Project { dev: Self::dev(&project, port), directory: project, port, _held: held, _slot: slot }
+        Project { dev: Self::dev(&project, port), directory: project, port, _held: held }
     }
 
     /// What it prints goes into the project, as people do it with `> dev.log`.

@@ -105,7 +105,7 @@ fn requests_get_the_same_responses_as_from_the_last_release() {
     }
     let options = |binary| Options { binary, args: ARGS.map(Into::into).into(), ..Options::default() };
     let old = Cluster::start_with(1, options(Some(released::binary())));
-    let new = Cluster::start_beside_with(&old, 1, options(None));
+    let new = Cluster::start_with(1, options(None));
     let operators = |cluster: &Cluster| {
         let status = cluster.client(1).get("/_/status").expect("an answer").json();
         status["admin_address"].as_str().and_then(|address| address.parse().ok()).expect("an admin listener")

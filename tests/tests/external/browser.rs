@@ -65,7 +65,7 @@ impl Browser {
     }
 
     fn request(&self, method: &str, path: &str, body: &Value) -> Value {
-        let mut client = Client::new(self.address).response_timeout(TIMEOUT);
+        let mut client = Client::new(self.address).response_timeout(wait::blocking());
         let response =
             client.request(method, path, &[("content-type", "application/json")], body.to_string().as_bytes());
         let response = response.unwrap_or_else(|e| panic!("{method} {path}: {e:?}"));

@@ -320,7 +320,6 @@ fn the_chart_is_valid_and_its_cluster_survives_lost_volumes() {
     let (pki, backups) = (Pki::new(), tempfile::tempdir().expect("a directory"));
     ["team-a", "team-b"].into_iter().for_each(|tenant| pki.issue(tenant, tenant, "ca", EC));
     let [spec, tenants, recover] = validate(&pki, backups.path());
-    let _slot = raftlet_tests::slots::take();
     let ports = [(); 3].map(|()| [(); 4].map(|()| Reserved::any().expect("a free port")));
     let mut pods = Pods { pki: &pki, spec, ports, nodes: Default::default() };
 

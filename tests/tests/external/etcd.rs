@@ -102,7 +102,7 @@ fn leaderless_node_serves_requests_that_need_no_leader() {
     let (status, text) = post("/v3/kv/range", r#"{"key":"Zm9v"}"#);
     assert!(status == 503 && text.contains(r#""code":14"#), "{text}");
     let mut watch = TcpStream::connect(client.address()).expect("the node runs");
-    watch.set_read_timeout(Some(wait::LONG)).expect("a time");
+    watch.set_read_timeout(Some(wait::blocking())).expect("a time");
     let create = br#"{"create_request":{"key":"Zm9v","start_revision":1}}"#;
     watch.write_all(&http::encode("POST", "/v3/watch", &[], create)).expect("it is connected");
     let mut events = BufReader::new(watch).lines().map_while(Result::ok);

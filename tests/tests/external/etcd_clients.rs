@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::ports::{self, Reserved};
 use raftlet_tests::process::{Signal, tail};
-use raftlet_tests::{Client, Cluster, Process, etcd, paths, prerequisites, slots, wait};
+use raftlet_tests::{Client, Cluster, Process, etcd, paths, prerequisites, wait};
 
 const TIMEOUT: Duration = wait::LONG;
 
@@ -153,7 +153,6 @@ fn kubernetes(script: &str) {
         prerequisites::OPENSSL,
         prerequisites::CURL,
     ]);
-    let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (port, _held) = ports::for_launcher(10);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes").join(script);

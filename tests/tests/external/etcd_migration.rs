@@ -139,6 +139,7 @@ fn a_live_etcd_is_migrated_and_exported_again() {
     let follow = ["etcd", "follow", &old.url, "--dir", &directory];
     let (stop, mut writer) = (AtomicBool::new(false), Client::new(old.client.address()));
     thread::scope(|scope| {
+        let _stop = wait::Stop(&stop);
         scope.spawn(|| write(&mut writer, &stop));
         let args: Vec<OsString> = follow.iter().map(Into::into).collect();
         let mut following = Process::start("follow", cluster.directory(), &args, Signal::KILL);
@@ -151,7 +152,6 @@ fn a_live_etcd_is_migrated_and_exported_again() {
         let rejected = cluster.client(1).request("POST", "/v3/kv/range", &[], br#"{"key":"AA=="}"#).expect("an answer");
         assert!(String::from_utf8_lossy(&rejected.body).contains("is moving in"), "others wait");
         following.kill();
-        stop.store(true, Relaxed);
     });
     // A quota that is too small is an error, and the migration can continue after it was raised.
     let set_quota = |bytes| cluster.cli(&["module", "deploy", "--limit", &format!("store_bytes_max={bytes}")]);
@@ -311,15 +311,14 @@ fn a_cutover_rejects_another_source_and_a_forgotten_writer() {
         }
         let stop = AtomicBool::new(false);
         let rejected = thread::scope(|scope| {
+            let _stop = wait::Stop(&stop);
             scope.spawn(|| {
                 while !stop.load(Relaxed) {
                     post(&mut old.client, path, &request);
                     thread::sleep(Duration::from_millis(500));
                 }
             });
-            let rejected = cluster.try_cli(&cutover(&url, "--quiet-period=8s"));
-            stop.store(true, Relaxed);
-            rejected
+            cluster.try_cli(&cutover(&url, "--quiet-period=8s"))
         });
         assert!(!rejected.status.success() && rejected.stderr.contains(cause), "{rejected:?}");
     }

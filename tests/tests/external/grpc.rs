@@ -111,7 +111,7 @@ fn stubs_generated_by_protoc_call_a_module() {
         writeln!(clients[who].stdin, "{text}").expect("it reads");
         let name = ["ann", "bob"][who];
         for client in clients {
-            assert_eq!(client.lines.recv_timeout(TIMEOUT).expect("it is heard"), format!("{name}: {text}"));
+            assert_eq!(client.lines.recv_timeout(wait::blocking()).expect("it is heard"), format!("{name}: {text}"));
         }
     };
     for (who, text) in [(0, "hello"), (1, "hi"), (0, "how are you?")] {
@@ -128,6 +128,6 @@ fn stubs_generated_by_protoc_call_a_module() {
     });
     assert_eq!(posted.status, 204, "{posted}");
     for client in &clients {
-        assert_eq!(client.lines.recv_timeout(TIMEOUT).expect("it is heard"), "eve: from elsewhere");
+        assert_eq!(client.lines.recv_timeout(wait::blocking()).expect("it is heard"), "eve: from elsewhere");
     }
 }

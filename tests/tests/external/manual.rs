@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use raftlet_tests::process::run_binary;
-use raftlet_tests::{paths, prerequisites, wait};
+use raftlet_tests::{prerequisites, wait};
 
 /// What an engineer would type into the search box, and the page that explains it.
 const TOPICS: &[(&str, &str)] = &[
@@ -83,23 +82,21 @@ console.log(JSON.stringify(queries.map(urls)));
 struct Site {
     dir: PathBuf,
     build_log: String,
+    _temporary: tempfile::TempDir,
 }
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in the workspace")
 }
 
-/// Builds the site once for all tests.
-fn site() -> &'static Site {
-    static SITE: OnceLock<Site> = OnceLock::new();
+fn site() -> Site {
     let mdbook = prerequisites::binary(prerequisites::MDBOOK, "mdbook");
-    SITE.get_or_init(|| {
-        let dir = paths::target().join("book");
-        let args = [OsStr::new("build"), repository().as_os_str(), OsStr::new("--dest-dir"), dir.as_os_str()];
-        let built = run_binary(&mdbook, &args, wait::LONG);
-        assert!(built.status.success(), "mdbook failed:\n{}", built.stderr);
-        Site { dir, build_log: built.stderr }
-    })
+    let temporary = tempfile::tempdir().expect("a directory");
+    let dir = temporary.path().join("book");
+    let args = [OsStr::new("build"), repository().as_os_str(), OsStr::new("--dest-dir"), dir.as_os_str()];
+    let built = run_binary(&mdbook, &args, wait::LONG);
+    assert!(built.status.success(), "mdbook failed:\n{}", built.stderr);
+    Site { dir, build_log: built.stderr, _temporary: temporary }
 }
 
 /// All files below `dir` with this extension.
@@ -129,7 +126,8 @@ fn attributes<'a>(html: &'a str, name: &str) -> Vec<&'a str> {
 
 #[test]
 fn the_site_builds_without_warnings() {
-    let warnings: Vec<&str> = site().build_log.lines().filter(|line| !line.trim_start().starts_with("INFO")).collect();
+    let site = site();
+    let warnings: Vec<&str> = site.build_log.lines().filter(|line| !line.trim_start().starts_with("INFO")).collect();
     assert!(warnings.is_empty(), "{}", warnings.join("\n"));
 }
 
@@ -147,7 +145,8 @@ fn every_page_is_in_the_table_of_contents() {
 /// A link can work in the repository and still break on the site: it may leave `docs/`, or mdBook may derive another anchor.
 #[test]
 fn links_within_the_site_resolve() {
-    let root = site().dir.canonicalize().expect("the site exists");
+    let site = site();
+    let root = site.dir.canonicalize().expect("the site exists");
     let pages: BTreeMap<PathBuf, String> =
         files(&root, "html").into_iter().map(|page| (page.clone(), read(&page))).collect();
     let ids: BTreeMap<&PathBuf, Vec<&str>> = pages.iter().map(|(page, html)| (page, attributes(html, "id"))).collect();
@@ -174,7 +173,8 @@ fn links_within_the_site_resolve() {
 #[test]
 fn search_finds_topics_by_their_usual_names() {
     let node = prerequisites::binary(prerequisites::NODE, "node");
-    let scripts = files(&site().dir, "js");
+    let site = site();
+    let scripts = files(&site.dir, "js");
     // mdBook appends a hash to each file name.
     let script = |name: &str| {
         let is_named = |script: &&PathBuf| {

@@ -16,7 +16,7 @@ use raftlet_tests::checker::{CheckResult, check};
 use raftlet_tests::netns::{Lan, Machine};
 use raftlet_tests::process::Process;
 use raftlet_tests::workload::{Workload, WorkloadConfig, keys, prefix};
-use raftlet_tests::{Client, prerequisites, seed, slots, wait};
+use raftlet_tests::{Client, node, prerequisites, seed, wait};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -28,11 +28,8 @@ const OPERATIONS: u64 = 500;
 
 /// Starts a node on this machine, on the usual ports.
 fn start(machine: &Machine, directory: &Path, name: &str, more: &[&str]) -> Process {
-    let mut arguments: Vec<OsString> = ["node", "start", "--insecure", "--dir"].map(Into::into).into();
-    arguments.push(directory.join(name).into());
-    for (flag, port) in [("--listen", 8080), ("--peer-listen", 9080), ("--admin-listen", 7080)] {
-        arguments.extend([flag.into(), machine.at(port).to_string().into()]);
-    }
+    let mut arguments = node::command_line(&directory.join(name), machine.at(8080), machine.at(9080));
+    arguments.extend(["--insecure".into(), format!("--admin-listen={}", machine.at(7080)).into()]);
     arguments.extend(more.iter().map(Into::into));
     let mut node = Process::start_on(machine, name, directory, &arguments);
     let healthy = wait::poll(TIMEOUT, || {
@@ -71,7 +68,6 @@ fn replace_add_and_remove_members_under_load() {
         Ok(lan) => lan,
         Err(e) => return prerequisites::skip(&format!("this user can't create network namespaces: {e}")),
     };
-    let _slot = slots::take();
     let mut rng = seed::rng("machines");
     let directory = tempfile::tempdir().expect("a directory");
     let directory = directory.path();
@@ -91,8 +87,9 @@ fn replace_add_and_remove_members_under_load() {
     let clients: Vec<_> = machines[..3].iter().map(|machine| machine.at(8080)).collect();
     let runtime = Runtime::new().expect("a runtime");
     let library = RaftletClient::builder(clients.iter().map(|address| format!("http://{address}")));
-    let library =
-        runtime.block_on(async { library.idempotency_keys(true).deadline(TIMEOUT).build() }).expect("addresses");
+    let library = runtime
+        .block_on(async { library.idempotency_keys(true).deadline(wait::blocking()).build() })
+        .expect("addresses");
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     for writer in 0..LIBRARY_CLIENTS {
@@ -158,7 +155,6 @@ fn documented_cluster_setup_works() {
         Ok(lan) => lan,
         Err(e) => return prerequisites::skip(&format!("this user can't create network namespaces: {e}")),
     };
-    let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a directory");
     let directory = directory.path();
     let machines: Vec<Machine> = (1..=3).map(|number| lan.machine(number)).collect();

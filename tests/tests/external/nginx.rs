@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
 use raftlet_tests::ports::Reserved;
-use raftlet_tests::{Cluster, Process, paths, prerequisites, slots, wait};
+use raftlet_tests::{Cluster, Process, paths, prerequisites, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -48,7 +48,7 @@ impl Nodes {
         let flags = ["--tls", "--tokens", "--admin-listen=127.0.0.1:0", "--allowed-hosts", NAME];
         let args = flags.iter().chain(timers).map(Into::into).collect();
         let options = Options { module: Some(paths::guest("counter")), args, proxied: true, ..Options::default() };
-        let mut cluster = Cluster::prepare(3, options, Some(slots::take()));
+        let mut cluster = Cluster::prepare(3, options);
         cluster.ids().for_each(|id| cluster.restart(id));
         let mut nodes = Nodes { cluster, token: String::new() };
         nodes.wait_for_all("/_/ready");

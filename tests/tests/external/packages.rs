@@ -23,7 +23,7 @@ fn packages_are_complete() {
     prerequisites::require(&[prerequisites::PACKAGING]);
     let directory = tempfile::tempdir().expect("a directory");
     let out = directory.path().join("out");
-    let mut package = Command::new(paths::target().join("debug/xtask"));
+    let mut package = Command::new(paths::profile().join("xtask"));
     package.args(["package", "--compression", "1"]);
     run(package.arg("--binary").arg(paths::raftlet()).arg("--out").arg(&out).current_dir(workspace()));
     run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&out));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::process::tail;
-use raftlet_tests::{Cluster, Ledger, Load, WriteOutcome, corruption, poison, seed, settings, slots, wait};
+use raftlet_tests::{Cluster, Ledger, Load, WriteOutcome, corruption, poison, seed, settings, wait};
 
 const ROTS_DEFAULT: u64 = 1;
 /// sled's file is most of a node's data and has many kinds of places.
@@ -39,7 +39,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 fn corrupted_files_are_detected_or_repaired_and_never_served() {
     let mut rng = seed::rng("bit_rot");
     let args = settings::frequent_snapshots("128KiB");
-    let mut cluster = Cluster::prepare(3, Options { args, ..Options::default() }, Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options { args, ..Options::default() });
     if cfg!(debug_assertions) {
         skip_one(&mut cluster);
     }

@@ -1,16 +1,15 @@
 //! Full, failing and corrupted disks, and inspection of a stopped node's log. Acknowledged writes survive; a node that
 //! can't write reports that, and resumes when it can.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use raftlet_tests::cluster::{ELECTION_TIMEOUT, LONG_TIMEOUTS, Options, START_TIMEOUT, STOP_TIMEOUT};
-use raftlet_tests::ports::Reserved;
+use raftlet_tests::node::Node;
 use raftlet_tests::process::run;
-use raftlet_tests::{Client, Cluster, Response, paths, prerequisites, slots, snapshots, wait};
+use raftlet_tests::{Cluster, Response, prerequisites, snapshots, wait};
 
 /// How long a node may take to look at its disk.
 const DETECTION_TIMEOUT: Duration = wait::LONG;
@@ -146,118 +145,55 @@ fn a_leader_reports_that_a_majority_has_no_disk_space() {
     assert_reads(&cluster, full[0], "after");
 }
 
-/// A node alone, in any directory and with an environment of its own.
-struct SingleNode {
-    dir: PathBuf,
-    stderr: PathBuf,
-    listen: Reserved,
-    peer: Reserved,
-    args: Vec<OsString>,
-    child: Option<Child>,
+/// The only node of its cluster, with its data in `dir`, which may be another file system than that of its log.
+fn single_node(logs: &Path, dir: &Path, args: &[&str]) -> Node {
+    let mut node = Node::new(logs, "node");
+    node.dir = dir.join("node");
+    node.args = ["--id=1", "--bootstrap"].iter().chain(args).map(Into::into).collect();
+    node.args.push(format!("--peers=1={}", node.peer.address()).into());
+    node
 }
 
-impl SingleNode {
-    fn new(dir: &Path, args: &[&str]) -> SingleNode {
-        let (listen, peer) = (Reserved::any().unwrap(), Reserved::any().unwrap());
-        let args = args.iter().map(OsString::from).collect();
-        SingleNode { dir: dir.join("node"), stderr: dir.with_extension("err"), listen, peer, args, child: None }
-    }
-
-    fn start(&mut self, failpoints: Option<&str>) {
-        let mut command = Command::new(paths::raftlet());
-        let peers = format!("1={}", self.peer.address());
-        command.args(["node", "start", "--id", "1", "--bootstrap", "--peers", &peers, "--dir"]).arg(&self.dir);
-        command.args(["--listen", &self.listen.address().to_string()]);
-        command.args(["--peer-listen", &self.peer.address().to_string()]).args(&self.args);
-        let stderr = fs::File::create(&self.stderr).unwrap();
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
-        match failpoints {
-            Some(list) => command.env("FAILPOINTS", list),
-            None => command.env_remove("FAILPOINTS"),
-        };
-        self.child = Some(command.spawn().unwrap());
-    }
-
-    fn client(&self) -> Client {
-        Client::new(self.listen.address())
-    }
-
-    fn exited(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().unwrap().try_wait().unwrap()
-    }
-
-    /// None if the node has exited.
-    #[track_caller]
-    fn ready(&mut self) -> bool {
-        wait::until("the node is ready or has ended", START_TIMEOUT, || {
-            if self.exited().is_some() {
-                return Some(false);
-            }
-            self.client().get("/_/ready").is_ok_and(|r| r.status == 200).then_some(true)
-        })
-    }
-
-    /// Writes values of 50 kB until the node ends; the keys that were acknowledged.
-    fn write_until_exit(&mut self) -> Vec<String> {
-        let mut acknowledged = Vec::new();
-        let value = |key: &str| key.repeat(50_000 / key.len());
-        for number in 0..10_000 {
-            let key = format!("key{number:04}");
-            let client = self.client();
-            match client.response_timeout(DETECTION_TIMEOUT).put(&format!("/kv/{key}"), value(&key).as_bytes()) {
-                Ok(response) if response.is_success() => acknowledged.push(key),
-                _ => break,
-            }
-        }
-        let status = wait::until("the node ends", STOP_TIMEOUT, || self.exited());
-        assert_eq!(status.code(), Some(1), "{}", self.log());
-        acknowledged
-    }
-
-    #[track_caller]
-    fn verify(&mut self, keys: &[String]) {
-        for key in keys {
-            let response = self.client().get(&format!("/kv/{key}")).unwrap();
-            assert!(response.is_success() && response.body.starts_with(key.as_bytes()), "{key}: {}", response.status);
+/// Writes values of 50 kB until the node ends; the keys that were acknowledged.
+fn write_until_exit(node: &mut Node) -> Vec<String> {
+    let mut acknowledged = Vec::new();
+    let value = |key: &str| key.repeat(50_000 / key.len());
+    for number in 0..10_000 {
+        let key = format!("key{number:04}");
+        let client = node.client();
+        match client.response_timeout(wait::blocking()).put(&format!("/kv/{key}"), value(&key).as_bytes()) {
+            Ok(response) if response.is_success() => acknowledged.push(key),
+            _ => break,
         }
     }
-
-    fn stop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(&self.stderr).unwrap_or_default()
-    }
+    let status = wait::until("the node ends", STOP_TIMEOUT, || node.exited());
+    assert_eq!(status.code(), Some(1), "{}", node.log());
+    acknowledged
 }
 
-impl Drop for SingleNode {
-    fn drop(&mut self) {
-        self.stop();
-        if std::thread::panicking() {
-            println!("{}", self.log());
-        }
+#[track_caller]
+fn verify(node: &Node, keys: &[String]) {
+    for key in keys {
+        let response = node.client().get(&format!("/kv/{key}")).unwrap();
+        assert!(response.is_success() && response.body.starts_with(key.as_bytes()), "{key}: {}", response.status);
     }
 }
 
 #[test]
 fn a_failed_sync_stops_the_node_and_loses_no_acknowledged_write() {
-    let _slot = slots::take();
     for failpoint in ["log.before-sync=40*off->return(eio)", "log.before-write=40*off->return(enospc)"] {
         let temporary = tempfile::tempdir().unwrap();
-        let mut node = SingleNode::new(temporary.path(), &[]);
-        node.start(Some(failpoint));
-        assert!(node.ready());
-        let acknowledged = node.write_until_exit();
+        let mut node = single_node(temporary.path(), temporary.path(), &[]);
+        node.environment.push(("FAILPOINTS".into(), failpoint.into()));
+        node.run(&[]);
+        node.wait_ready();
+        let acknowledged = write_until_exit(&mut node);
         let log = node.log();
         assert!(log.contains("the log can't be written any more") && log.contains("os error"), "{failpoint}: {log}");
-        node.start(None);
-        assert!(node.ready(), "{}", node.log());
+        node.run(&[]);
+        node.wait_ready();
         assert!(!acknowledged.is_empty(), "{failpoint}");
-        node.verify(&acknowledged);
+        verify(&node, &acknowledged);
     }
 }
 
@@ -286,40 +222,38 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_completely_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
-    let _slot = slots::take();
     let temporary = tempfile::tempdir().unwrap();
     let Some(disk) = SmallDisk::mount(&temporary.path().join("disk")) else {
         prerequisites::skip("this user can't mount a small file system");
         return;
     };
     // Without a reserve, so that sled meets the end of the disk.
-    let mut node = SingleNode::new(&disk.0, &["--disk-free-min=0"]);
-    node.start(None);
-    assert!(node.ready(), "{}", node.log());
-    let acknowledged = node.write_until_exit();
+    let mut node = single_node(temporary.path(), &disk.0, &["--disk-free-min=0"]);
+    node.run(&[]);
+    node.wait_ready();
+    let acknowledged = write_until_exit(&mut node);
     assert!(acknowledged.len() > 20, "{} were acknowledged: {}", acknowledged.len(), node.log());
     let log = node.log();
     assert!(log.contains("the log can't be written any more"), "{log}");
     disk.enlarge();
-    node.start(None);
-    assert!(node.ready(), "{}", node.log());
-    node.verify(&acknowledged);
-    node.stop();
+    node.run(&[]);
+    node.wait_ready();
+    verify(&node, &acknowledged);
+    node.kill();
     let verified = run(&["log", "verify", "--dir", node.dir.to_str().unwrap()], START_TIMEOUT);
     assert!(verified.status.success(), "{} {}", verified.stdout, verified.stderr);
 }
 
 #[test]
 fn with_a_reserve_a_small_disk_never_stops_the_node() {
-    let _slot = slots::take();
     let temporary = tempfile::tempdir().unwrap();
     let Some(disk) = SmallDisk::mount(&temporary.path().join("disk")) else {
         prerequisites::skip("this user can't mount a small file system");
         return;
     };
-    let mut node = SingleNode::new(&disk.0, &["--disk-free-min=16MiB"]);
-    node.start(None);
-    assert!(node.ready(), "{}", node.log());
+    let mut node = single_node(temporary.path(), &disk.0, &["--disk-free-min=16MiB"]);
+    node.run(&[]);
+    node.wait_ready();
     let mut acknowledged = Vec::new();
     let rejected = loop {
         let key = format!("key{:04}", acknowledged.len());
@@ -331,7 +265,7 @@ fn with_a_reserve_a_small_disk_never_stops_the_node() {
         assert!(acknowledged.len() < 2_000, "more was taken than there is room for");
     };
     assert_disk_full(&rejected);
-    node.verify(&acknowledged);
+    verify(&node, &acknowledged);
     disk.enlarge();
     wait::until("it goes on", DETECTION_TIMEOUT, || {
         node.client().put("/kv/after", b"x").is_ok_and(|r| r.is_success()).then_some(())
@@ -342,18 +276,17 @@ fn with_a_reserve_a_small_disk_never_stops_the_node() {
 #[test]
 fn flipped_bits_in_a_data_directory_are_reported_or_harmless() {
     const FLIPS: usize = 8;
-    let _slot = slots::take();
     let mut rng = raftlet_tests::seed::rng("flipped_bits_in_a_nodes_directory");
     let temporary = tempfile::tempdir().unwrap();
-    let mut node = SingleNode::new(temporary.path(), &[]);
-    node.start(None);
-    assert!(node.ready(), "{}", node.log());
+    let mut node = single_node(temporary.path(), temporary.path(), &[]);
+    node.run(&[]);
+    node.wait_ready();
     let keys: Vec<String> = (0..40).map(|number| format!("key{number:04}")).collect();
     for key in &keys {
         let value = key.repeat(rng.usize(1..3_000));
         assert!(node.client().put(&format!("/kv/{key}"), value.as_bytes()).unwrap().is_success());
     }
-    node.stop();
+    node.kill();
     let names = ["raft-log/sled/db", "raft-log/watermark", "raft-log/log.json", "identity.json", "raft-log/sled/conf"];
     for flip in 0..FLIPS {
         let file = node.dir.join(names[flip % names.len()]);
@@ -363,11 +296,11 @@ fn flipped_bits_in_a_data_directory_are_reported_or_harmless() {
         let at = rng.usize(0..written);
         bytes[at] ^= 1 << rng.u32(0..8);
         fs::write(&file, bytes).unwrap();
-        node.start(None);
+        node.run(&[]);
         let what = format!("byte {at} of {}", file.display());
-        if node.ready() {
-            node.verify(&keys);
-            node.stop();
+        if node.try_ready().is_ok() {
+            verify(&node, &keys);
+            node.kill();
         } else {
             let log = node.log();
             let name = file.file_name().unwrap().to_str().unwrap();

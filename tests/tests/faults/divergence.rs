@@ -7,15 +7,13 @@ use raftlet_tests::cluster::{ELECTION_TIMEOUT, Options, START_TIMEOUT};
 use raftlet_tests::http::{Outcome, encode};
 use raftlet_tests::process::run;
 use raftlet_tests::snapshots::{purged, write};
-use raftlet_tests::{Client, Cluster, Response, paths, slots, wait};
+use raftlet_tests::{Client, Cluster, Response, paths, wait};
 use serde_json::Value;
 
 /// How long a divergence may take to be found and dealt with: some audits, and an election if it is the leader's.
 const DETECTION_TIMEOUT: Duration = wait::LONG;
 /// How long some snapshots may take to be made and fetched.
 const PURGE_TIMEOUT: Duration = wait::LONG;
-/// The timeout for an expected rejection.
-const REJECTION_TIMEOUT: Duration = wait::LONG;
 /// How long to wait for a response that doesn't matter.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -23,7 +21,7 @@ const TRIGGER_TIMEOUT: Duration = Duration::from_secs(15);
 fn cluster(faults: &[(u64, &str)], options: Options) -> Cluster {
     let args = ["--audit-interval", "200ms"].map(Into::into).into_iter().chain(options.args);
     let options = Options { args: args.collect(), ..options };
-    let mut cluster = Cluster::prepare(3, options, Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, options);
     for (id, fault) in faults {
         cluster.set_env(*id, "FAILPOINTS", fault);
     }
@@ -33,14 +31,14 @@ fn cluster(faults: &[(u64, &str)], options: Options) -> Cluster {
 
 #[track_caller]
 fn status(cluster: &Cluster, id: u64) -> Value {
-    cluster.client(id).response_timeout(REJECTION_TIMEOUT).get("/_/status").expect("a status").json()
+    cluster.client(id).response_timeout(wait::blocking()).get("/_/status").expect("a status").json()
 }
 
 #[track_caller]
 fn wait_for(cluster: &Cluster, id: u64, what: &str, field: &str, condition: impl Fn(&Value) -> bool) -> Value {
     wait::until(&format!("node {id} is {what}"), DETECTION_TIMEOUT, || {
         // A node that is starting doesn't respond yet.
-        let status = cluster.client(id).response_timeout(REJECTION_TIMEOUT).get("/_/status").ok()?.json();
+        let status = cluster.client(id).response_timeout(wait::blocking()).get("/_/status").ok()?.json();
         condition(&status[field]).then(|| status[field].clone())
     })
 }
@@ -59,7 +57,7 @@ fn wait_held(cluster: &Cluster, id: u64, reason: &str) -> Value {
 #[track_caller]
 fn put(cluster: &Cluster, id: u64, path: &str, value: &[u8]) {
     wait::until(&format!("node {id} acknowledges a write of {path}"), ELECTION_TIMEOUT, || {
-        cluster.client(id).response_timeout(REJECTION_TIMEOUT).put(path, value).ok().filter(Response::is_success)
+        cluster.client(id).response_timeout(wait::blocking()).put(path, value).ok().filter(Response::is_success)
     });
 }
 
@@ -72,7 +70,7 @@ fn trigger_fault(cluster: &Cluster, id: u64, fault: &str) {
 /// A node that may have diverged serves no data.
 #[track_caller]
 fn assert_rejects_all(cluster: &Cluster, id: u64, kind: &str) {
-    let client = || cluster.client(id).response_timeout(REJECTION_TIMEOUT);
+    let client = || cluster.client(id).response_timeout(wait::blocking());
     let rejected = [
         client().put("/kv/refused", b"x").expect("an answer"),
         client().get("/kv/before").expect("an answer"),
@@ -222,7 +220,7 @@ fn a_diverged_follower_is_detected_under_load_by_the_digests_in_entries() {
     let mut options = Options::long_timeouts();
     // Divergence checks run only after a digest mismatch.
     options.args.push("--audit-interval=1h".into());
-    let mut cluster = Cluster::prepare(3, options, Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, options);
     cluster.set_env(3, "FAILPOINTS", FAULT);
     cluster.restart_all();
     set_leadership(&mut cluster, 3, false, &[(3, FAULT)]);
@@ -381,7 +379,7 @@ fn a_poison_entry_is_held_and_can_be_skipped() {
         (cluster.statuses().iter().filter_map(|s| s.last_log_index).min() > before).then_some(())
     });
     let held = cluster.leader();
-    let client = || cluster.client(held).response_timeout(REJECTION_TIMEOUT);
+    let client = || cluster.client(held).response_timeout(wait::blocking());
     for reply in [client().put("/kv/refused", b"x"), client().get("/kv/before")] {
         let reply = reply.expect("an answer");
         assert_eq!((reply.status, reply.problem_outcome()), (503, Some(Outcome::Rejected)), "{reply}");
@@ -472,7 +470,7 @@ fn assert_skipped_on_all_nodes(cluster: &mut Cluster, name: &str) {
     for id in cluster.ids() {
         cluster.wait_ready(id);
         put(cluster, id, &format!("/kv/{name}/{id}"), b"on");
-        let client = || cluster.client(id).response_timeout(REJECTION_TIMEOUT);
+        let client = || cluster.client(id).response_timeout(wait::blocking());
         assert_eq!(client().get("/kv/before").expect("an answer").body, b"here");
         assert_eq!(client().get("/kv/fault/poison").expect("an answer").status, 404, "it has no effect");
     }

@@ -6,12 +6,10 @@ use std::time::Duration;
 use raftlet_tests::cluster::{ELECTION_TIMEOUT, Options};
 use raftlet_tests::process::{Signal, run};
 use raftlet_tests::proxy::Flow;
-use raftlet_tests::{Client, Cluster, Load, Response, Status, WriteOutcome, seed, slots, wait};
+use raftlet_tests::{Client, Cluster, Load, Response, Status, WriteOutcome, seed, wait};
 
 /// How long writes may take to be acknowledged again after a fault: an election, and clients whose requests hung.
 const PROGRESS_TIMEOUT: Duration = wait::LONG;
-/// The timeout for an expected rejection.
-const REJECTION_TIMEOUT: Duration = wait::LONG;
 const WRITERS: usize = 10;
 
 #[test]
@@ -83,7 +81,7 @@ fn commands_on_a_broken_connection_are_resent() {
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let stop = AtomicBool::new(false);
     let add = &|number: usize| {
-        let (mut client, mut acknowledged) = (cluster.client(follower).response_timeout(REJECTION_TIMEOUT * 3), 0);
+        let (mut client, mut acknowledged) = (cluster.client(follower).response_timeout(wait::blocking() * 3), 0);
         while !stop.load(Relaxed) {
             let put = client.put(&format!("/kv/broken/{number}/{acknowledged}"), b"x").expect("an answer");
             assert!(put.is_success(), "{put}");
@@ -137,7 +135,7 @@ fn a_minority_rejects_requests_until_a_quorum_is_back() {
 /// Checks the responses of a node without a quorum, and returns the rejected writes.
 fn assert_rejections(cluster: &Cluster, node: u64, name: &str) -> Vec<(String, WriteOutcome)> {
     const WRITES: usize = 4;
-    let client = || cluster.client(node).response_timeout(REJECTION_TIMEOUT);
+    let client = || cluster.client(node).response_timeout(wait::blocking());
     let write = |number: usize| {
         let path = format!("/kv/minority/{name}/{number}");
         let reply = client().put(&path, b"refused").expect("a refusal in time, not silence");
@@ -262,20 +260,20 @@ fn a_large_entry_passes_a_slow_link() {
         let slow = Flow::Slow { latency: Duration::ZERO, bytes_per_second: (BYTES / 7) as u32 };
         cluster.network().set_one_way(leader, follower, slow);
     }
-    let response = cluster.client(leader).response_timeout(PROGRESS_TIMEOUT).put("/kv/large", &vec![7; BYTES - 1]);
+    let response = cluster.client(leader).response_timeout(wait::blocking()).put("/kv/large", &vec![7; BYTES - 1]);
     assert_eq!(response.expect("an answer").status, 201);
 }
 
 #[test]
 fn empty_directories_never_elect_a_leader() {
     const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
-    let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options::default());
     for id in [2, 3] {
         cluster.restart(id);
         wait::until("the node answers", PROGRESS_TIMEOUT, || cluster.status(id));
     }
     assert_no_leader(&cluster, OBSERVATION_PERIOD);
-    let write = cluster.client(2).response_timeout(REJECTION_TIMEOUT).put("/kv/a", b"1");
+    let write = cluster.client(2).response_timeout(wait::blocking()).put("/kv/a", b"1");
     assert_eq!(WriteOutcome::of(&write), WriteOutcome::Rejected, "{write:?}");
     let reason = wait_unready(&cluster, 3);
     assert!(reason.contains("start one of --peers with --bootstrap"), "{reason}");
@@ -288,7 +286,7 @@ fn empty_directories_never_elect_a_leader() {
 
 #[test]
 fn several_bootstrap_nodes_report_why_no_cluster_forms() {
-    let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options::default());
     for id in cluster.ids() {
         let arguments = cluster.arguments(id, true);
         cluster.restart_with_args(id, &arguments);
@@ -318,7 +316,7 @@ fn wiped_node_does_not_vote() {
     cluster.restart(3);
     wait::until("node 1 answers", PROGRESS_TIMEOUT, || cluster.status(1));
     assert_no_leader(&cluster, OBSERVATION_PERIOD);
-    let write = cluster.client(1).response_timeout(REJECTION_TIMEOUT).put("/kv/a", b"1");
+    let write = cluster.client(1).response_timeout(wait::blocking()).put("/kv/a", b"1");
     assert_ne!(WriteOutcome::of(&write), WriteOutcome::Acknowledged, "{write:?}");
     // With node 2 there is a quorum again; the wiped node may be rejected permanently.
     cluster.restart(2);
@@ -337,12 +335,12 @@ fn wiped_node_does_not_vote() {
 #[test]
 fn a_bootstrap_node_alone_acknowledges_nothing() {
     const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
-    let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options::default());
     cluster.restart(1);
     wait::until("the node answers", PROGRESS_TIMEOUT, || cluster.status(1));
     // One of three is a minority, also in the cluster's first second: its disk alone must not hold a write.
     wait::never("an acknowledged write on one of three nodes", OBSERVATION_PERIOD, || {
-        let write = cluster.client(1).response_timeout(REJECTION_TIMEOUT).put("/kv/a", b"1");
+        let write = cluster.client(1).response_timeout(wait::blocking()).put("/kv/a", b"1");
         (WriteOutcome::of(&write) == WriteOutcome::Acknowledged).then(|| format!("{write:?}"))
     });
     assert_eq!(cluster.client(1).get("/_/ready").expect("an answer").status, 503);
@@ -362,7 +360,7 @@ fn a_wiped_first_node_bootstraps_no_second_cluster() {
     let args = cluster.arguments(1, true);
     cluster.restart_with_args(1, &args);
     wait::never("a second cluster", OBSERVATION_PERIOD, || {
-        let mut client = cluster.client(1).response_timeout(REJECTION_TIMEOUT);
+        let mut client = cluster.client(1).response_timeout(wait::blocking());
         let read = client.get("/kv/a").ok().filter(|r| r.problem_outcome().is_none() && r.body != b"kept");
         let write = client.put("/kv/theirs", b"1").ok().filter(Response::is_success);
         read.or(write).map(|r| format!("node 1 answered for itself: {r}"))
@@ -381,7 +379,7 @@ fn assert_no_leader(cluster: &Cluster, during: Duration) {
 #[test]
 fn directory_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::start(3);
-    let mut foreign = Cluster::start_beside(&cluster, 3);
+    let mut foreign = Cluster::start(3);
     write_until_acknowledged(&foreign, 1, "/kv/theirs", b"1");
     foreign.wait_converged();
     foreign.kill_all();
@@ -422,8 +420,8 @@ fn a_connected_quorum_elects_a_leader() {
 #[track_caller]
 fn wait_unready(cluster: &Cluster, node: u64) -> String {
     wait::until(&format!("node {node} isn't ready"), ELECTION_TIMEOUT, || {
-        let ready = cluster.client(node).response_timeout(REJECTION_TIMEOUT).get("/_/ready").ok()?;
-        let status = cluster.client(node).response_timeout(REJECTION_TIMEOUT).get("/_/status").ok()?.json();
+        let ready = cluster.client(node).response_timeout(wait::blocking()).get("/_/ready").ok()?;
+        let status = cluster.client(node).response_timeout(wait::blocking()).get("/_/status").ok()?.json();
         let reason = status["unready"]["reason"].as_str().filter(|_| ready.status == 503)?;
         assert!(status["unready"]["since_ms"].as_u64() > Some(0), "{status}");
         Some(reason.to_owned())

@@ -22,8 +22,6 @@ const CASES_PER_CLUSTER: usize = 3;
 /// Cases of a run, if not all are wanted.
 const CASES_PER_RUN: usize = 8;
 const PROGRESS_TIMEOUT: Duration = wait::LONG;
-/// How long a node may take to come to its failpoint, whatever must happen for it.
-const FAILPOINT_TIMEOUT: Duration = wait::LONG;
 /// Small, so that a handful of large writes makes a snapshot and, with the next ones, a purge.
 const SNAPSHOT_LOG_BYTES: &str = "256KiB";
 const LARGE_BYTES: usize = 250_000;
@@ -123,7 +121,7 @@ impl Case<'_> {
         case.log_from = case.cluster.log(armed).len();
         case.cluster.set_env(armed, "FAILPOINTS", &setting);
         case.cluster.restart(armed);
-        case.deadline = Instant::now() + FAILPOINT_TIMEOUT;
+        case.deadline = Instant::now() + wait::blocking();
         case.drive();
         case.check();
         case.finish();

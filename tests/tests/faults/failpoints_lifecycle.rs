@@ -10,7 +10,7 @@ use fastrand::Rng;
 use raftlet_tests::cluster::{ELECTION_TIMEOUT, Options};
 use raftlet_tests::failpoints::{self, FailAction, Failpoint, OnError, Trigger};
 use raftlet_tests::process::{Process, Signal, tail};
-use raftlet_tests::{Cluster, Load, poison, seed, settings, slots, wait};
+use raftlet_tests::{Cluster, Load, poison, seed, settings, wait};
 
 const WRITERS: usize = 8;
 const PROGRESS_TIMEOUT: Duration = wait::LONG;
@@ -49,7 +49,7 @@ fn faults_during_skip() {
     if failpoints.is_empty() {
         return;
     }
-    let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options::default());
     let skip = poison::hold_on_all_nodes(&mut cluster);
     let mut cases = Vec::new();
     for failpoint in failpoints {
@@ -96,7 +96,7 @@ fn faults_during_resync() {
 
 /// A node of a new cluster dies during the bootstrap.
 fn bootstrap(failpoint: &Failpoint, action: FailAction, rng: &mut Rng) -> Cluster {
-    let mut cluster = Cluster::prepare(3, Options::default(), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options::default());
     let armed = if failpoint.trigger == Trigger::Bootstraps { 1 } else { rng.u64(2..=3) };
     let setting = failpoint.setting(action, rng.u32(0..=failpoint.passes_max));
     println!("node {armed}: {setting}");
@@ -114,7 +114,7 @@ fn bootstrap(failpoint: &Failpoint, action: FailAction, rng: &mut Rng) -> Cluste
 /// The leader's state changes, or, for one that must judge, another node's. The node with the failpoint dies of it.
 fn diverge(failpoint: &Failpoint, action: FailAction, rng: &mut Rng) -> Cluster {
     let options = Options { args: ["--audit-interval", "200ms"].map(Into::into).into(), ..Options::default() };
-    let mut cluster = Cluster::prepare(3, options, Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, options);
     let setting = failpoint.setting(action, 0);
     // All have it: the leader is whoever it is.
     for id in 1..=3 {

@@ -2,7 +2,9 @@
 //! and statistics. The runs share `RAFTLET_LIN_SECONDS` (30); a run of 300 s or more must include every kind of fault.
 //! `RAFTLET_LIN_OUT` is a directory for the histories; a violation is always saved, there or in the temporary
 //! directory. `RAFTLET_OTHER_BIN` selects the last node's binary, for example one for another CPU architecture.
+//! `RAFTLET_LIN_HISTORY` is a saved history to check instead of a cluster.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -66,6 +68,10 @@ fn seconds() -> Duration {
 }
 
 fn check_linearizability(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
+    if let Some(path) = std::env::var_os("RAFTLET_LIN_HISTORY") {
+        let text = fs::read_to_string(path).expect("the history can be read");
+        return check_saved(&text).unwrap_or_else(|violation| panic!("{violation}"));
+    }
     let mut rng = seed::rng(name);
     let mut cluster = start(nodes);
     let busy = (name == "one_of_two_modules").then(|| Busy::start(&cluster));
@@ -127,7 +133,7 @@ fn stale_reads_are_detected() {
     let mut rng = seed::rng("stale_reads_are_detected");
     let mut cluster = start(3);
     let started = Instant::now();
-    while started.elapsed() < LONG {
+    while started.elapsed() < wait::blocking() {
         let config = WorkloadConfig { clients: CLIENTS, retries: false, stale: true };
         let load = Workload::start(&cluster, config, &mut rng);
         let kinds = [Fault::IsolateLeader, Fault::Partition, Fault::Slow];
@@ -136,12 +142,18 @@ fn stale_reads_are_detected() {
         let (history, generations) = load.stop();
         if let Some((_, violation)) = (0..generations).find_map(|g| violation(&history, g).err()) {
             println!("found after {:?}: {violation:?}", started.elapsed());
+            let mut saved = Vec::new();
+            history::write(&mut saved, &history).expect("memory can be written");
+            assert!(
+                check_saved(&String::from_utf8_lossy(&saved)).is_err(),
+                "the violation is lost when the history is saved"
+            );
             return;
         }
         // The next round uses new keys.
         clear(&cluster, generations);
     }
-    panic!("stale reads under partitions passed as linearizable for {LONG:?}: the rig is blind");
+    panic!("stale reads under partitions passed as linearizable for {:?}", started.elapsed());
 }
 
 fn clear(cluster: &Cluster, generations: u64) {
@@ -171,24 +183,14 @@ fn kinds() -> Vec<Fault> {
     [&BASIC[..], &[Fault::ClockStep, Fault::Lag, Fault::Member]].concat()
 }
 
-/// Checks the recorded history in the file `RAFTLET_LIN_HISTORY` again. Does nothing without that variable.
-#[test]
-fn recorded_history_is_linearizable() {
-    let Some(path) = std::env::var_os("RAFTLET_LIN_HISTORY") else {
-        return raftlet_tests::prerequisites::skip("runs only when RAFTLET_LIN_HISTORY names a file");
-    };
-    let text = fs::read_to_string(path).expect("the history can be read");
-    let history = history::read(&text).expect("lines of JSON");
-    let mut generations: Vec<u64> =
+/// Checks a saved history again, and returns the operations that can't be ordered.
+fn check_saved(text: &str) -> Result<(), String> {
+    let history = history::read(text).expect("lines of JSON");
+    let generations: BTreeSet<u64> =
         history.iter().filter_map(|o| o.action.key().strip_prefix('g')?.split('.').next()?.parse().ok()).collect();
-    generations.sort_unstable();
-    generations.dedup();
-    for generation in generations {
-        if let Err((part, violation)) = violation(&history, generation) {
-            for at in &violation.operations {
-                println!("{:?}", part[*at]);
-            }
-            panic!("{violation:?}");
-        }
-    }
+    generations.into_iter().try_for_each(|generation| {
+        violation(&history, generation).map(drop).map_err(|(part, violation)| {
+            format!("{violation:?}\n{:#?}", Vec::from_iter(violation.operations.iter().map(|at| &part[*at])))
+        })
+    })
 }

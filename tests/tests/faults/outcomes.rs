@@ -46,7 +46,7 @@ fn a_forwarded_write_survives_many_rejections_and_a_broken_connection() {
         let (network, log_len) = (cluster.network(), cluster.log(1).len());
         network.partition(&[1, 2], &[3]);
         let add = |name: &str| {
-            let mut client = cluster.client(2).response_timeout(wait::LONG);
+            let mut client = cluster.client(2).response_timeout(wait::blocking());
             client.request("POST", &format!("/counter/{name}?{padding}"), &[], b"1").expect("a response")
         };
         let count = |id, name: &str| cluster.client(id).get(&format!("/counter/{name}")).expect("a response").body;
@@ -140,7 +140,6 @@ fn start_without_elections() -> Cluster {
 }
 
 #[test]
-#[ignore = "slow: waits for the timeout of a change"]
 fn a_logged_change_that_times_out_is_not_reported_as_rejected() {
     let cluster = start_without_elections();
     let admin = cluster.client(1).get("/_/status").expect("a status").json()["admin_address"].take();

@@ -12,7 +12,7 @@ use raftlet_tests::process::{Finished, run};
 use raftlet_tests::snapshots::{
     assert_values, files, flip_byte, partial_bytes, purged, usable_snapshots, write, write_until_purged,
 };
-use raftlet_tests::{Client, Cluster, Launcher, Load, WriteOutcome, seed, slots, wait, wall_clock};
+use raftlet_tests::{Client, Cluster, Launcher, Load, WriteOutcome, seed, wait, wall_clock};
 use serde_json::Value;
 
 const TIMEOUT: Duration = wait::LONG;
@@ -230,7 +230,7 @@ fn node_with_damaged_snapshots_fetches_state_from_peer() {
 }
 
 #[test]
-fn rejoining_node_takes_peer_state_and_keeps_its_vote_and_log() {
+fn renode_takes_peer_state_and_keeps_its_vote_and_log() {
     let mut cluster = start(3, &[]);
     let (up, node) = cluster.leader_and_follower();
     write(&cluster, up, 0..60);
@@ -290,7 +290,7 @@ fn backup_under_load_restores_into_new_cluster() {
     assert!(summary["keys"].as_u64().expect("keys") > 250, "{summary}");
     assert!(summary["first_command"].as_u64().expect("a number") > revision, "{summary}");
 
-    let mut new = Cluster::prepare(3, options(&[]), None);
+    let mut new = Cluster::prepare(3, options(&[]));
     let arguments = new.arguments(1, false);
     let peers = arguments.iter().position(|a| a == "--peers").expect("--peers");
     let peers = arguments[peers + 1].to_str().expect("text").to_owned();
@@ -337,7 +337,7 @@ fn days_ahead(file: &Path) -> i64 {
 
 #[test]
 fn a_wrong_clock_at_the_bootstrap_does_not_set_the_clusters_time() {
-    let mut cluster = Cluster::prepare(3, Options { clocks: true, ..options(&[]) }, Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options { clocks: true, ..options(&[]) });
     wall_clock::set(cluster.directory(), 1, 400 * DAY_MS);
     cluster.restart_all();
     write(&cluster, 1, 0..5);
@@ -348,7 +348,7 @@ fn a_wrong_clock_at_the_bootstrap_does_not_set_the_clusters_time() {
 
 #[test]
 fn a_restore_can_correct_the_clock() {
-    let mut cluster = Cluster::prepare(1, Options { clocks: true, ..options(&[]) }, Some(slots::take()));
+    let mut cluster = Cluster::prepare(1, Options { clocks: true, ..options(&[]) });
     wall_clock::set(cluster.directory(), 1, 400 * DAY_MS);
     cluster.restart_all();
     let key = [("idempotency-key", "one")];
@@ -439,7 +439,6 @@ fn admin_listener_is_separate_from_client_listener() {
 
 #[test]
 fn non_snapshot_file_is_rejected_with_its_name() {
-    let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a directory");
     let path = |name: &str| text(&directory.path().join(name));
     assert_fails(&["snapshot", "verify", &path("absent")], &["absent"]);

@@ -1,8 +1,8 @@
 //! Soak test: full load on all nodes during rolling restarts, every third one by SIGKILL. It samples each node's
 //! resource usage and the write latency every second. At the end, no write may be lost and resource usage must be flat.
 //!
-//! `RAFTLET_SOAK_SECONDS`: 18 by default, with a restart every 6 seconds. Runs of 300 or more restart a node every
-//! minute, except in their last third. `RAFTLET_SOAK_OUT`: the directory for `soak.csv` and `summary.txt`, by default
+//! The short test restarts a node every 6 seconds. The long one lasts `RAFTLET_SOAK_SECONDS` (600), and restarts a node every
+//! minute, except in its last third. `RAFTLET_SOAK_OUT`: the directory for `soak.csv` and `summary.txt`, by default
 //! `target/tmp/soak`.
 
 use std::fmt::Write as _;
@@ -17,7 +17,7 @@ use raftlet_tests::resource_usage::{self, Sample};
 use raftlet_tests::steady_load::{FailedRequest, SteadyLoad};
 use raftlet_tests::{Cluster, seed, settings};
 
-const SECONDS_DEFAULT: u64 = 18;
+const SHORT: Duration = Duration::from_secs(18);
 const NODES: u64 = 3;
 const CLIENTS: usize = 32;
 const VALUE_BYTES: usize = 256;
@@ -59,8 +59,20 @@ struct Shared {
 }
 
 #[test]
-fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
-    let length = Duration::from_secs(settings::number("RAFTLET_SOAK_SECONDS", SECONDS_DEFAULT));
+fn rolling_restarts_under_load_lose_nothing() {
+    soak(SHORT);
+}
+
+#[test]
+fn resource_usage_and_latency_stay_flat() {
+    let length = Duration::from_secs(settings::number("RAFTLET_SOAK_SECONDS", RESOURCE_CHECK_MIN.as_secs()));
+    assert!(length >= RESOURCE_CHECK_MIN, "a trend shows only after {RESOURCE_CHECK_MIN:?}");
+    let (rows, summary) = soak(length);
+    assert_resources_flat(&rows, &summary);
+}
+
+/// Checks that nothing is lost, and that requests fail only during restarts. Returns the samples and their summary.
+fn soak(length: Duration) -> (Vec<Row>, String) {
     let period = Duration::from_secs(if length < LONG { 6 } else { 60 });
     let mut rng = seed::rng("soak");
     let mut args = settings::frequent_snapshots(if length < LONG { "2MiB" } else { "64MiB" });
@@ -95,7 +107,8 @@ fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
         outside.len(),
         &outside[..outside.len().min(10)]
     );
-    assert_resources_flat(&rows, length, &summary);
+    assert!(rows.iter().any(|r| r.writes > 0), "nothing was written");
+    (rows, summary)
 }
 
 struct StopOnDrop<'a>(&'a Shared);
@@ -259,8 +272,7 @@ fn quarters(rows: &[Row], pick: impl Fn(&Row) -> Option<u64>) -> (u64, u64) {
     (median(1), median(3))
 }
 
-fn assert_resources_flat(rows: &[Row], length: Duration, summary: &str) {
-    assert!(rows.iter().any(|r| r.writes > 0), "nothing was written");
+fn assert_resources_flat(rows: &[Row], summary: &str) {
     let flat = |what: &str, (early, late): (u64, u64), percent: u64, more: u64| {
         assert!(late <= early + early * percent / 100 + more, "{what} grew from {early} to {late}\n{summary}");
     };
@@ -268,12 +280,8 @@ fn assert_resources_flat(rows: &[Row], length: Duration, summary: &str) {
         let figure = |at: usize| quarters(rows, |row| row.nodes[id].as_ref().map(FIGURES[at].1));
         flat(&format!("node {}: descriptors", id + 1), figure(1), 10, CLIENTS as u64);
         flat(&format!("node {}: threads", id + 1), figure(2), 10, 8);
-        if length >= RESOURCE_CHECK_MIN {
-            flat(&format!("node {}: memory", id + 1), figure(0), 25, 64 << 20);
-            flat(&format!("node {}: disk", id + 1), figure(3), 50, 256 << 20);
-        }
+        flat(&format!("node {}: memory", id + 1), figure(0), 25, 64 << 20);
+        flat(&format!("node {}: disk", id + 1), figure(3), 50, 256 << 20);
     }
-    if length >= RESOURCE_CHECK_MIN {
-        flat("the median latency", quarters(rows, |r| Some(r.p50.as_micros() as u64)), 50, 5_000);
-    }
+    flat("the median latency", quarters(rows, |r| Some(r.p50.as_micros() as u64)), 50, 5_000);
 }

@@ -6,10 +6,10 @@ use std::fs;
 use std::time::Duration;
 
 use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
-use raftlet_tests::joining_node::JoiningNode;
+use raftlet_tests::node::{self, Node};
 use raftlet_tests::process::run;
 use raftlet_tests::snapshots::{assert_values, flip_byte, purged, usable_snapshots, write_until_purged};
-use raftlet_tests::{Cluster, WriteOutcome, paths, released, slots, wait};
+use raftlet_tests::{Cluster, WriteOutcome, paths, released, wait};
 
 /// How long to watch for what must not happen.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(2);
@@ -21,9 +21,8 @@ fn options() -> Options {
 
 /// The command line of a node that has no ID and no `--peers`.
 fn args_without_id(cluster: &Cluster, id: u64, more: &str) -> Vec<OsString> {
-    let (listen, peer) = (cluster.address(id), cluster.peer_address(id));
-    let line = format!("node start --listen {listen} --peer-listen {peer} {more} --dir");
-    line.split(' ').map(Into::into).chain([cluster.data(id).into()]).chain(options().args).collect()
+    let line = node::command_line(&cluster.data(id), cluster.address(id), cluster.peer_address(id));
+    [line, more.split_whitespace().map(Into::into).collect(), options().args].concat()
 }
 
 fn invitation(printed: &str) -> &str {
@@ -33,7 +32,7 @@ fn invitation(printed: &str) -> &str {
 #[test]
 fn no_node_is_ready_or_acknowledges_a_write_until_the_bootstrap_ends() {
     for with_seeds in [true, false] {
-        let mut cluster = Cluster::prepare(3, options(), Some(slots::take()));
+        let mut cluster = Cluster::prepare(3, options());
         let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
         let start = |cluster: &mut Cluster, id| match with_seeds {
             true => cluster.restart_with_args(id, &args_without_id(cluster, id, &format!("--seeds {seeds}"))),
@@ -75,7 +74,7 @@ fn no_node_is_ready_or_acknowledges_a_write_until_the_bootstrap_ends() {
 fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
     // A bootstrap node of the last release serves clients itself.
     for first in [paths::raftlet()].into_iter().chain(released::can_run().then(released::binary)) {
-        let mut cluster = Cluster::prepare(4, Options::with_admin(), Some(slots::take()));
+        let mut cluster = Cluster::prepare(4, Options::with_admin());
         let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
         let start = |cluster: &mut Cluster, id| {
             let mut args = args_without_id(cluster, id, &format!("--seeds {seeds}"));
@@ -110,7 +109,7 @@ fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
 
 #[test]
 fn the_bootstrap_node_accepts_writes_after_a_recovery() {
-    let mut cluster = Cluster::prepare(3, options(), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, options());
     let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
     let start = |cluster: &mut Cluster, id| {
         cluster.restart_with_args(id, &args_without_id(cluster, id, &format!("--seeds {seeds}")))
@@ -175,7 +174,7 @@ fn a_follower_gets_the_snapshot_of_a_leader_that_has_moved() {
 fn a_follower_gets_the_snapshot_of_a_leader_that_joined_in_its_absence() {
     let mut cluster = Cluster::start_with(3, options());
     cluster.kill(3);
-    let mut new = JoiningNode::new(&paths::raftlet(), cluster.directory(), "new");
+    let mut new = Node::new(cluster.directory(), "new");
     let printed = cluster.cli(&["node", "invite"]);
     let count = write_until_purged(&cluster, 3, 1, 0);
     // Its log begins with a snapshot, so node 3 needs one from it.

@@ -43,7 +43,7 @@ fn while_lagging<T>(cluster: &Cluster, token: &str, during_lag: impl FnOnce(u64)
 /// Sends a request without waiting for its response.
 fn send_without_waiting(cluster: &Cluster, node: u64, line: &str, headers: &[(&str, &str)], body: &str) -> Client {
     let (method, target) = line.split_once(' ').expect("a method and a target");
-    let mut client = cluster.client(node).response_timeout(wait::LONG);
+    let mut client = cluster.client(node).response_timeout(wait::blocking());
     client.send(&encode(method, target, headers, body.as_bytes())).expect("it is sent");
     client
 }

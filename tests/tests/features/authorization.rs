@@ -479,7 +479,7 @@ fn a_tenant_keeps_its_limits_and_its_tokens_are_listed() {
         // A custom section, so that it is another version.
         etcd.extend([0, 2, 1, b'x']);
         let authorization = format!("Bearer {other}");
-        let mut client = Client::new(fixture.admin).response_timeout(wait::LONG);
+        let mut client = Client::new(fixture.admin).response_timeout(wait::blocking());
         client
             .request("POST", "/_/modules?at=/team-d", &[("authorization", &authorization)], &etcd)
             .expect("a response")

@@ -107,7 +107,7 @@ fn new_cluster_is_restored_from_newest_backup_in_object_store() {
     let older: Value = serde_json::from_str(&older).expect("JSON");
     assert!(older["bytes"].as_u64().expect("a number") < 1_000, "{older}");
 
-    let mut new = Cluster::prepare(1, Options::default(), None);
+    let mut new = Cluster::prepare(1, Options::default());
     let mut args = new.arguments(1, true);
     args.extend(["--restore", &destination, "--identity", identity].map(Into::into));
     let start = |new: &mut Cluster, environment: &[(String, String)]| {

@@ -13,7 +13,7 @@ use raftlet_tests::cluster::Options;
 use raftlet_tests::http::{Outcome, encode};
 use raftlet_tests::ports::{self, Reserved};
 use raftlet_tests::process::{Finished, Signal, run, send};
-use raftlet_tests::{Client, Cluster, Process, Response, paths, slots, wait};
+use raftlet_tests::{Client, Cluster, Process, Response, paths, wait};
 
 const REJECTION_TIMEOUT: Duration = wait::LONG;
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -33,7 +33,7 @@ fn assert_fails<A: Into<OsString> + Clone>(args: &[A], expected: &[&str]) -> Fin
 
 /// A node that is only configured, with a module of these bytes.
 fn with_module(bytes: &[u8]) -> (Cluster, Vec<OsString>) {
-    let cluster = Cluster::prepare(1, Options::default(), None);
+    let cluster = Cluster::prepare(1, Options::default());
     let file = cluster.directory().join("module.wasm");
     fs::write(&file, bytes).expect("the module can be written");
     let args = [cluster.arguments(1, true), vec!["--module".into(), file.into()]].concat();
@@ -52,7 +52,7 @@ fn unknown_arguments_are_rejected() {
 
 #[test]
 fn error_names_missing_module_file() {
-    let cluster = Cluster::prepare(1, Options::default(), None);
+    let cluster = Cluster::prepare(1, Options::default());
     let missing: OsString = "/nowhere/missing.wasm".into();
     let args = [cluster.arguments(1, true), vec!["--module".into(), missing.clone()]].concat();
     assert_fails(&args, &["missing.wasm"]);
@@ -90,7 +90,7 @@ fn unhostable_module_is_rejected_with_reason() {
 
 #[test]
 fn error_names_port_in_use() {
-    let cluster = Cluster::prepare(1, Options::default(), None);
+    let cluster = Cluster::prepare(1, Options::default());
     let taken = TcpListener::bind(cluster.address(1)).expect("the port is ours");
     let port = cluster.address(1).port().to_string();
     assert_fails(&cluster.arguments(1, true), &[&port]);
@@ -207,7 +207,7 @@ fn malformed_requests_get_a_client_error() {
 fn a_client_that_sends_its_headers_too_slowly_is_disconnected() {
     let options = Options { args: vec!["--idle-timeout=1s".into()], ..Options::default() };
     let cluster = Cluster::start_with(1, options);
-    let mut slow: Vec<Client> = (0..20).map(|_| cluster.client(1).response_timeout(REJECTION_TIMEOUT)).collect();
+    let mut slow: Vec<Client> = (0..20).map(|_| cluster.client(1).response_timeout(wait::blocking())).collect();
     for client in &mut slow {
         client.send(b"GET /kv/a HTTP/1.1\r\nHos").expect("sent");
     }
@@ -218,7 +218,6 @@ fn a_client_that_sends_its_headers_too_slowly_is_disconnected() {
 
 #[test]
 fn cluster_in_use_is_rejected_and_missing_cluster_is_reported() {
-    let _slot = slots::take();
     let directory = tempfile::tempdir().expect("a directory");
     let dir = directory.path().join("data").into_os_string();
     let status = assert_fails(&["cluster", "status", "--url", &format!("http://{}", unused())], &["127.0.0.1"]);
@@ -249,7 +248,7 @@ fn unused() -> String {
 /// Standard error is a full pipe. The node keeps serving, counts the dropped lines, and exits when it is stopped.
 #[test]
 fn a_blocked_stderr_neither_stalls_a_node_nor_delays_its_exit() {
-    let cluster = Cluster::prepare(1, Options::default(), Some(slots::take()));
+    let cluster = Cluster::prepare(1, Options::default());
     let mut command = Command::new(paths::raftlet());
     command.args(cluster.arguments(1, true)).env("RAFTLET_LOG", "trace").stdout(Stdio::null()).stderr(Stdio::piped());
     let mut node = command.spawn().expect("the node starts");

@@ -199,11 +199,8 @@ fn content(path: &Path) -> Vec<u8> {
 #[test]
 fn no_credential_is_in_any_file() {
     let args = [&["--tokens", "--admin-listen", "127.0.0.1:0"][..], &LONG_TIMEOUTS].concat();
-    let mut cluster = Cluster::prepare(
-        3,
-        Options { args: args.into_iter().map(Into::into).collect(), ..Options::default() },
-        Some(raftlet_tests::slots::take()),
-    );
+    let mut cluster =
+        Cluster::prepare(3, Options { args: args.into_iter().map(Into::into).collect(), ..Options::default() });
     for id in cluster.ids() {
         cluster.set_env(id, "RAFTLET_LOG", "raftlet=debug,module=debug");
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftlet_tests::cluster::{Options, START_TIMEOUT, STOP_TIMEOUT};
 use raftlet_tests::process::{self, Finished, Process, Signal, is_alive, run};
-use raftlet_tests::{Client, Cluster, Launcher, paths, ports, prerequisites, slots, wait};
+use raftlet_tests::{Client, Cluster, Launcher, paths, ports, prerequisites, wait};
 use serde_json::Value;
 
 const TIMEOUT: Duration = wait::LONG;
@@ -117,7 +117,6 @@ fn assert_shows_status(launcher: &Launcher) {
 fn bench_verifies_every_write_in_a_temporary_cluster() {
     // With the batching client several commands are one batch whatever the nodes do.
     for (batching, client) in [("on", "direct"), ("off", "direct"), ("on", "batched")] {
-        let _slot = slots::take();
         let args = ["bench", "--ops", "500", "--clients", "10", "--verify", "--json", "--batching", batching];
         let args = args.into_iter().chain(["--client", client]).collect::<Vec<_>>();
         let finished = run(&args, BENCH_TIMEOUT);
@@ -202,7 +201,6 @@ fn dev_uses_settings_of_latest_start() {
         .expect("written");
     fs::create_dir(project.join("dist")).expect("a directory");
     fs::copy(paths::guest("counter2"), project.join("dist/counter2.wasm")).expect("it can be copied");
-    let _slot = slots::take();
     let (port, _held) = ports::for_launcher(1);
     for colour in ["red", "blue"] {
         let set = format!("colour={colour}");
@@ -400,7 +398,7 @@ fn sizes_accept_units_in_flags_environment_and_config() {
 fn a_member_warns_that_it_ignores_restore_and_another_clusters_invitation() {
     let options = || Options { args: vec!["--admin-listen=127.0.0.1:0".into()], ..Options::default() };
     let mut cluster = Cluster::start_with(1, options());
-    let other = Cluster::start_beside_with(&cluster, 1, options());
+    let other = Cluster::start_with(1, options());
     let invitation = succeeds(&format!("node invite --dir {}", other.data(1).display()));
     let invitation = invitation.split_whitespace().last().expect("an invitation");
     for (flag, value) in [("--restore", "monday.snapshot"), ("--join", invitation)] {

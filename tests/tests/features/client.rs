@@ -15,8 +15,6 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 const WRITERS: u64 = 100;
-/// Longer than an election on a machine that is busy with other tests.
-const DEADLINE: Duration = wait::LONG;
 const TIMEOUT: Duration = wait::LONG;
 
 fn urls(cluster: &Cluster) -> Vec<String> {
@@ -103,7 +101,8 @@ fn kill_leaders(cluster: &mut Cluster, acknowledged: &AtomicU64, min_duration: D
 fn acknowledged_writes_are_present_and_rejected_ones_absent() {
     let mut cluster = Cluster::start(3);
     let runtime = runtime();
-    let client = runtime.block_on(async { Client::builder(urls(&cluster)).deadline(DEADLINE).build() }).unwrap();
+    let client =
+        runtime.block_on(async { Client::builder(urls(&cluster)).deadline(wait::blocking()).build() }).unwrap();
     let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let writing = client.clone();
     let tasks = load(&runtime, &stop, &acknowledged, move |id| {
@@ -145,7 +144,7 @@ fn with_idempotency_keys_each_command_is_applied_once() {
     let module: Option<PathBuf> = Some(paths::guest("counter"));
     let mut cluster = Cluster::start_with(3, Options { module, ..Options::default() });
     let runtime = runtime();
-    let builder = Client::builder(urls(&cluster)).deadline(DEADLINE).idempotency_keys(true);
+    let builder = Client::builder(urls(&cluster)).deadline(wait::blocking()).idempotency_keys(true);
     let client = runtime.block_on(async { builder.build() }).unwrap();
     let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let counting = client.clone();
@@ -176,7 +175,7 @@ fn with_idempotency_keys_each_command_is_applied_once() {
 fn a_client_starts_a_new_session_for_a_new_module() {
     let cluster = Cluster::start_with(1, Options::with_admin());
     let runtime = runtime();
-    let builder = Client::builder(urls(&cluster)).deadline(DEADLINE).idempotency_keys(true).retries(false);
+    let builder = Client::builder(urls(&cluster)).deadline(wait::blocking()).idempotency_keys(true).retries(false);
     let client = runtime.block_on(async { builder.build() }).unwrap();
     let put = |path: &str| request(Method::Put, path, "");
     let batch = |paths: &[&str]| {
@@ -202,7 +201,7 @@ fn responses_are_the_same_with_and_without_batching() {
     let runtime = runtime();
     runtime.block_on(async {
         for batching in [true, false] {
-            let client = Client::builder(urls(&cluster)).batching(batching).deadline(DEADLINE).build().unwrap();
+            let client = Client::builder(urls(&cluster)).batching(batching).deadline(wait::blocking()).build().unwrap();
             let path = format!("/kv/forms-{batching}");
             let put = |body: &str| keyed(request(Method::Put, &path, body), &format!("key-{batching}"));
             let first = client.command(put("one")).await.unwrap();
@@ -232,7 +231,7 @@ fn a_feed_subscriber_gets_each_change_once_and_in_order() {
     const LAST: &str = "fed-last";
     let mut cluster = Cluster::start(3);
     let runtime = runtime();
-    let builder = Client::builder(urls(&cluster)).deadline(DEADLINE).idempotency_keys(true);
+    let builder = Client::builder(urls(&cluster)).deadline(wait::blocking()).idempotency_keys(true);
     let client = runtime.block_on(async { builder.build() }).unwrap();
     let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let writing = (client.clone(), stop.clone(), written.clone());

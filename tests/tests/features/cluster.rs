@@ -240,7 +240,7 @@ fn http_2_works_without_tls() {
     const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
     let cluster = Cluster::start(1);
     let mut stream = TcpStream::connect(cluster.address(1)).expect("the node listens");
-    stream.set_read_timeout(Some(LONG)).expect("a timeout");
+    stream.set_read_timeout(Some(raftlet_tests::wait::blocking())).expect("a timeout");
     // RFC 9113 §3.4: with prior knowledge, both sides begin with their settings.
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("sent");
     stream.write_all(&EMPTY_SETTINGS).expect("sent");

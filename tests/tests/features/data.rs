@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Response;
 use raftlet_tests::idempotency::retry_json;
-use raftlet_tests::{Cluster, failpoints, paths, released, seed, slots, wait};
+use raftlet_tests::{Cluster, failpoints, paths, released, seed, wait};
 use serde_json::{Value, json};
 
 /// Writes a version of the module `users`, and returns its path.
@@ -109,7 +109,7 @@ fn indexes_change_while_clients_read_and_write_and_the_leader_fails() {
             let [old, new] = ["parity", "name"].map(|index| cluster.client(1).get(&format!("/by/{index}/0")).ok());
             let count =
                 |response: Option<Response>| response.filter(Response::is_success).map(|own| own.json()[0].as_u64());
-            assert!(old.as_ref().is_none_or(|old| !old.to_string().contains("index-not-ready")), "{old:?}");
+            assert!(old.as_ref().is_none_or(|old| !old.is_problem("index-not-ready")), "{old:?}");
             count(new).map(|count| assert!(count >= Some(at_least), "a partial result: {count:?} of {at_least}"))
         });
     });
@@ -265,7 +265,7 @@ fn restore_builds_current_indexes_and_new_index_must_fit_quota() {
 #[test]
 fn the_upgrade_to_level_4_repairs_the_indexes() {
     let options = Options { module: Some(paths::guest("users")), ..Options::with_admin() };
-    let mut cluster = Cluster::prepare(1, options, Some(slots::take()));
+    let mut cluster = Cluster::prepare(1, options);
     cluster.set_env(1, "FAILPOINTS", failpoints::LEVEL_3);
     cluster.restart_all();
     post(&cluster, "/users", &json!([user(1), user(2)]));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::process::{Finished, run};
-use raftlet_tests::{Cluster, paths, seed, settings, slots, wait};
+use raftlet_tests::{Cluster, paths, seed, settings, wait};
 use serde_json::Value;
 
 const COMMAND_TIMEOUT: Duration = wait::LONG;
@@ -117,7 +117,7 @@ fn a_new_module_takes_over_the_data_while_clients_write() {
 fn a_module_can_be_deployed_during_the_bootstrap() {
     let options =
         Options { module: Some(paths::guest("counter")), args: ADMIN.map(Into::into).into(), ..Options::default() };
-    let mut cluster = Cluster::prepare(1, options, Some(slots::take()));
+    let mut cluster = Cluster::prepare(1, options);
     cluster.restart(1);
     wait::until("the node listens", PROGRESS_TIMEOUT, || cluster.client(1).get("/_/status").ok());
     assert_success(&deploy(&cluster, 1, "counter", &[]));
@@ -259,7 +259,7 @@ fn modules_at_different_paths_are_isolated() {
     // Without a module at /, the host responds to paths outside of all modules.
     assert_success(&module(&cluster, 1, &["remove", "--at", "/"]));
     let reply = cluster.client(3).get("/counter/a").expect("an answer");
-    assert!(reply.status == 404 && reply.json()["type"].to_string().contains("no-module"), "{reply}");
+    assert!(reply.status == 404 && reply.is_problem("no-module"), "{reply}");
     cluster.kill_all();
     cluster.restart_all();
     assert_eq!(get(&cluster, "/store/kv/a"), (200, "one".into()));
@@ -488,7 +488,7 @@ fn a_backup_is_restored_with_a_newer_module() {
         "counter",
     );
     assert_success(&run(&[&restore[..], &[newer.to_str().expect("text")]].concat(), COMMAND_TIMEOUT));
-    let mut restored = Cluster::start_beside(&cluster, 1);
+    let mut restored = Cluster::start(1);
     restored.kill_all();
     fs::remove_dir_all(restored.data(1)).expect("its directory");
     fs::rename(&dir, restored.data(1)).expect("the directory of a node");

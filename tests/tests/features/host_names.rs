@@ -66,7 +66,7 @@ fn a_subscription_ends_when_its_host_name_moves() {
     assert!(cluster.client(1).put("/kv/who", b"/").expect("a response").is_success());
     for (served_by, next) in [("/", NAME), ("/a", "")] {
         let mut stream = TcpStream::connect(cluster.address(1)).expect("a connection");
-        stream.set_read_timeout(Some(wait::LONG)).expect("a timeout");
+        stream.set_read_timeout(Some(wait::blocking())).expect("a timeout");
         stream.write_all(&by_name("GET", "/kv/who", "Accept: text/event-stream\r\n")).expect("it is sent");
         let mut events = BufReader::new(stream).lines().take(40).map(|line| line.expect("a line"));
         let mut next_data = || events.find(|line| line.starts_with("data:")).expect("an event");

@@ -20,7 +20,7 @@ fn with_admin(mut options: Options) -> Options {
 
 /// Three nodes, with a key-value module at `/` and another at `/slow`.
 fn cluster(slow_nodes: &[u64], options: Options) -> Cluster {
-    let mut cluster = Cluster::prepare(3, with_admin(options), Some(raftlet_tests::slots::take()));
+    let mut cluster = Cluster::prepare(3, with_admin(options));
     slow_nodes.iter().for_each(|id| cluster.set_env(*id, "FAILPOINTS", "apply.slow=return"));
     cluster.restart_all();
     cli(&cluster, 1, &["module", "deploy", "kv", "--at", "/slow"]);
@@ -128,7 +128,7 @@ fn batches_for_many_combinations_of_modules_wait_outside_the_log() {
 
 #[test]
 fn a_second_module_is_deployed_while_the_only_one_works_through_a_burst() {
-    let mut cluster = Cluster::prepare(1, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
+    let mut cluster = Cluster::prepare(1, with_admin(Options::default()));
     cluster.set_env(1, "FAILPOINTS", "apply.slow=return");
     cluster.restart_all();
     let before = cluster.status(1).expect("a status").last_log_index.expect("an index");
@@ -144,7 +144,7 @@ fn a_second_module_is_deployed_while_the_only_one_works_through_a_burst() {
 
 #[test]
 fn module_stuck_on_all_nodes_does_not_mask_lag_on_one_node() {
-    let mut cluster = Cluster::prepare(3, with_admin(Options::default()), Some(raftlet_tests::slots::take()));
+    let mut cluster = Cluster::prepare(3, with_admin(Options::default()));
     for (id, more) in [(1, ""), (2, ""), (3, ";apply.slow=return")] {
         cluster.set_env(id, "FAILPOINTS", &format!("apply.stuck=return{more}"));
     }

@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
-use raftlet_tests::joining_node::JoiningNode;
 use raftlet_tests::launcher::Launcher;
+use raftlet_tests::node::Node;
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::{Finished, Signal, run};
-use raftlet_tests::{Client, Cluster, Load, paths, prerequisites, seed, slots, wait, wall_clock};
+use raftlet_tests::{Client, Cluster, Load, prerequisites, seed, wait, wall_clock};
 use serde_json::Value;
 
 const COMMAND_TIMEOUT: Duration = wait::LONG;
@@ -66,7 +66,7 @@ fn a_dead_node_is_replaced_with_two_commands_while_clients_write() {
     cluster.kill(3);
     fs::remove_dir_all(cluster.data(3)).expect("its directory");
     let printed = assert_success(node(&cluster, 1, &["replace", "3"]));
-    let mut new = JoiningNode::start(&cluster, "new", &invitation(&printed));
+    let mut new = Node::join(&cluster, "new", &invitation(&printed));
     new.wait_ready();
     wait::until("the dead node is gone", PROGRESS_TIMEOUT, || {
         (members(&cluster, 2).iter().map(|(id, _)| *id).eq([1, 2, 4])).then_some(())
@@ -94,8 +94,7 @@ fn only_one_of_several_invited_nodes_replaces_a_voter() {
     cluster.kill(3);
     let invitations: Vec<String> =
         (0..3).map(|_| invitation(&assert_success(node(&cluster, 1, &["replace", "3"])))).collect();
-    let mut both =
-        ["one", "other"].map(|name| JoiningNode::start(&cluster, name, &invitations[usize::from(name == "one")]));
+    let mut both = ["one", "other"].map(|name| Node::join(&cluster, name, &invitations[usize::from(name == "one")]));
     let late = wait::until("one of them comes too late", PROGRESS_TIMEOUT, || {
         both.iter_mut().position(|new| new.process().exited().is_some())
     });
@@ -106,7 +105,7 @@ fn only_one_of_several_invited_nodes_replaces_a_voter() {
     );
     both[1 - late].wait_ready();
     assert_eq!(voters(&cluster, 1).len(), 3);
-    let mut third = JoiningNode::start(&cluster, "third", &invitations[2]);
+    let mut third = Node::join(&cluster, "third", &invitations[2]);
     assert!(!third.process().wait(PROGRESS_TIMEOUT).success());
     assert!(third.process().stderr().contains("has already replaced node 3"), "{}", third.process().stderr());
     // Even without a leader, a node knows which peers are alive.
@@ -124,7 +123,7 @@ fn only_one_of_several_invited_nodes_replaces_a_voter() {
 fn node_removed_before_its_first_entry_detects_removal() {
     let cluster = start(3);
     let invitation = invitation(&assert_success(node(&cluster, 1, &["invite"])));
-    let mut new = JoiningNode::new(&paths::raftlet(), cluster.directory(), "new");
+    let mut new = Node::new(cluster.directory(), "new");
     // It creates its log before it requests to join, and dies when it opens the log afterwards.
     new.environment = vec![("FAILPOINTS".into(), "log.open=return".into())];
     new.run(&["--join", &invitation]);
@@ -176,7 +175,7 @@ fn a_stolen_directory_grants_no_access_after_a_key_rotation() {
 
     cluster.restart_all();
     cluster.wait_converged();
-    let mut new = JoiningNode::start(&cluster, "new", &invitation(&assert_success(node(&cluster, 1, &["invite"]))));
+    let mut new = Node::join(&cluster, "new", &invitation(&assert_success(node(&cluster, 1, &["invite"]))));
     new.wait_ready();
 }
 
@@ -184,7 +183,7 @@ fn a_stolen_directory_grants_no_access_after_a_key_rotation() {
 fn a_node_announces_its_new_address() {
     let cluster = start(3);
     let printed = assert_success(node(&cluster, 1, &["invite"]));
-    let mut new = JoiningNode::start(&cluster, "new", &invitation(&printed));
+    let mut new = Node::join(&cluster, "new", &invitation(&printed));
     new.wait_ready();
     new.process().kill();
     new.peer = Reserved::any().expect("a free port");
@@ -203,19 +202,19 @@ fn a_revoked_invitation_admits_no_node() {
     let cluster = start(1);
     let invitation = invitation(&assert_success(node(&cluster, 1, &["invite"])));
     assert_success(node(&cluster, 1, &["invite", "--revoke", &invitation]));
-    let mut new = JoiningNode::start(&cluster, "new", &invitation);
+    let mut new = Node::join(&cluster, "new", &invitation);
     assert!(!new.process().wait(COMMAND_TIMEOUT).success());
     assert!(new.process().stderr().contains("has been revoked"), "{}", new.process().stderr());
 }
 
 #[test]
-fn a_joining_node_retries_until_there_is_a_quorum() {
+fn a_node_retries_until_there_is_a_quorum() {
     let mut cluster = start(3);
     let invitation = invitation(&assert_success(node(&cluster, 1, &["invite"])));
     // The remaining node has no quorum.
     let survivor = cluster.follower();
     cluster.ids().filter(|id| *id != survivor).for_each(|id| cluster.kill(id));
-    let mut new = JoiningNode::start(&cluster, "new", &invitation);
+    let mut new = Node::join(&cluster, "new", &invitation);
     wait::until("it is told that this isn't the moment", PROGRESS_TIMEOUT, || {
         let ended = new.process().exited();
         assert!(ended.is_none(), "it ended with {ended:?}: {}", new.process().stderr());
@@ -230,11 +229,10 @@ fn a_joining_node_retries_until_there_is_a_quorum() {
 fn cluster_grows_to_five_nodes_and_shrinks_to_three() {
     let cluster = start(3);
     assert!(cluster.client(1).put("/kv/a", b"1").expect("an answer").is_success());
-    let mut new: Vec<JoiningNode> = ["four", "five"]
+    let mut new: Vec<Node> = ["four", "five"]
         .iter()
         .map(|name| {
-            let mut new =
-                JoiningNode::start(&cluster, name, &invitation(&assert_success(node(&cluster, 2, &["invite"]))));
+            let mut new = Node::join(&cluster, name, &invitation(&assert_success(node(&cluster, 2, &["invite"]))));
             new.wait_ready();
             new
         })
@@ -256,7 +254,7 @@ fn cluster_grows_to_five_nodes_and_shrinks_to_three() {
     let mut removed = new.remove(1);
     assert!(!removed.process().wait(PROGRESS_TIMEOUT).success());
     assert!(removed.process().stderr().contains("was removed from this cluster"), "{}", removed.process().stderr());
-    let mut six = JoiningNode::start(&cluster, "six", &invitation(&assert_success(node(&cluster, 1, &["invite"]))));
+    let mut six = Node::join(&cluster, "six", &invitation(&assert_success(node(&cluster, 1, &["invite"]))));
     six.wait_ready();
     assert_eq!(voters(&cluster, 1), [1, 2, 3, 6]);
 }
@@ -284,7 +282,7 @@ fn a_change_that_would_lose_the_quorum_is_rejected() {
 fn an_invitation_is_single_use_and_expires() {
     let cluster = start(1);
     let token = invitation(&assert_success(node(&cluster, 1, &["invite", "--learner"])));
-    let mut learner = JoiningNode::start(&cluster, "learner", &token);
+    let mut learner = Node::join(&cluster, "learner", &token);
     learner.wait_ready();
     assert_eq!(members(&cluster, 1), [(1, "leader".into()), (2, "learner".into())]);
     // It takes writes and reads like any other.
@@ -298,13 +296,13 @@ fn an_invitation_is_single_use_and_expires() {
         ("late", &late, "has expired"),
         ("forged", &forged, "invitation"),
     ] {
-        let mut uninvited = JoiningNode::start(&cluster, name, token);
+        let mut uninvited = Node::join(&cluster, name, token);
         assert!(!uninvited.process().wait(PROGRESS_TIMEOUT).success());
         assert!(uninvited.process().stderr().contains(reason), "{reason}: {}", uninvited.process().stderr());
     }
     assert_eq!(members(&cluster, 1).len(), 2);
     assert_success(node(&cluster, 1, &["remove", "2"]));
-    let mut again = JoiningNode::start(&cluster, "again", &token);
+    let mut again = Node::join(&cluster, "again", &token);
     wait::until("it is rejected", PROGRESS_TIMEOUT, || {
         assert_eq!(members(&cluster, 1).len(), 1, "the invitation has admitted a second node");
         again.process().exited()
@@ -372,7 +370,7 @@ fn an_unauthenticated_peer_learns_only_the_nodes_identity() {
     assert!(response.starts_with("HTTP/1.1 403") && response.contains("must present a certificate"), "{response}");
     assert!(call("1").contains("belongs to cluster"));
     let plain = Client::new(url[8..].trim_end_matches("/raft").parse().expect("an address"));
-    assert!(plain.response_timeout(COMMAND_TIMEOUT).get("/raft").is_err(), "it speaks TLS only");
+    assert!(plain.response_timeout(wait::blocking()).get("/raft").is_err(), "it speaks TLS only");
 }
 
 #[test]
@@ -403,7 +401,7 @@ fn one_survivor_recovers_from_quorum_loss() {
     // A removed node that comes back anyway is rejected, and serves no requests.
     cluster.restart(1);
     assert!(!cluster.wait_exit(1).success());
-    let mut new = JoiningNode::start(&cluster, "new", &invitation(&assert_success(node(&cluster, 3, &["invite"]))));
+    let mut new = Node::join(&cluster, "new", &invitation(&assert_success(node(&cluster, 3, &["invite"]))));
     new.wait_ready();
     assert_eq!(voters(&cluster, 3), [3, 4]);
     new.assert_same(cluster.address(3));
@@ -413,7 +411,7 @@ fn one_survivor_recovers_from_quorum_loss() {
 #[test]
 fn a_node_reconnects_with_a_wrong_clock() {
     const YEARS_MS: i64 = 3 * 365 * 24 * 3_600_000;
-    let mut cluster = Cluster::prepare(3, Options { clocks: true, ..Options::default() }, Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, Options { clocks: true, ..Options::default() });
     cluster.restart_all();
     for shift in [YEARS_MS, -YEARS_MS] {
         let down = cluster.follower();
@@ -453,7 +451,7 @@ fn leadership_is_transferred_through_any_node_while_clients_write() {
 fn a_join_with_a_fixed_id_leaves_no_dead_member() {
     let cluster = start(1);
     let invited = invitation(&assert_success(node(&cluster, 1, &["invite"])));
-    let mut new = JoiningNode::new(&paths::raftlet(), cluster.directory(), "new");
+    let mut new = Node::new(cluster.directory(), "new");
     new.run(&["--join", &invited, "--id", "1"]);
     assert!(!new.process().wait(COMMAND_TIMEOUT).success() && new.process().stderr().contains("remove --id"));
     assert_eq!(members(&cluster, 1).len(), 1);

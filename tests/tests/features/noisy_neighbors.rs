@@ -146,6 +146,7 @@ fn run_tenants(name: &str, is_mixed: bool) {
     let mut tenants: Vec<Tenant> = (0..count).map(create_tenant).collect();
     let (nodes, stop) = (cluster.addresses(), AtomicBool::new(false));
     scope(|scope| {
+        let _stop = wait::Stop(&stop);
         let (nodes, stop) = (&nodes[..], &stop);
         for tenant in &mut tenants {
             scope.spawn(move || tenant.run_load(count, nodes, stop));
@@ -174,7 +175,6 @@ fn run_tenants(name: &str, is_mixed: bool) {
             }
             cli(&cluster, &["cluster", "upgrade"]);
         }
-        stop.store(true, Relaxed);
     });
     let access = format!("Bearer {admin_token}");
     let headers = [("authorization", &*access)];

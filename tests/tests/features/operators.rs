@@ -48,7 +48,7 @@ fn cli_commands_trust_a_node_with_a_custom_certificate() {
     generate_certificate(&certificate, &key);
     let tls_args = [format!("--tls-cert={}", certificate.display()), format!("--tls-key={}", key.display())];
     let args = tls_args.iter().map(|arg| arg.into()).chain(["--tokens".into(), ADMIN.into()]).collect();
-    let mut cluster = Cluster::prepare(1, Options { args, ..Options::default() }, None);
+    let mut cluster = Cluster::prepare(1, Options { args, ..Options::default() });
     cluster.restart(1);
     wait::until("the node is ready", TIMEOUT, || {
         cli_on(&cluster, 1, &["cluster", "status"]).status.success().then_some(())
@@ -87,7 +87,7 @@ fn status_finds_members_on_arbitrary_ports() {
 
 #[test]
 fn the_first_nodes_service_starts_without_waiting_for_its_peers() {
-    let mut cluster = Cluster::prepare(3, Options::default(), None);
+    let mut cluster = Cluster::prepare(3, Options::default());
     let socket_path = cluster.directory().join("notify");
     let manager = UnixDatagram::bind(&socket_path).expect("a socket");
     manager.set_read_timeout(Some(TIMEOUT)).expect("a time");
@@ -120,13 +120,13 @@ fn restore_rejects_backups_of_another_cluster() {
     let verify = |more: &[&str]| run(&[&["snapshot", "verify", text(&backups), "--json"], more].concat(), TIMEOUT);
 
     // As after a lost disk: a new cluster continues from the backups.
-    let other = Cluster::start_beside_with(&cluster, 1, options());
+    let other = Cluster::start_with(1, options());
     save(&other);
     let rejected = verify(&[]);
     let named = [&cluster, &other].map(|cluster| format!("--cluster-id {}", id(cluster)));
     assert!(!rejected.status.success() && named.iter().all(|flag| rejected.stderr.contains(flag)), "{rejected:?}");
 
-    let mut restored = Cluster::prepare(1, options(), None);
+    let mut restored = Cluster::prepare(1, options());
     let mut args = restored.arguments(1, false);
     args.extend(["--restore", text(&backups), "--of-cluster", &id(&cluster)].map(Into::into));
     restored.restart_with_args(1, &args);
@@ -157,8 +157,7 @@ fn any_file_contains(directory: &Path, bytes: &[u8]) -> bool {
 
 #[test]
 fn the_first_start_configures_a_new_clusters_module() {
-    let mut cluster =
-        Cluster::prepare(1, Options { module: Some(paths::guest("counter2")), ..Options::default() }, None);
+    let mut cluster = Cluster::prepare(1, Options { module: Some(paths::guest("counter2")), ..Options::default() });
     let secret = cluster.directory().join("secret");
     fs::write(&secret, "precious").expect("written");
     let config = cluster.directory().join("node.toml");
@@ -198,7 +197,7 @@ fn a_restored_clusters_module_gets_its_settings() {
     assert_eq!(cluster.client(1).request("POST", "/counter/a", &[], b"7").expect("an answer").status, 200);
     let backup = cluster.directory().join("backup");
     assert_success(cli_on(&cluster, 1, &["snapshot", "save", text(&backup)]));
-    let mut other = Cluster::prepare(1, options(), None);
+    let mut other = Cluster::prepare(1, options());
     let more = ["--restore", text(&backup), "--set", "colour=red"].map(OsString::from);
     other.restart_with_args(1, &[other.arguments(1, false), more.to_vec()].concat());
     other.wait_ready(1);

@@ -68,7 +68,7 @@ fn a_restored_tenant_ends_its_watches_and_reuses_no_revision() {
     let id = get(&mut client, "/a", "k").1["cluster_id"].take();
     let watch_from = |revision: u64| {
         let mut watch = TcpStream::connect(cluster.address(3)).expect("the node runs");
-        watch.set_read_timeout(Some(wait::LONG)).expect("a time");
+        watch.set_read_timeout(Some(wait::blocking())).expect("a time");
         let request = json!({ "create_request": { "key": "aw==", "start_revision": revision } }).to_string();
         watch.write_all(&http::encode("POST", "/a/v3/watch", &[], request.as_bytes())).expect("sent");
         BufReader::new(watch).lines().map_while(Result::ok)
@@ -299,7 +299,7 @@ fn a_restore_does_not_bring_back_a_tenant_that_is_removed_meanwhile() {
     cluster.cli(&["snapshot", "save", text(&file), "--at", "/a"]);
     let status: Value = cluster.client(1).get("/_/status").expect("a response").json();
     let mut admin = TcpStream::connect(status["admin_address"].as_str().expect("an address")).expect("the node runs");
-    admin.set_read_timeout(Some(wait::LONG)).expect("a time");
+    admin.set_read_timeout(Some(wait::blocking())).expect("a time");
     let backup = std::fs::read(&file).expect("it was saved");
     let request = http::encode("POST", "/_/modules/restore?at=/a", &[("accept", "application/x-ndjson")], &backup);
     let (start, end) = request.split_at(request.len() - 1);

@@ -100,7 +100,7 @@ fn each_scheduled_request_takes_effect_once_despite_faults() {
     cluster.wait_converged();
     println!("late, in ms: {}", String::from_utf8_lossy(&cluster.client(1).get("/late").expect("an answer").body));
 
-    let mut restored = Cluster::prepare(1, options("later"), None);
+    let mut restored = Cluster::prepare(1, options("later"));
     let dir = restored.data(1);
     let dir = dir.to_str().expect("text");
     let done = run(&["snapshot", "restore", backup, "--id", "1", "--dir", dir], TIMEOUT);

@@ -1,12 +1,12 @@
 //! Authentication and authorization on real nodes: TLS with the cluster's certificates, tokens, and anonymous access.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use raftlet_client::{Client, Error};
+use raftlet_tests::node::Node;
 use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::{Finished, Process, Signal, run};
 use raftlet_tests::{paths, prerequisites, wait};
@@ -15,34 +15,27 @@ const TIMEOUT: Duration = wait::LONG;
 
 /// A cluster of one node.
 struct SingleNode {
+    node: Node,
     directory: tempfile::TempDir,
-    listen: Reserved,
-    _process: Process,
 }
 
 impl SingleNode {
     fn start(host: &str, more: &[&str]) -> SingleNode {
         let directory = tempfile::tempdir().expect("a directory");
-        let port = || Reserved::any().expect("a free port");
-        let (listen, peer) = (port(), port());
-        let mut args: Vec<OsString> = ["node", "start", "--id", "1", "--bootstrap", "--dir"].map(Into::into).into();
-        args.push(directory.path().join("node").into());
-        let (clients, peers) = (format!("{host}:{}", listen.address().port()), peer.address().to_string());
-        for (flag, value) in
-            [("--listen", clients), ("--peer-listen", peers.clone()), ("--peers", format!("1={peers}"))]
-        {
-            args.extend([flag.into(), value.into()]);
-        }
-        args.extend(["--admin-listen".into(), format!("{host}:0").into()]);
-        args.extend(more.iter().map(Into::into));
-        let process = Process::start_in("node", directory.path(), &args, &[], Signal::KILL);
-        let node = SingleNode { directory, listen, _process: process };
+        let mut node = Node::new(directory.path(), "node");
+        node.host = host.parse().expect("an IP address");
+        node.run(&[&["--bootstrap", &format!("--admin-listen={host}:0")], more].concat());
+        let node = SingleNode { node, directory };
         wait::until("the node is ready", TIMEOUT, || {
             let status = node.raftlet(&["cluster", "status", "--json"]);
             // The CA certificate is written during the bootstrap.
             (status.stdout.contains("\"role\":\"leader\"") && node.dir().join("ca.pem").exists()).then_some(())
         });
         node
+    }
+
+    fn address(&self) -> std::net::SocketAddr {
+        self.node.listen.address()
     }
 
     fn dir(&self) -> std::path::PathBuf {
@@ -57,9 +50,9 @@ impl SingleNode {
 
     fn client(&self, token: &str) -> Client {
         let authority = fs::read(self.dir().join("ca.pem")).expect("the authority");
-        let client = Client::builder([format!("https://{}", self.listen.address())]).authorities(authority);
+        let client = Client::builder([format!("https://{}", self.address())]).authorities(authority);
         let client = if token.is_empty() { client } else { client.token(token) };
-        client.deadline(TIMEOUT).build().expect("a client")
+        client.deadline(wait::blocking()).build().expect("a client")
     }
 }
 
@@ -98,7 +91,7 @@ fn a_token_grants_its_role_and_path_until_it_is_revoked() {
         node.raftlet(&["token", "create", "--name", "none", "--role", "read", "--path", "/kv?prefix=a&role=admin"]);
     assert!(!none.status.success() && none.stderr.contains("can't contain '?'"), "{none:?}");
     let load = node.raftlet(&["token", "create", "--name", "load", "--role", "write"]).stdout;
-    let (url, ca) = (format!("https://{}", node.listen.address()), node.dir().join("ca.pem"));
+    let (url, ca) = (format!("https://{}", node.address()), node.dir().join("ca.pem"));
     for client in ["batched", "direct"] {
         let secured = ["--token", load.trim(), "--ca", ca.to_str().expect("a plain path")];
         let bench = ["bench", "--url", &url, "--client", client, "--ops", "500", "--clients", "5", "--verify"];
@@ -135,10 +128,10 @@ fn a_token_grants_its_role_and_path_until_it_is_revoked() {
 fn a_public_module_needs_no_token() {
     let node = SingleNode::start("127.0.0.1", &["--tokens"]);
     let put_status =
-        |target: &str| raftlet_tests::Client::new(node.listen.address()).put(target, b"1").expect("an answer").status;
+        |target: &str| raftlet_tests::Client::new(node.address()).put(target, b"1").expect("an answer").status;
     assert_eq!(put_status("/kv/a"), 401);
     wait::until("the node is ready", TIMEOUT, || {
-        let ready = raftlet_tests::Client::new(node.listen.address()).get("/_/ready").ok()?;
+        let ready = raftlet_tests::Client::new(node.address()).get("/_/ready").ok()?;
         (ready.status == 200).then_some(())
     });
     let deploy = |more: &[&str]| {
@@ -150,7 +143,7 @@ fn a_public_module_needs_no_token() {
     assert_eq!([put_status("/kv/a"), put_status("/_/batch")], [401, 401]);
     assert!(node.raftlet(&["module", "list"]).stdout.contains("/open is public"));
     let client = |module: &str| {
-        let response = raftlet_tests::Client::new(node.listen.address()).get(&format!("{module}/_/client.js"));
+        let response = raftlet_tests::Client::new(node.address()).get(&format!("{module}/_/client.js"));
         response.expect("an answer").status
     };
     assert_eq!([client("/open"), client("http://open.example"), client("")], [200, 200, 401]);
@@ -187,7 +180,7 @@ fn a_client_may_renew_its_certificate() {
         &["--tls", "--tokens", "--client-ca", directory.join("ca.pem").to_str().expect("plain")],
     );
     let status = |file: &str, path: &str| {
-        let url = format!("https://{}{path}", node.listen.address());
+        let url = format!("https://{}{path}", node.address());
         let authority = node.dir().join("ca.pem");
         let output = Command::new("curl")
             .args(["--silent", "--output", "/dev/null", "--write-out", "%{http_code}", "--upload-file", "ca.pem"])
@@ -215,14 +208,14 @@ fn a_client_may_renew_its_certificate() {
 #[test]
 fn a_non_loopback_address_requires_tls_and_tokens_by_default() {
     let node = SingleNode::start("0.0.0.0", &[]);
-    let plain = raftlet_tests::Client::new(node.listen.address()).get("/kv/a").expect("an answer");
+    let plain = raftlet_tests::Client::new(node.address()).get("/kv/a").expect("an answer");
     assert!(plain.status == 400 && String::from_utf8_lossy(&plain.body).contains("HTTPS"), "{plain}");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     assert_eq!(runtime.block_on(async { status(node.client("").get("/kv/a").await) }), 401);
     assert!(node.raftlet(&["module", "list"]).stdout.contains("kv"));
     let open = SingleNode::start("0.0.0.0", &["--insecure"]);
     wait::until("anybody can write", TIMEOUT, || {
-        raftlet_tests::Client::new(open.listen.address()).put("/kv/a", b"1").ok()?.is_success().then_some(())
+        raftlet_tests::Client::new(open.address()).put("/kv/a", b"1").ok()?.is_success().then_some(())
     });
 }
 
@@ -240,7 +233,7 @@ fn prometheus_scrapes_metrics_over_tls() {
     let config = fs::read_to_string(examples.join("prometheus.yml")).expect("a file");
     let config = config
         .replace(r#""localhost:8080", "localhost:8081", "localhost:8082""#, "")
-        .replace(r#""10.0.0.1:8080", "10.0.0.2:8080", "10.0.0.3:8080""#, &format!("\"{}\"", node.listen.address()));
+        .replace(r#""10.0.0.1:8080", "10.0.0.2:8080", "10.0.0.3:8080""#, &format!("\"{}\"", node.address()));
     assert!(!config.contains(":808"), "it asks nobody but this node: {config}");
     fs::write(directory.join("prometheus.yml"), format!("global: {{ scrape_interval: 1s }}\n{config}"))
         .expect("written");
@@ -281,7 +274,7 @@ fn a_module_sees_the_groups_of_a_token() {
     let get_groups = || {
         let authorization = format!("Bearer {}", made.stdout.trim());
         let headers = [("authorization", &*authorization), ("raftlet-groups", "owners")];
-        let response = raftlet_tests::Client::new(node.listen.address()).request("GET", "/groups", &headers, b"");
+        let response = raftlet_tests::Client::new(node.address()).request("GET", "/groups", &headers, b"");
         response
             .ok()
             .filter(|response| response.status == 200)

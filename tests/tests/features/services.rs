@@ -101,28 +101,34 @@ fn a_lock_has_one_holder_and_its_tokens_grow() {
         for client in &clients {
             scope.spawn(|| {
                 while turns.lock().len() < TURNS {
+                    let before = turns.lock().iter().max().copied();
                     let locked = client.send(&format!("PUT /locks/one?seconds=2&holder={}", client.name), &Value::Null);
                     if locked.status != 200 {
                         std::thread::sleep(Duration::from_millis(5));
                         continue;
                     }
                     let token = locked.json()["token"].as_u64().expect("a token");
-                    {
-                        let mut turns = turns.lock();
-                        if turns.last().is_none_or(|last| *last < token) {
-                            turns.push(token);
-                        }
-                    }
+                    assert!(before.is_none_or(|before| before < token), "token {token} was granted after {before:?}");
+                    turns.lock().push(token);
+                    let newest = turns.lock().iter().max().copied();
                     // Too late, if somebody else has it by now.
                     let freed = client.send(&format!("DELETE /locks/one?token={token}"), &Value::Null);
                     assert!(matches!(freed.status, 204 | 404 | 409), "{freed}");
+                    assert!(
+                        freed.status != 204 || newest == Some(token),
+                        "{token} and {newest:?} held the lock together"
+                    );
                 }
             });
         }
         kill_leaders(&mut cluster, 3);
     });
     let turns = turns.into_inner();
-    assert!(turns.is_sorted() && turns.len() >= TURNS, "{turns:?}");
+    assert_eq!(
+        std::collections::BTreeSet::from_iter(&turns).len(),
+        turns.len(),
+        "a token was granted twice: {turns:?}"
+    );
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn migrations_are_applied_by_deployments_and_restores_or_change_nothing() {
     cluster.wait_converged();
 
     let mut socket = TcpStream::connect(cluster.address(2)).expect("it listens");
-    socket.set_read_timeout(Some(wait::LONG)).expect("it is open");
+    socket.set_read_timeout(Some(wait::blocking())).expect("it is open");
     socket
         .write_all(b"GET /books HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
         .expect("it is sent");

@@ -29,7 +29,7 @@ impl EventSource {
     fn next(&mut self) -> Option<(String, String)> {
         if self.events.is_none() {
             let mut socket = TcpStream::connect(self.address).ok()?;
-            socket.set_read_timeout(Some(TIMEOUT)).expect("a socket has one");
+            socket.set_read_timeout(Some(wait::blocking())).expect("a socket has one");
             let EventSource { path, id, .. } = self;
             write!(
                 socket,
@@ -68,7 +68,7 @@ impl EventSource {
 #[test]
 fn a_subscription_to_a_slow_module_works_while_others_are_written() {
     let args = ["--admin-listen", "127.0.0.1:0"].map(Into::into).into();
-    let mut cluster = Cluster::prepare(1, Options { args, ..Options::default() }, Some(raftlet_tests::slots::take()));
+    let mut cluster = Cluster::prepare(1, Options { args, ..Options::default() });
     cluster.set_env(1, "FAILPOINTS", "apply.slow=return");
     cluster.restart_all();
     let status: serde_json::Value = cluster.client(1).get("/_/status").expect("a status").json();
@@ -85,11 +85,13 @@ fn a_subscription_to_a_slow_module_works_while_others_are_written() {
     assert_eq!(source.next().expect("an event").1, "0");
     for value in 1..4 {
         std::thread::scope(|scope| {
-            scope.spawn(|| cluster.client(1).response_timeout(TIMEOUT).put("/slow/put/b", b"failpoint:slow"));
+            scope.spawn(|| cluster.client(1).response_timeout(wait::blocking()).put("/slow/put/b", b"failpoint:slow"));
             scope.spawn(|| {
                 wait::until("the slow module has written", TIMEOUT, || {
-                    let put =
-                        cluster.client(1).response_timeout(TIMEOUT).put("/slow/put/a", value.to_string().as_bytes());
+                    let put = cluster
+                        .client(1)
+                        .response_timeout(wait::blocking())
+                        .put("/slow/put/a", value.to_string().as_bytes());
                     put.ok().filter(|response| response.is_success()).map(drop)
                 });
             });
@@ -115,7 +117,9 @@ fn a_subscription_is_updated_at_the_declared_time() {
     std::thread::scope(|scope| {
         for id in cluster.ids() {
             let mut source = EventSource::new(cluster.address(id), &path);
-            scope.spawn(move || while source.next().is_none_or(|(_, data)| data != "now") {});
+            scope.spawn(move || {
+                wait::until("the update arrives", wait::LONG, || source.next().filter(|(_, data)| data == "now"))
+            });
         }
     });
 }
@@ -137,7 +141,7 @@ fn last_event_is_latest_value_while_leaders_are_killed() {
                     let (mut last, mut count) = (0_u64, 0_u64);
                     let started = Instant::now();
                     while last != u64::MAX {
-                        assert!(started.elapsed() < TIMEOUT, "the last value never came; {last} did");
+                        assert!(started.elapsed() < wait::blocking(), "the last value never came; {last} did");
                         let Some((name, data)) = source.next() else {
                             std::thread::sleep(Duration::from_millis(20));
                             continue;
@@ -212,7 +216,7 @@ fn plain_http_supports_blocking_requests_and_streaming_responses() {
     let cluster = start_watch_cluster(3);
     let post = |path: &str| {
         let mut socket = TcpStream::connect(cluster.address(2)).expect("it listens");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("a socket has one");
+        socket.set_read_timeout(Some(wait::blocking())).expect("a socket has one");
         write!(socket, "POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n").expect("it reads");
         BufReader::new(socket)
     };

@@ -113,7 +113,7 @@ fn random_numbers_and_derived_keys_differ_between_modules() {
     cluster.wait_converged();
     let backup = cluster.data(1).with_extension("backup").to_str().expect("text").to_owned();
     cli(&cluster, &["snapshot", "save", &backup]);
-    let mut restored = Cluster::prepare(1, Options::default(), None);
+    let mut restored = Cluster::prepare(1, Options::default());
     let mut args = restored.arguments(1, false);
     args.extend(["--restore", &backup].map(Into::into));
     restored.restart_with_args(1, &args);
@@ -246,7 +246,7 @@ fn full_module_can_be_emptied_without_affecting_others() {
     let responses = (0..20).map(|at| etcd("put", json!({ "key": format!("a{at:03}"), "value": value })));
     let rejected = responses.filter(|reply| reply.status != 200).collect::<Vec<_>>();
     let last = rejected.last().expect("it is full");
-    assert!(last.json()["message"].as_str().is_some_and(|reason| reason.contains("space exceeded")), "{last}");
+    assert!(last.json()["code"] == 8, "not gRPC's RESOURCE_EXHAUSTED: {last}");
     let deleted = etcd("deleterange", json!({ "key": "AA==", "range_end": "AA==" }));
     assert_eq!(deleted.status, 200, "deletions have room: {deleted}");
     let revision = deleted.json()["header"]["revision"].clone();
@@ -329,7 +329,7 @@ struct Events(BufReader<TcpStream>);
 impl Events {
     fn follow(node: SocketAddr, path: &str, token: &str) -> Events {
         let mut socket = TcpStream::connect(node).expect("the node is there");
-        socket.set_read_timeout(Some(wait::LONG)).expect("a socket has one");
+        socket.set_read_timeout(Some(wait::blocking())).expect("a socket has one");
         let authorization = if token.is_empty() { String::new() } else { format!("Authorization: Bearer {token}\r\n") };
         write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n{authorization}\r\n")
             .expect("it is sent");
@@ -381,7 +381,7 @@ fn open_connections_close_on_every_node_when_access_ends() {
     put(&cluster, &operator_token, "/team-a/kv/a", "first");
     for mut events in authenticated_streams {
         assert_eq!(events.until("event: "), "event: end\n");
-        assert!(events.until("data: ").contains("has been revoked"));
+        assert!(events.until("data: ").contains("/_/problems/stream-ended"));
     }
     let mut anonymous_streams = anonymous_streams;
     anonymous_streams.iter_mut().for_each(|events| assert_eq!(events.until("data: "), "data: first\n"));

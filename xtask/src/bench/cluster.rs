@@ -35,7 +35,7 @@ pub fn build_etcd(sh: &Shell) -> Result<Option<PathBuf>> {
 
 /// Builds a package of the Go module in `tests/etcd`, and returns the path of the binary.
 pub fn build_go(sh: &Shell, name: &str, package: &str) -> Result<PathBuf> {
-    let binary = crate::stress::target(sh).join("etcd").join(name);
+    let binary = crate::build::target_dir(sh).join("etcd").join(name);
     let _directory = sh.push_dir("tests/etcd");
     cmd!(sh, "go build -o {binary} {package}").run()?;
     Ok(binary)

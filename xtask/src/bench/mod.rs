@@ -229,7 +229,7 @@ fn binary(sh: &Shell) -> Result<PathBuf> {
 
 /// Builds the server that only syncs each request to disk.
 fn baseline(sh: &Shell) -> Result<PathBuf> {
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
+    let cargo = crate::build::cargo_path();
     xshell::cmd!(sh, "{cargo} build --locked --release --package raftlet-bench --example floor").run()?;
-    Ok(crate::stress::target(sh).join("release/examples/floor"))
+    Ok(crate::build::target_dir(sh).join("release/examples/floor"))
 }

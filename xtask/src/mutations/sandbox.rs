@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use xshell::{Shell, cmd};
 
 use super::{Check, Mutation, copy};
-use crate::guests::OUT_DIR;
+use crate::build;
 use crate::stress;
 
 /// A test that hangs also counts as having caught the bug.
@@ -18,9 +18,6 @@ const UNIT_SECONDS_MAX: u64 = 120;
 const SYSTEM_SECONDS_MAX: u64 = 600;
 /// The exit status of `timeout` when the time limit is reached.
 const TIMED_OUT: i32 = 124;
-/// The copy is built once for each bug: unoptimised that takes a quarter of the time. Dependencies are optimised all
-/// the same: see the profiles in `Cargo.toml`.
-const UNOPTIMISED: (&str, &str) = ("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CheckResult {
@@ -40,7 +37,10 @@ impl std::fmt::Display for CheckResult {
     }
 }
 
-pub(super) struct Sandbox {
+pub(super) struct Sandbox<'a> {
+    sh: &'a Shell,
+    /// A shell in the copy.
+    copy: Shell,
     /// The workspace.
     root: PathBuf,
     directory: PathBuf,
@@ -48,19 +48,19 @@ pub(super) struct Sandbox {
     source: PathBuf,
     /// The target directory of the copy.
     target: PathBuf,
-    cargo: String,
 }
 
-impl Sandbox {
+impl<'a> Sandbox<'a> {
     /// Brings the copy up to date. Compiled crates of the registry are taken over, once: as hard links.
-    pub(super) fn prepare(sh: &Shell, root: &Path) -> Result<Sandbox> {
-        let directory = stress::target(sh).join("planted");
+    pub(super) fn prepare(sh: &'a Shell, root: &Path) -> Result<Self> {
+        let directory = build::target_dir(sh).join("mutations");
         let sandbox = Sandbox {
             source: directory.join("source"),
             target: directory.join("target"),
             directory,
             root: root.to_owned(),
-            cargo: std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()),
+            sh,
+            copy: Shell::new()?,
         };
         let listed = cmd!(sh, "git ls-files -z --cached --others --exclude-standard").quiet().read()?;
         let files: BTreeSet<PathBuf> =
@@ -69,10 +69,16 @@ impl Sandbox {
             copy::copy_if_changed(&root.join(file), &sandbox.source.join(file))?;
         }
         copy::remove_stale(&sandbox.source, &sandbox.source, &files)?;
-        let workspace_build = stress::target(sh).join("debug");
+        sandbox.copy.change_dir(&sandbox.source);
+        build::system_under_test(sh)?;
+        let workspace_build = build::binaries(sh);
         if !sandbox.target.exists() && workspace_build.is_dir() {
             println!("reusing the workspace's compiled dependencies");
-            copy::link_dependencies(&workspace_build, &sandbox.target.join("debug"), &copy::packages(root, &files)?)?;
+            copy::link_dependencies(
+                &workspace_build,
+                &sandbox.target.join(build::PROFILE),
+                &copy::packages(root, &files)?,
+            )?;
         }
         Ok(sandbox)
     }
@@ -116,29 +122,29 @@ impl Sandbox {
         let started = Instant::now();
         let mut command = match check {
             Check::Unit { krate, filter } => {
-                let package = format!("--package=raftlet-{krate}");
-                self.build_copy(&["test", "--no-run", "--lib", "--tests", &package], log)?;
-                let args = ["--lib", "--tests", &package, "--", filter];
-                let mut command = self.tests(&self.source, UNIT_SECONDS_MAX, &args);
-                command.env("CARGO_TARGET_DIR", &self.target).env(UNOPTIMISED.0, UNOPTIMISED.1);
+                let mut targets = build::test_targets(&self.copy)?;
+                targets.retain(|target| target.package == format!("raftlet-{krate}"));
+                let messages = run_build(self.in_copy(build::tests_command(&self.copy, &targets)), log)?;
+                let executables = build::executables(&targets, &messages)?;
+                let mut command = self.tests(UNIT_SECONDS_MAX);
+                command.args(["sh", "-c", r#"for test; do "$test" "$0" || exit; done"#, filter]);
+                command.args(executables.iter().map(|(_, file)| file)).current_dir(&targets[0].directory);
                 command
             }
             Check::System { test, filter, variables } => {
-                // With the features of the whole workspace, as in `cargo xtask test`.
-                self.build_copy(&["build", "--workspace", "--bin", "raftlet"], log)?;
+                let binary = ["--package=raftlet", "--features=tokio/test-util"];
+                run_build(self.in_copy(build::cargo(&self.copy, "build").args(binary).into()), log)?;
                 // The tests are the workspace's own: only the binary has the bug.
-                let mut build = Command::new(&self.cargo);
-                build.args(["test", "--locked", "--workspace", "--quiet", "--no-run", "--test", test]);
-                run_build(build.current_dir(&self.root), log)?;
-                if test == stress::RECORDED {
-                    let mut build = Command::new(&self.cargo);
-                    build.args(["build", "--locked", "--quiet", "--package", "raftlet-recorder"]);
-                    run_build(build.current_dir(&self.root), log)?;
-                }
-                let args: Vec<&str> =
-                    ["--workspace", "--test", test, "--"].into_iter().chain(filter.as_deref()).collect();
-                let mut command = self.tests(&self.root, SYSTEM_SECONDS_MAX, &args);
-                command.env("RAFTLET_BIN", self.target.join("debug/raftlet"));
+                let prefix = format!("{test}::");
+                let executable = stress::system_test(self.sh, &prefix)?;
+                let list = cmd!(self.sh, "{executable} --list --format=terse").read()?;
+                let names = list.lines().filter_map(|line| line.strip_suffix(": test")).filter(|name| {
+                    stress::filter_args(&prefix).is_some_and(|module| name.starts_with(module))
+                        && filter.iter().all(|filter| name.contains(filter))
+                });
+                let mut command = self.tests(SYSTEM_SECONDS_MAX);
+                command.arg(executable).args(["--exact", "none"]).args(names);
+                command.env("RAFTLET_BIN", self.target.join(build::PROFILE).join("raftlet"));
                 command.envs(variables.iter().map(|(name, value)| (name, value)));
                 command
             }
@@ -156,44 +162,44 @@ impl Sandbox {
             Some(0) => CheckResult::Passed,
             Some(TIMED_OUT) => CheckResult::TimedOut,
             _ => CheckResult::Failed(
-                first_failure(&log_text).with_context(|| format!("no test failed: {}", log.display()))?,
+                // A test that ends the whole process leaves no line.
+                first_failure(&log_text).unwrap_or_else(|| "the process of the tests ended".into()),
             ),
         };
         println!("{check} {result} ({} s, {build_seconds} of them for building)", started.elapsed().as_secs());
         Ok(result)
     }
 
-    /// Builds in advance, so that the build doesn't count against the tests' time limit.
-    fn build_copy(&self, args: &[&str], log: &Path) -> Result<()> {
-        let mut build = Command::new(&self.cargo);
-        build.args(args).args(["--locked", "--quiet"]).current_dir(&self.source);
-        run_build(build.env("CARGO_TARGET_DIR", &self.target).env(UNOPTIMISED.0, UNOPTIMISED.1), log)
+    /// Makes a build use the copy's target directory, and no lints: many bugs leave something unused.
+    fn in_copy(&self, mut build: Command) -> Command {
+        build.env("CARGO_TARGET_DIR", &self.target).env_remove("RUSTC_WRAPPER");
+        build
     }
 
-    fn tests(&self, at: &Path, seconds_max: u64, args: &[&str]) -> Command {
+    /// A command that takes the command line of tests, and limits their time.
+    fn tests(&self, seconds_max: u64) -> Command {
         let mut command = Command::new("timeout");
-        command.args(["--kill-after=10", &seconds_max.to_string(), &self.cargo, "test", "--locked"]);
-        command.args(args).current_dir(at).stdin(Stdio::null()).env("RAFTLET_GUESTS", self.root.join(OUT_DIR));
+        command
+            .args(["--kill-after=10", &seconds_max.to_string()])
+            .stdin(Stdio::null())
+            .envs(stress::environment(self.sh));
         command
     }
 }
 
-/// What the compiler says is of interest only if it is an error: many bugs leave something unused.
-fn run_build(build: &mut Command, log: &Path) -> Result<()> {
-    let output = fs::File::create(log)?;
-    if !build.stdout(output.try_clone()?).stderr(output).status()?.success() {
+/// Returns cargo's messages.
+fn run_build(mut build: Command, log: &Path) -> Result<String> {
+    let output = build.stderr(fs::File::create(log)?).output()?;
+    if !output.status.success() {
         bail!("the build failed; see {}", log.display());
     }
-    Ok(())
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// `test NAME ... FAILED`; the lines of tests that run at the same time don't mix.
 fn first_failure(log_text: &str) -> Option<String> {
     let failed = |line: &str| Some(line.strip_prefix("test ")?.strip_suffix(" ... FAILED")?.to_owned());
-    // A test that ends the whole process leaves no such line.
-    let aborted =
-        || log_text.contains("process didn't exit successfully").then(|| "the process of the tests ended".into());
-    log_text.lines().find_map(failed).or_else(aborted)
+    log_text.lines().find_map(failed)
 }
 
 #[cfg(test)]

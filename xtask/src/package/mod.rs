@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use xshell::{Shell, cmd};
 
-use crate::{dist, stress};
+use crate::dist;
 
 #[derive(Args)]
 pub struct Options {
@@ -46,7 +46,7 @@ pub fn make(sh: &Shell, options: &Options) -> Result<()> {
         Some(binary) => binary.clone(),
         None => dist::build(sh)?,
     };
-    let work = stress::target(sh).join("package-work");
+    let work = crate::build::target_dir(sh).join("package-work");
     sh.remove_path(&work)?;
     sh.create_dir(&work)?;
     sh.remove_path(&options.out)?;

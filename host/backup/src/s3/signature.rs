@@ -54,7 +54,7 @@ pub fn sign<B>(request: &mut Request<B>, content: &str, credentials: &Credential
     let scope = [day, region, "s3", "aws4_request"];
     let signed = format!("AWS4-HMAC-SHA256\n{time}\n{}\n{}", scope.join("/"), sha256(canonical.as_bytes()));
     let key = scope.iter().fold(format!("AWS4{}", credentials.secret()).into_bytes(), |key, part| hmac(&key, part));
-    let signature = hex::encode(&hmac(&key, &signed));
+    let signature = hex::encode(hmac(&key, &signed));
     let authorization = format!(
         "AWS4-HMAC-SHA256 Credential={}/{}, SignedHeaders={names}, Signature={signature}",
         credentials.key(),
@@ -65,7 +65,7 @@ pub fn sign<B>(request: &mut Request<B>, content: &str, credentials: &Credential
 
 /// The hash in hexadecimal digits.
 pub fn sha256(bytes: &[u8]) -> String {
-    hex::encode(&Sha256::digest(bytes))
+    hex::encode(Sha256::digest(bytes))
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {

@@ -80,7 +80,6 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long; `cargo xtask test` runs it"]
 async fn disk_use_stays_bounded_while_old_entries_are_purged() {
     let total = mib("RAFTLET_LOG_WRITE_MIB", 160);
     let live = mib("RAFTLET_LOG_LIVE_MIB", 16);
@@ -146,7 +145,6 @@ fn memory() -> (u64, u64) {
 const OPEN_DIR: &str = "RAFTLET_LOG_OPEN_DIR";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long; `cargo xtask test` runs it"]
 async fn a_large_log_is_opened_in_little_memory() {
     if let Some(dir) = std::env::var_os(OPEN_DIR) {
         let (before, _) = memory();

@@ -171,7 +171,7 @@ impl Audit {
                 self.gate.mismatch(DigestMismatch { what, index, reason: MismatchCause::Outvoted });
                 self.transfer_leadership().await;
             }
-            let (ours, theirs) = (hex::encode(&ours), hex::encode(&expected));
+            let (ours, theirs) = (hex::encode(ours), hex::encode(expected));
             self.gate.quarantine(Quarantine { what, index, ours, theirs, time_ms: now_ms() });
             self.raft.runtime_config().elect(false);
         }

@@ -256,8 +256,8 @@ impl Gate {
                     index,
                     "the leader of term {term} had the digest {}, but this node has {}; the next divergence check \
                      will compare the current states",
-                    hex::encode(&theirs),
-                    hex::encode(&ours)
+                    hex::encode(theirs),
+                    hex::encode(ours)
                 );
             }
             return false;

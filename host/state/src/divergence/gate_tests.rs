@@ -161,7 +161,7 @@ fn digest_mismatch_closes_gate_until_majority_agrees() {
 
     let wrong = stamped(Kind::Batch, TERM, 7, (5, [1; 16]));
     assert_eq!(gate.admit(&wrong), GateDecision::Hold);
-    assert!(gate.may_serve().unwrap_err().contains(&hex::encode(&[5; 16])));
+    assert!(gate.may_serve().unwrap_err().contains(&hex::encode([5; 16])));
     // Too early to tell, and about something else.
     gate.clear_mismatch(DigestKind::Chain, 4);
     gate.clear_mismatch(DigestKind::Content, 6);
@@ -184,7 +184,7 @@ fn first_mismatch_is_retained_until_quarantine_replaces_it() {
     gate.mismatch(split(5));
     gate.mismatch(split(8));
     assert_eq!(gate.health().mismatch.map(|d| d.index), Some(5));
-    let text = |n: u8| hex::encode(&[n; 16]);
+    let text = |n: u8| hex::encode([n; 16]);
     let quarantine = Quarantine { what: DigestKind::Chain, index: 6, ours: text(1), theirs: text(2), time_ms: 0 };
     gate.quarantine(quarantine.clone());
     gate.mismatch(split(9));
@@ -198,7 +198,7 @@ fn first_mismatch_is_retained_until_quarantine_replaces_it() {
 #[test]
 fn persisted_quarantine_closes_gate_at_startup() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (hex::encode(&[1; 16]), hex::encode(&[2; 16]));
+    let (ours, theirs) = (hex::encode([1; 16]), hex::encode([2; 16]));
     let quarantine = Quarantine { what: DigestKind::Content, index: 6, ours, theirs, time_ms: 0 };
     let gate = Gate::open(dir.path(), &[], Some(quarantine)).unwrap();
     assert_eq!((gate.admit(&entry(7)), gate.stamp()), (GateDecision::Hold, (0, [0; 16])));

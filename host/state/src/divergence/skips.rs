@@ -24,7 +24,7 @@ pub fn read(dir: &Path) -> io::Result<BTreeMap<u64, Checksum>> {
 
 pub fn write(dir: &Path, skips: BTreeMap<u64, Checksum>) -> io::Result<()> {
     raftlet_disk::failpoint!("skip.before-write", io);
-    let entries: Vec<String> = skips.into_iter().map(|(index, c)| format!("{index}:{}", hex::encode(&c.0))).collect();
+    let entries: Vec<String> = skips.into_iter().map(|(index, c)| format!("{index}:{}", hex::encode(c.0))).collect();
     if fs::read(dir.join(FILE)).is_ok_and(|old| old == checked(&entries)) {
         return Ok(());
     }

@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftlet_tests::cluster::{START_TIMEOUT, STOP_TIMEOUT, Status};
-use raftlet_tests::ports::Reserved;
-use raftlet_tests::process::{Process, Signal, assert_no_panic, tail};
-use raftlet_tests::slots::{self, Slot};
+use raftlet_tests::node::Node;
+use raftlet_tests::process::{Process, Signal};
 use raftlet_tests::{Client, Response, paths, wait};
 use tempfile::TempDir;
 
@@ -24,29 +23,19 @@ pub struct Nodes {
     directory: TempDir,
     /// The cache of compiled modules, which all tests of one release share.
     code: PathBuf,
-    _slot: Slot,
-}
-
-struct Node {
-    clients: Reserved,
-    peers: Reserved,
-    operators: Reserved,
-    process: Option<Process>,
 }
 
 impl Nodes {
     /// Nodes for what a release has left of this cluster. No node runs yet, and there are no directories.
     pub fn new(cluster: &Path, ids: &[u64]) -> Nodes {
-        let slot = slots::take();
-        let port = || Reserved::any().expect("a free port");
-        let node = |id| (id, Node { clients: port(), peers: port(), operators: port(), process: None });
         let tokens = fs::read_to_string(cluster.with_added_extension("tokens")).expect("the tokens can be read");
         let tokens =
             tokens.lines().filter_map(|line| line.split_once(' ')).map(|(name, token)| (name.into(), token.into()));
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
         let release = cluster.parent().and_then(Path::file_name).expect("it is in a release's directory");
         let code = paths::target().join(format!("code-{}", release.display()));
-        Nodes { nodes: ids.iter().copied().map(node).collect(), tokens: tokens.collect(), directory, code, _slot: slot }
+        let node = |id| (id, Node::new(directory.path(), &format!("node-{id}")));
+        Nodes { nodes: ids.iter().copied().map(node).collect(), tokens: tokens.collect(), directory, code }
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -63,7 +52,7 @@ impl Nodes {
     }
 
     pub fn peer_address(&self, id: u64) -> String {
-        self.nodes[&id].peers.address().to_string()
+        self.nodes[&id].peer.address().to_string()
     }
 
     /// Starts a node, and doesn't wait. All of them keep native code in one directory, whichever program they run.
@@ -84,19 +73,16 @@ impl Nodes {
 
     fn start_with(&mut self, id: u64, binary: &Path, more: &[OsString]) {
         let peers: Vec<String> = self.nodes.keys().map(|id| format!("{id}={}", self.peer_address(*id))).collect();
-        let node = &self.nodes[&id];
-        let mut args: Vec<OsString> = ["node", "start", "--id"].map(Into::into).into();
-        args.extend([id.to_string().into(), "--dir".into(), self.data(id).into()]);
-        args.extend(["--code-dir".into(), self.code.clone().into()]);
-        let listeners =
-            [("--listen", &node.clients), ("--peer-listen", &node.peers), ("--admin-listen", &node.operators)];
-        for (flag, port) in listeners {
-            args.extend([flag.into(), port.address().to_string().into()]);
-        }
-        args.extend(["--peers".into(), peers.join(",").into()]);
-        args.extend_from_slice(more);
-        let process = Process::start_binary(binary, &format!("node-{id}"), self.directory(), &args, &[], Signal::KILL);
-        self.node(id).process = Some(process);
+        let code = self.code.clone();
+        let node = self.node(id);
+        let flags = [
+            format!("--id={id}"),
+            format!("--admin-listen={}", node.admin.address()),
+            format!("--peers={}", peers.join(",")),
+        ];
+        node.args = [&flags.map(Into::into)[..], &["--code-dir".into(), code.into()], more].concat();
+        node.binary = binary.into();
+        node.run(&[]);
     }
 
     /// Waits until it serves clients.
@@ -138,11 +124,11 @@ impl Nodes {
         self.process(id).signal(Signal::TERM);
         let status = self.process(id).wait(STOP_TIMEOUT);
         assert!(status.success(), "node {id}: {status}");
-        self.node(id).process = None;
+        self.node(id).kill();
     }
 
     pub fn kill(&mut self, id: u64) {
-        self.node(id).process = None;
+        self.node(id).kill();
     }
 
     /// Sends `METHOD PATH TOKEN BODY`, and returns the status and the body. Built-in endpoints are requested on the
@@ -168,7 +154,7 @@ impl Nodes {
         curl.current_dir(self.directory().join("certificates")).arg("--cacert").arg(self.data(id).join("ca.pem"));
         curl.args(["--silent", "--noproxy", "*", "--write-out", "%{stderr}%{http_code}"]);
         curl.args(["--cert", &format!("{name}.pem"), "--key", &format!("{name}.key")]);
-        curl.arg(format!("https://{}{path}", self.nodes[&id].clients.address()));
+        curl.arg(format!("https://{}{path}", self.nodes[&id].listen.address()));
         self.wait(id, &format!("GET {request} is answered"), |_| {
             let output = curl.output().expect("curl starts");
             let (status, body) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
@@ -212,7 +198,7 @@ impl Nodes {
     ) -> Option<Response> {
         let is_admin = path.starts_with("/_/") && !matches!(path, "/_/batch" | "/_/ready" | "/_/status");
         let node = &self.nodes[&id];
-        let port = if is_admin { &node.operators } else { &node.clients };
+        let port = if is_admin { &node.admin } else { &node.listen };
         let mut client = Client::new(port.address());
         if path == "/_/status" || path == "/_/ready" {
             client = client.response_timeout(STATUS_TIMEOUT);
@@ -235,20 +221,6 @@ impl Nodes {
     }
 
     fn process(&mut self, id: u64) -> &mut Process {
-        self.node(id).process.as_mut().expect("it runs")
-    }
-}
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for id in self.ids() {
-            self.kill(id);
-            let log = fs::read(self.directory().join(format!("node-{id}.err"))).unwrap_or_default();
-            let log = String::from_utf8_lossy(&log);
-            match std::thread::panicking() {
-                true => println!("--- the end of node {id}'s log\n{}", tail(&log, 40)),
-                false => assert_no_panic(&format!("node {id}"), &log),
-            }
-        }
+        self.node(id).process()
     }
 }

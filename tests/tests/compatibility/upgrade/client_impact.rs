@@ -1,6 +1,7 @@
 //! What clients without retries notice during a rolling upgrade, compared with a rolling restart. The operator stops
 //! each node in turn, replaces its binary, and waits until it is ready.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -18,6 +19,8 @@ const ROUND: Duration = Duration::from_secs(15);
 const WRITES_BETWEEN_NODES: usize = 500;
 /// As the host's `LAST_REQUEST`.
 const LAST_REQUEST: Duration = Duration::from_millis(300);
+/// Errors that a restart causes only if a request arrives at the wrong moment.
+const BY_CHANCE: [&str; 3] = ["no-leader", "shutting-down", "timeout"];
 const PROGRESS_TIMEOUT: Duration = raftlet_tests::wait::LONG;
 
 /// The responses that clients got during some rounds.
@@ -30,10 +33,12 @@ struct Outcomes {
     slowest: Duration,
     /// The errors with an unknown outcome whose clients hadn't been idle.
     unknown_errors: Vec<String>,
+    /// The types of the problem documents.
+    problems: BTreeSet<String>,
 }
 
 #[test]
-fn clients_notice_an_upgrade_no_more_than_a_restart() {
+fn an_upgrade_causes_no_other_errors_than_a_restart() {
     use Release::{New, Old};
     if !released::can_run() {
         return;
@@ -68,8 +73,15 @@ fn clients_notice_an_upgrade_no_more_than_a_restart() {
         // On a busy machine a write may take longer than its node waits.
         let unanswered: Vec<_> =
             outcomes.unknown_errors.iter().filter(|error| !error.contains("/_/problems/timeout")).collect();
-        assert!(unanswered.is_empty(), "from the {from:?} program to the {to:?} one: {unanswered:#?}");
+        assert!(unanswered.is_empty(), "from the {from:?} to the {to:?} binary: {unanswered:#?}");
     }
+    let problems = |is_upgrade: bool| {
+        let rounds = steps.iter().zip(&outcomes).filter(|((from, to), _)| (from != to) == is_upgrade);
+        BTreeSet::from_iter(rounds.flat_map(|(_, outcomes)| &outcomes.problems).map(String::as_str))
+    };
+    let (upgrade, restart) = (problems(true), problems(false));
+    let only_upgrade = Vec::from_iter(upgrade.difference(&restart).filter(|problem| !BY_CHANCE.contains(problem)));
+    assert!(only_upgrade.is_empty(), "only the upgrade caused {only_upgrade:?}; the restart caused {restart:?}");
 }
 
 /// All nodes, in any order.
@@ -96,6 +108,7 @@ impl Outcomes {
         self.acknowledged += stats.latencies.len();
         self.slowest = stats.latencies.into_iter().fold(self.slowest, Duration::max);
         for failure in stats.failures {
+            self.problems.extend(failure.problem);
             match failure.outcome {
                 Some(WriteOutcome::Unknown) => self.unknown += 1,
                 Some(_) => self.rejected += 1,

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
-use raftlet_tests::joining_node::JoiningNode;
+use raftlet_tests::node::Node;
 use raftlet_tests::process::{Finished, run, run_binary};
-use raftlet_tests::{Cluster, released, slots, wait};
+use raftlet_tests::{Cluster, released, wait};
 use serde_json::Value;
 
 use super::Release;
@@ -106,13 +106,13 @@ fn an_upgrade_needs_all_members_and_prevents_a_downgrade() {
     // With an invitation.
     let printed = raftlet(&cluster, 3, &["node", "invite"]).stdout;
     let invitation = printed.split_whitespace().last().expect("an invitation");
-    let mut old = JoiningNode::start_binary(&Release::Old.binary(), cluster.directory(), "old", invitation);
+    let mut old = Node::join_with(&Release::Old.binary(), cluster.directory(), "old", invitation);
     assert!(!old.process().wait(TIMEOUT).success());
     let stderr = old.process().stderr();
     let reason = format!("it runs raftlet {before}, but this cluster was upgraded to feature level {level}");
     assert!(stderr.contains(&reason), "{stderr}");
     // It hasn't used the invitation up.
-    let mut new = JoiningNode::start(&cluster, "new", invitation);
+    let mut new = Node::join(&cluster, "new", invitation);
     new.wait_ready();
     new.assert_same(cluster.address(1));
 }
@@ -123,7 +123,7 @@ fn a_new_cluster_waits_for_a_node_with_the_old_binary() {
     if !feature_levels_differ() {
         return;
     }
-    let mut cluster = Cluster::prepare(3, options(Release::New), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, options(Release::New));
     cluster.set_binary(3, &Release::Old.binary());
     cluster.ids().for_each(|id| cluster.restart(id));
     let old = format!("raftlet {}", version(Release::Old).0);

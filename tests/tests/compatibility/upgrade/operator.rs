@@ -13,7 +13,7 @@ use fastrand::Rng;
 use raftlet_tests::cluster::Options;
 use raftlet_tests::history::Clock;
 use raftlet_tests::idempotency::{ReplayedParts, replayed_parts, retry_request};
-use raftlet_tests::joining_node::{JoiningNode, state};
+use raftlet_tests::node::{Node, state};
 use raftlet_tests::process::run_binary;
 use raftlet_tests::{Client, Cluster, paths, wait};
 use serde_json::Value;
@@ -223,7 +223,7 @@ impl Worker {
         let invitation = printed.split_whitespace().last().expect("an invitation");
         let first = self.random_release();
         let name = format!("new-{}", self.number);
-        let mut new = JoiningNode::start_binary(&first.binary(), &self.directory, &name, invitation);
+        let mut new = Node::join_with(&first.binary(), &self.directory, &name, invitation);
         self.assert_caught_up(&mut new);
         new.process().kill();
         new.binary = first.other().binary();
@@ -237,7 +237,7 @@ impl Worker {
     }
 
     /// Makes sure that the node serves, and that its state is that of the others.
-    fn assert_caught_up(&mut self, new: &mut JoiningNode) {
+    fn assert_caught_up(&mut self, new: &mut Node) {
         new.wait_ready();
         wait::until("the new node has the state of another one", COMPLETION_TIMEOUT, || {
             (state(new.client())? == state(self.client())?).then_some(())
@@ -254,7 +254,7 @@ impl Worker {
         }
         let restoring_release = self.random_release();
         let options = Options { binary: Some(self.random_release().binary()), ..Options::default() };
-        let mut restored = Cluster::prepare(1, options, None);
+        let mut restored = Cluster::prepare(1, options);
         let dir = restored.data(1);
         let dir = dir.to_str().expect("a test's path is text");
         let command = ["snapshot", "restore", file, "--id", "1", "--dir", dir];

@@ -13,7 +13,7 @@ use raftlet_tests::nemesis::{BASIC, Fault, Nemesis};
 use raftlet_tests::process::{Signal, run_binary};
 use raftlet_tests::report::Report;
 use raftlet_tests::workload::{Workload, WorkloadConfig};
-use raftlet_tests::{Cluster, released, seed, settings, slots, snapshots, wait};
+use raftlet_tests::{Cluster, released, seed, settings, snapshots, wait};
 
 use super::operator::Operator;
 use super::{Release, length};
@@ -80,7 +80,7 @@ fn options(binary: Release) -> Options {
 }
 
 fn restored(nodes: u64, options: Options, release: Release) -> Cluster {
-    let mut cluster = Cluster::prepare(nodes, options, Some(slots::take()));
+    let mut cluster = Cluster::prepare(nodes, options);
     let backup = released::directory(&released::versions().pop().expect("there is a release")).join("backup.snapshot");
     let (dir, address) = (cluster.data(1), cluster.peer_address(1).to_string());
     let mut args: Vec<OsString> = ["snapshot", "restore", "--id", "1", "--address", &address].map(Into::into).into();

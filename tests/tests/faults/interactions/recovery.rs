@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftlet_tests::Cluster;
 use raftlet_tests::process::run;
 use raftlet_tests::snapshots::{assert_values, index_of, usable_snapshots, write, write_until_purged};
-use raftlet_tests::{slots, wait};
+use raftlet_tests::wait;
 use serde_json::Value;
 
 use super::{COMMAND_TIMEOUT, DETECTION_TIMEOUT, admin, assert_succeeds, options, status, text};
@@ -19,7 +19,7 @@ const CHANNEL: usize = 1024;
 
 /// Three ready nodes, the third with a fault that a command can trigger.
 fn with_fault(fault: &str) -> Cluster {
-    let mut cluster = Cluster::prepare(3, options(&[]), Some(slots::take()));
+    let mut cluster = Cluster::prepare(3, options(&[]));
     cluster.set_env(3, "FAILPOINTS", fault);
     cluster.restart_all();
     cluster

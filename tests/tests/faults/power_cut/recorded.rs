@@ -12,7 +12,7 @@ use fastrand::Rng;
 use raftlet_tests::clock::monotonic_ns;
 use raftlet_tests::cluster::{Options, Status};
 use raftlet_tests::disk_replay::{Operation, Recording};
-use raftlet_tests::{Client, Cluster, paths, slots};
+use raftlet_tests::{Client, Cluster, paths};
 use rustix::fs::{IFlags, ioctl_getflags};
 
 use super::journal::{self, Journal, Profile};
@@ -57,7 +57,7 @@ impl RecordedCluster {
         let (heartbeat, min, max) = if nodes == 1 { ("20ms", "60ms", "120ms") } else { ("100ms", "400ms", "800ms") };
         let timing = ["--heartbeat", heartbeat, "--election-min", min, "--election-max", max];
         let args = timing.iter().chain(args).map(Into::into).collect();
-        let cluster = Cluster::prepare(nodes, Options { args, ..Options::default() }, Some(slots::take()));
+        let cluster = Cluster::prepare(nodes, Options { args, ..Options::default() });
         let recordings = cluster.ids().map(|_| Recording::new(cluster.directory())).collect();
         let record_paths = cluster.ids().map(|_| None).collect();
         let records = tempfile::Builder::new().prefix("raftlet-power-").tempdir().expect("a temporary directory");

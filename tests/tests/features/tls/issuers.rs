@@ -127,17 +127,17 @@ fn tokens_that_trust_every_ca_cause_warnings() {
     node.create("bound", "--certificate-name bound --certificate-issuer ca.pem");
     node.assert_tokens(&[("first-k8s", Some("k8s")), ("second-k8s", None)]);
     let warning = "the token \"k8s\" has no issuer";
-    assert!(!node.process.stderr().contains(warning));
+    assert!(!node.inner.log().contains(warning));
     assert_eq!(node.run_ok("token list").stderr, "");
 
     pki.bundle("clients", &["ca", "second"]);
     wait::until("the node trusts the second CA", wait::LONG, || (node.put("second-k8s", &[]) == 0).then_some(()));
     node.assert_tokens(&[("first-k8s", Some("k8s")), ("second-k8s", Some("k8s"))]);
-    wait::until("the node warns", wait::LONG, || node.process.stderr().contains(warning).then_some(()));
+    wait::until("the node warns", wait::LONG, || node.inner.log().contains(warning).then_some(()));
     node.create("rotating", "--certificate-name rotating --any-issuer");
     let note = node.run_ok("token list").stderr;
     assert!(note.contains("k8s, rotating, unused") && !note.contains("bound"), "{note}");
-    assert_eq!(node.process.stderr().matches(warning).count(), 1);
+    assert_eq!(node.inner.log().matches(warning).count(), 1);
 }
 
 #[test]

@@ -7,24 +7,19 @@ mod names;
 mod tenants;
 mod versions;
 
-use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 
 use raftlet_tests::pki::{EC, Pki, text};
-use raftlet_tests::ports::Reserved;
 use raftlet_tests::process::{Finished, Process, Signal, run};
 use raftlet_tests::{paths, prerequisites, wait};
 
 /// A cluster of one node with the etcd module, which requires TLS and a credential.
 struct Node<'p> {
     pki: &'p Pki,
-    dir: PathBuf,
-    /// For clients, operators and peers.
-    ports: [Reserved; 3],
-    args: Vec<OsString>,
-    process: Process,
+    inner: raftlet_tests::Node,
 }
 
 impl<'p> Node<'p> {
@@ -34,33 +29,32 @@ impl<'p> Node<'p> {
     }
 
     fn start_with(pki: &'p Pki, environment: &[(String, String)]) -> Node<'p> {
-        let ports = [(); 3].map(|()| Reserved::any().expect("a free port"));
-        let [listen, admin, peer] = ports.each_ref().map(Reserved::address);
-        let dir = pki.0.path().join("data");
-        let mut args: Vec<OsString> =
-            ["node", "start", "--bootstrap", "--module=etcd", "--tokens"].map(Into::into).into();
-        args.extend(
-            [
-                format!("--dir={}", dir.display()),
-                format!("--listen={listen}"),
-                format!("--admin-listen={admin}"),
-                format!("--peer-listen={peer}"),
-                format!("--tls-cert={}", pki.path("node.pem")),
-                format!("--tls-key={}", pki.path("node.key")),
-                format!("--client-ca={}", pki.path("clients.pem")),
-            ]
-            .map(Into::into),
-        );
-        let process = Process::start_in("node", pki.0.path(), &args, environment, Signal::KILL);
-        let node = Node { pki, dir, ports, args, process };
-        node.wait_ready();
+        let mut inner = raftlet_tests::Node::new(pki.0.path(), "data");
+        let flags = [
+            format!("--admin-listen={}", inner.admin.address()),
+            format!("--tls-cert={}", pki.path("node.pem")),
+            format!("--tls-key={}", pki.path("node.key")),
+            format!("--client-ca={}", pki.path("clients.pem")),
+        ];
+        inner.args = ["--bootstrap", "--module=etcd", "--tokens"]
+            .map(Into::into)
+            .into_iter()
+            .chain(flags.map(Into::into))
+            .collect();
+        inner.environment = environment.to_vec();
+        let mut node = Node { pki, inner };
+        node.restart();
         node
     }
 
     fn restart(&mut self) {
-        self.process.kill();
-        self.process = Process::start_in("restarted", self.pki.0.path(), &self.args, &[], Signal::KILL);
+        self.inner.run(&[]);
         self.wait_ready();
+    }
+
+    /// 0 is the client port, 1 the admin port and 2 the peer port.
+    fn address(&self, port: usize) -> SocketAddr {
+        [&self.inner.listen, &self.inner.admin, &self.inner.peer][port].address()
     }
 
     fn wait_ready(&self) {
@@ -73,7 +67,7 @@ impl<'p> Node<'p> {
     fn raftlet(&self, command: &str) -> Finished {
         let word = |word: &str| if word.ends_with(".pem") { self.pki.path(word) } else { word.to_owned() };
         let mut args: Vec<String> = command.split(' ').map(word).collect();
-        args.push(format!("--dir={}", self.dir.display()));
+        args.push(format!("--dir={}", self.inner.dir.display()));
         run(&args, wait::LONG)
     }
 
@@ -89,7 +83,7 @@ impl<'p> Node<'p> {
         let mut curl = self.pki.command("curl");
         curl.args(["--silent", "--noproxy", "*", "--cacert", "ca.pem"]);
         curl.args(["--cert", &format!("{client}.pem"), "--key", &format!("{client}.key")]);
-        curl.arg(format!("https://{}{path}", self.ports[port].address()));
+        curl.arg(format!("https://{}{path}", self.address(port)));
         curl
     }
 

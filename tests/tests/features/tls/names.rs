@@ -8,12 +8,8 @@ use super::*;
 fn generated_certificate_covers_requested_name_and_no_other_modules() {
     let pki = Pki::new();
     let dir = format!("--dir={}", pki.path("data"));
-    let [port, peer] = [(); 2].map(|()| Reserved::any().expect("a free port"));
-    let (listen, peer_listen) = (format!("--listen={}", port.address()), format!("--peer-listen={}", peer.address()));
-    let flags = ["--bootstrap", "--tls", "--allowed-hosts=own.example", "--admin-listen=127.0.0.1:0"];
-    let args: Vec<OsString> =
-        ["node", "start", &dir, &listen, &peer_listen].iter().chain(&flags).map(Into::into).collect();
-    let _node = Process::start_in("node", pki.0.path(), &args, &[], Signal::KILL);
+    let mut node = raftlet_tests::Node::new(pki.0.path(), "data");
+    node.run(&["--bootstrap", "--tls", "--allowed-hosts=own.example", "--admin-listen=127.0.0.1:0"]);
     let deploy = |name: &str, host: &str| {
         let args = ["module", "deploy", "kv", &dir, &format!("--at=/{name}"), &format!("--host={host}")];
         run(&args, wait::LONG).status.success()
@@ -23,7 +19,7 @@ fn generated_certificate_covers_requested_name_and_no_other_modules() {
     let covered = |server_name: &[&str]| {
         let verifies = |name: &&str| {
             let mut client = pki.command("openssl");
-            client.args(["s_client", "-connect", &port.address().to_string(), "-CAfile", "data/ca.pem"]);
+            client.args(["s_client", "-connect", &node.listen.address().to_string(), "-CAfile", "data/ca.pem"]);
             client.args(["-verify_return_error", "-verify_hostname", &format!("{name}.example")]).args(server_name);
             client.stdin(Stdio::null()).output().expect("openssl starts").status.success()
         };

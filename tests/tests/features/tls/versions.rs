@@ -7,7 +7,7 @@ use super::*;
 /// What `openssl s_client` reports about a handshake with a port. None: the handshake failed.
 fn handshake(node: &Node<'_>, port: usize, options: &[&str]) -> Option<String> {
     let mut client = node.pki.command("openssl");
-    client.args(["s_client", "-connect", &node.ports[port].address().to_string()]).args(options);
+    client.args(["s_client", "-connect", &node.address(port).to_string()]).args(options);
     let report = text(&client.stdin(Stdio::null()).output().expect("openssl starts"));
     assert!(report.contains("Cipher is "), "{report}");
     (!report.contains("Cipher is (NONE)")).then_some(report)

@@ -1,10 +1,10 @@
 //! Shared helpers for the snapshot tests: sample states and in-memory files.
 
+mod concurrent;
 mod corruption;
 mod dir;
 mod golden;
 mod install;
-mod latency;
 mod parts;
 mod round_trip;
 
