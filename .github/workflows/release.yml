@@ -14,11 +14,13 @@ jobs:
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the API is compared with the last release's commit
       - run: rustup show active-toolchain || rustup toolchain install
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run --full
       # For older C libraries than this system's.
       - run: pip install cargo-zigbuild
       # For Alpine's.

@@ -11,7 +11,7 @@ use super::admin_client::AdminArgs;
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference");
 const MARKER: &str =
-    "<!-- Generated from here on. To update: BLESS=1 cargo test --workspace --bin raftlet reference -->\n";
+    "<!-- Generated from here on. To update: BLESS=1 cargo xtask test raftlet::reference -->\n";
 const WIDTH: usize = 120;
 
 #[test]

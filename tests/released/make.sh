@@ -325,5 +325,5 @@ written='{"method":"GET","path":"/kv/upgraded"}\n?\n{"method":"GET","path":"/kv/
 questions | sed -e '1,/^== queries$/{/^== queries$/!d}' -e '/^== backup$/,$d' -e '/"revision":"[36]"}$\|^GET \/_\/schedule /,+1d' \
     -e "s#^== queries\$#&\n$written#" >"$here/upgraded.txt"
 mv "$here" "$all"; rm -f "$all/../../target/released/raftlet-$1"
-cd "$all" && BLESS=1 RAFTLET_BIN=$RAFTLET cargo test --workspace --test released -- --test-threads 1 recorded_responses
+cd "$all" && BLESS=1 RAFTLET_BIN=$RAFTLET cargo xtask test --jobs 1 recorded_responses
 ls -l "$1"

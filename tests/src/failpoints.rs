@@ -213,7 +213,7 @@ impl FailAction {
     }
 }
 
-/// Whether this is the long run of `cargo xtask proof`, or a run of one failpoint.
+/// Whether this is the long run of `cargo xtask stress`, or a run of one failpoint.
 pub fn is_exhaustive_run() -> bool {
     ["RAFTLET_FAILPOINT", "RAFTLET_FAILPOINT_ERRORS"].iter().any(|name| std::env::var_os(name).is_some())
 }

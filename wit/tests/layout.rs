@@ -1,5 +1,5 @@
 //! The archived layout of batches and replies is a published format (version 1): logs hold it and modules read it.
-//! Golden files pin it byte by byte. `BLESS=1 cargo test -p raftlet-machine` writes those of a new `FORMAT_VERSION`, and never
+//! Golden files pin it byte by byte. `BLESS=1 cargo xtask test machine` writes those of a new `FORMAT_VERSION`, and never
 //! changes one.
 
 use std::path::PathBuf;

@@ -64,7 +64,7 @@ impl Service {
             modules: listed().map(module_status).collect(),
             module_lag: listed().map(lag).collect(),
             // The digest is unknown while a module is lagging.
-            state_digest: state.settled_digest.map_or_else(String::new, |digest| hex::encode(digest)),
+            state_digest: state.settled_digest.map_or_else(String::new, hex::encode),
             members: (raft.members.into_iter())
                 .map(|(id, member, votes)| raftlet_http::Member {
                     id,

@@ -2,7 +2,7 @@
 //! an I/O error. After its restart, all nodes must have every acknowledged write. A failpoint that isn't reached fails
 //! the test. Only debug builds have failpoints. Those that need their own cluster are in `failpoints_lifecycle.rs`.
 //!
-//! A normal run tests a sample chosen by its seed. `cargo xtask proof failpoints` tests all, and sets
+//! A normal run tests a sample chosen by its seed. `cargo xtask stress failpoints` tests all, and sets
 //! `RAFTLET_FAILPOINT_ERRORS`, the number of kinds of I/O error per failpoint (at most 2).
 //! `RAFTLET_FAILPOINT=room.step` runs a single one.
 

@@ -129,7 +129,7 @@ export class Bundler {
    */
   async bundle() {
     let { text, map } = await this.#output('');
-    if (await usesSubtle(text)) ({ text, map } = await this.#output("import '../runtime/engine.js'; import '../runtime/install-subtle.js';"));
+    if (await usesSubtle(text)) ({ text, map } = await this.#output("import './runtime/engine.js'; import './runtime/install-subtle.js';"));
     const importsCrypto = text.includes(`from "${CRYPTO}"`);
     let contract = await readFile(resolve(sdk, 'machine.wit'), 'utf8');
     // `keys` and `skip` also work without these functions, but then the host copies the values.

@@ -1,5 +1,5 @@
 //! A custom backend for the crate `getrandom`, and so for `rand` and `uuid`. It needs the compiler flag
-//! `--cfg getrandom_backend="custom"`, which new projects have in `../../../.cargo/config.toml`.
+//! `--cfg getrandom_backend="custom"`, which new projects have in `.cargo/config.toml`.
 
 use std::{ptr, slice};
 

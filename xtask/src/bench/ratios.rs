@@ -1,4 +1,4 @@
-//! `cargo xtask bench --ratios`: measures the table "Compared with etcd" of the benchmarks page, which the README quotes.
+//! `cargo xtask bench --ratios`: measures the table "Compared with etcd" of the benchmarks page.
 //!
 //! Each row runs one load on Raftlet and on etcd back to back, so that both see the same conditions. The clusters are
 //! started once, and even rounds reverse the order.

@@ -176,7 +176,7 @@ async fn a_large_log_is_opened_in_little_memory() {
     );
     let name = "tests::endurance::a_large_log_is_opened_in_little_memory";
     let mut child = Command::new(std::env::current_exe().unwrap());
-    let output = child.args(["--exact", name, "--nocapture", "--ignored"]).env(OPEN_DIR, dir.path()).output().unwrap();
+    let output = child.args(["--exact", name, "--nocapture"]).env(OPEN_DIR, dir.path()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     println!("{text}");
     let line = text.lines().find(|l| l.starts_with("opened ")).unwrap_or_else(|| panic!("{output:?}"));

@@ -47,7 +47,7 @@ fn nodes_switch_binaries_in_any_order() {
 #[test]
 fn nodes_of_a_restored_cluster_switch_binaries() {
     let Some(length) = length() else {
-        return raftlet_tests::prerequisites::skip("runs only in `cargo xtask proof upgrade`");
+        return raftlet_tests::prerequisites::skip("runs only in `cargo xtask stress upgrade`");
     };
     if !released::can_run() {
         return;
