@@ -10,8 +10,7 @@ use super::Cli;
 use super::admin_client::AdminArgs;
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference");
-const MARKER: &str =
-    "<!-- Generated from here on. To update: BLESS=1 cargo xtask test raftlet::reference -->\n";
+const MARKER: &str = "<!-- Generated from here on. To update: BLESS=1 cargo xtask test raftlet::reference -->\n";
 const WIDTH: usize = 120;
 
 #[test]

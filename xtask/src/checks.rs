@@ -23,7 +23,7 @@ const STEPS: [(&str, Tier); 11] = [
     ("format", Tier::Quick),
     ("references", Tier::Quick),
     ("modules", Tier::Quick),
-    ("embedded modules", Tier::Ci),
+    ("embedded", Tier::Quick),
     ("javascript", Tier::Ci),
     ("other languages' lints", Tier::Ci),
     ("lints and build", Tier::Quick),
@@ -51,7 +51,7 @@ pub struct Options {
     /// Fail, instead of skipping it, a test that needs a program that isn't installed
     #[arg(long)]
     strict: bool,
-    /// How many tests run at a time [default: twice the number of cores, because most wait]
+    /// How many tests run at a time [default: three times the number of cores, because most wait]
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     jobs: Option<u16>,
     /// Print the names and tiers of the tests instead of running them
@@ -99,7 +99,7 @@ pub fn test(sh: &Shell, options: &Options) -> Result<bool> {
     let mut command = build::tests_command(sh, &run.targets);
     let build = needs_build.then(|| thread::spawn(move || command.stderr(Stdio::inherit()).output()));
     let has_modules = steps.run("modules", || guests::build_for_tests(sh, run.modules()));
-    steps.run("embedded modules", || guests::check_embedded(sh));
+    steps.run("embedded", || if tier == Tier::Full { guests::check_embedded(sh) } else { guests::check_sources(sh) });
     steps.run("javascript", || run.build_javascript());
     steps.run("other languages' lints", || Ok(sh.cmd(LINT).arg(build::target_dir(sh).join("lint")).run()?));
     let mut messages = None;
@@ -163,8 +163,18 @@ impl Run<'_> {
             build::system_under_test(self.sh)?;
         }
         if self.filter.is_none() && self.tier > Tier::Quick {
-            // For the lints: benchmarks, examples, and libraries that have no tests.
-            build::cargo(self.sh, "build").args(["--workspace", "--all-targets"]).run()?;
+            // For the lints: the targets that have no tests.
+            let untested = [
+                "--package=raftlet-sqlite",
+                "--package=raftlet-bench",
+                "--package=raftlet-log",
+                "--package=raftlet-machine",
+            ];
+            build::cargo(self.sh, "build")
+                .args(build::UNIFYING)
+                .args(untested)
+                .args(["--lib", "--bench=*", "--examples"])
+                .run()?;
         }
         Ok(String::from_utf8(build.stdout)?)
     }
@@ -201,7 +211,7 @@ impl Run<'_> {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let runner = Runner {
             logs: build::target_dir(self.sh).join("test-logs"),
-            concurrency: self.options.jobs.map_or(2 * cores, usize::from),
+            concurrency: self.options.jobs.map_or(3 * cores, usize::from),
             timeout: Duration::from_mins(if tier == Tier::Full { 120 } else { 20 }),
             is_strict: self.options.strict,
         };

@@ -1,5 +1,5 @@
 //! Builds the guests as core modules, which the host turns into components. The build of the embedded ones must be reproducible across
-//! checkouts, because CI compares `host/modules` with a fresh build.
+//! checkouts, because the full tier compares `host/modules` with a fresh build.
 
 use std::path::{Path, PathBuf};
 
@@ -78,6 +78,39 @@ pub fn build(sh: &Shell, options: &Options) -> Result<()> {
 /// Fails if a module that the binary embeds differs from what its source builds.
 pub fn check_embedded(sh: &Shell) -> Result<()> {
     build(sh, &Options { check: true, ..Options::default() })
+}
+
+/// Fails if the source of an embedded module has changed since it was built. Unlike [`check_embedded`], this builds nothing.
+pub fn check_sources(sh: &Shell) -> Result<()> {
+    for name in embedded_names() {
+        let (embedded, sidecar) = files(name);
+        if Facts::read(sh, &sidecar)?.source != source_digest(sh, name)? {
+            bail!("the source of {embedded} has changed. Run `cargo xtask guests --bless` and commit {EMBEDDED_DIR}");
+        }
+    }
+    Ok(())
+}
+
+/// A hash of the module's own source, and of the parts of the SDK that it uses.
+fn source_digest(sh: &Shell, name: &str) -> Result<String> {
+    let own: &[&str] =
+        if name == "kv" { &["guest-kv/src"] } else { &["examples/etcd/src", "examples/etcd/etcd.proto"] };
+    let sdk = ["wit/contract/src", "wit/src/guest", "wit/src/conditions.rs"];
+    let (mut paths, mut hasher) = (Vec::from_iter(own.iter().chain(&sdk).map(PathBuf::from)), blake3::Hasher::new());
+    while let Some(path) = paths.pop() {
+        let file = path.file_name().unwrap_or_default().to_string_lossy();
+        if ["test", "simulation", "crypto", "sql", "."].iter().any(|unused| file.starts_with(unused)) {
+            continue;
+        }
+        match sh.read_dir(&path) {
+            Ok(entries) => paths.extend(entries),
+            Err(_) if file.ends_with(".rs") || file.ends_with(".proto") => {
+                hasher.update(&sh.read_binary_file(&path)?);
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(hasher.finalize().to_hex().to_string())
 }
 
 /// The directory of the tests' modules. They find it through `RAFTLET_GUESTS`.
@@ -177,37 +210,39 @@ pub fn rustflags(sh: &Shell, toolchain: &Toolchain) -> Result<Vec<String>> {
     Ok(flags)
 }
 
-/// The sidecar's three facts about the embedded module.
+/// The sidecar's facts about the embedded module.
 #[derive(PartialEq, Eq)]
 struct Facts {
     compiler: String,
     blake3: String,
     bytes: i64,
+    source: String,
 }
 
 impl Facts {
-    fn of(toolchain: &Toolchain, module: &[u8]) -> Self {
+    fn of(toolchain: &Toolchain, module: &[u8], source: String) -> Self {
         let blake3 = blake3::hash(module).to_hex().to_string();
-        Facts { compiler: toolchain.identity.clone(), blake3, bytes: module.len() as i64 }
+        Facts { compiler: toolchain.identity.clone(), blake3, bytes: module.len() as i64, source }
     }
 
     fn read(sh: &Shell, sidecar: &str) -> Result<Self> {
         let table: toml::Table = sh.read_file(sidecar)?.parse().with_context(|| format!("{sidecar} can't be read"))?;
         let text = |key: &str| table.get(key).and_then(toml::Value::as_str).map(String::from);
         let bytes = table.get("bytes").and_then(toml::Value::as_integer);
-        let missing = || format!("{sidecar} must have compiler, blake3 and bytes");
+        let missing = || format!("{sidecar} must have compiler, blake3, bytes and source");
         Ok(Facts {
             compiler: text("compiler").with_context(missing)?,
             blake3: text("blake3").with_context(missing)?,
             bytes: bytes.with_context(missing)?,
+            source: text("source").with_context(missing)?,
         })
     }
 
     fn to_toml(&self, name: &str) -> String {
-        let Facts { compiler, blake3, bytes } = self;
+        let Facts { compiler, blake3, bytes, source } = self;
         format!(
             "# About {name}.wasm, which the binary embeds. Written by `cargo xtask guests --bless`.\n\
-             compiler = \"{compiler}\"\nblake3 = \"{blake3}\"\nbytes = {bytes}\n"
+             compiler = \"{compiler}\"\nblake3 = \"{blake3}\"\nbytes = {bytes}\nsource = \"{source}\"\n"
         )
     }
 }
@@ -221,7 +256,7 @@ fn bless(sh: &Shell, toolchain: &Toolchain, name: &str, fresh: &[u8]) -> Result<
     let (embedded, sidecar) = files(name);
     sh.create_dir(EMBEDDED_DIR)?;
     sh.write_file(&embedded, fresh)?;
-    sh.write_file(&sidecar, Facts::of(toolchain, fresh).to_toml(name))?;
+    sh.write_file(&sidecar, Facts::of(toolchain, fresh, source_digest(sh, name)?).to_toml(name))?;
     println!("updated {embedded}; commit it with {sidecar}");
     Ok(())
 }

@@ -53,7 +53,11 @@ enum Command {
     /// Run the lints and the quick tier of tests, a larger tier, or some tests
     Test(checks::Options),
     /// Install the third-party programs that some tests and the release checks need
-    Setup,
+    Setup {
+        /// Install only what `cargo xtask test --ci` needs
+        #[arg(long)]
+        ci: bool,
+    },
     /// Check what only a release needs: the public API, compilation for macOS, instruction counts
     ReleaseCheck {
         /// Run only the steps with this in their name
@@ -105,7 +109,7 @@ fn run(command: Command) -> Result<bool> {
     match command {
         Command::Test(options) => return checks::test(&sh, &options),
         Command::ReleaseCheck { only } => return checks::release(&sh, only.as_deref()),
-        Command::Setup => setup::run(&sh),
+        Command::Setup { ci } => setup::run(&sh, ci),
         Command::Guests(options) => guests::build(&sh, &options),
         Command::Bindings => bindings::build(&sh),
         Command::Sqlite => sqlite::build(&sh),

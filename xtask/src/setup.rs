@@ -7,9 +7,10 @@ use xshell::{Shell, cmd};
 use crate::prerequisites::{self, Prerequisite, Source};
 
 /// Installs what is missing, with one call of each package manager. Fails if anything is still missing afterwards.
-pub fn run(sh: &Shell) -> Result<()> {
+pub fn run(sh: &Shell, only_for_ci: bool) -> Result<()> {
     let target = crate::build::target_dir(sh);
-    let missing = || prerequisites::ALL.into_iter().filter(|prerequisite| !prerequisite.is_installed(&target));
+    let wanted = if only_for_ci { &prerequisites::FOR_CI[..] } else { &prerequisites::ALL };
+    let missing = || wanted.iter().filter(|prerequisite| !prerequisite.is_installed(&target));
     let (mut debian, mut conda) = (Vec::new(), Vec::new());
     for prerequisite in missing() {
         match prerequisite.source {
@@ -25,7 +26,7 @@ pub fn run(sh: &Shell) -> Result<()> {
     }
     let names: Vec<&str> = missing().map(|prerequisite| prerequisite.name).collect();
     ensure!(names.is_empty(), "still missing: {}", names.join("; "));
-    println!("all {} prerequisites are installed", prerequisites::ALL.len());
+    println!("all {} prerequisites are installed", wanted.len());
     Ok(())
 }
 

@@ -63,7 +63,7 @@ const STRESS_TESTS: [StressTest; 11] = [
     },
     StressTest {
         name: "soak",
-        filter: "faults::soak::resource",
+        filter: "faults::soak::",
         length: Length::Minutes("RAFTLET_SOAK_SECONDS", 60),
         about: "full load with a rolling restart; memory, descriptors, disk and latency stay flat",
     },

@@ -94,7 +94,7 @@ fn declares(path: &Path, part: &str) -> bool {
     if let Ok(entries) = fs::read_dir(path) {
         return entries.flatten().any(|entry| declares(&entry.path(), part));
     }
-    let source = fs::read_to_string(path).unwrap_or_default();
+    let Some(source) = fs::read_to_string(path).ok().filter(|source| source.contains(part)) else { return false };
     let words: Vec<&str> = source.split_whitespace().collect();
     // The parameters of a property test are inside its macro.
     let is_test = |name: &str| name.ends_with("()") || source.contains("proptest!");

@@ -1,11 +1,13 @@
 //! The Rust examples of the manual, compiled as one test binary. `build.rs` extracts them, `markdown.rs` has the rules
-//! for code blocks, and `behavior.rs` checks that the examples do what their pages say.
+//! for code blocks, and `behavior.rs` checks that the examples do what their pages say. `public_api.rs` compiles the
+//! public paths of the last release.
 
 #![cfg(test)]
 #![deny(warnings)]
 
 mod behavior;
 mod markdown;
+mod public_api;
 
 // An example may show a function without calling it.
 #[allow(dead_code)]

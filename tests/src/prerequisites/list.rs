@@ -77,6 +77,9 @@ pub const NODE: Prerequisite = conda_forge(
 );
 pub const TRAEFIK: Prerequisite = conda_forge("Traefik", "command -v traefik", "traefik");
 
+/// What the tier of CI needs. The linters need Go and Python only for new files in those languages.
+pub const FOR_CI: [Prerequisite; 6] = [CURL, GO, MINIO, NODE, OPENSSL, PYTHON];
+
 pub const ALL: [Prerequisite; 19] = [
     CHROMIUM,
     CURL,

@@ -236,3 +236,64 @@ fn a_new_project_in_javascript_has_a_worker() {
     let script = project.directory.join("worker.mjs").into();
     assert_worker_charges_order(project, Path::new("node"), &[script]);
 }
+
+/// Creates a project with the last release, runs `prepare` in it, and then updates its SDK as `docs/reference/releases.md` says.
+fn released_project_with_new_sdk(
+    directory: &Path,
+    args: &[&str],
+    sdk: &[&str],
+    prepare: impl FnOnce(&Path),
+) -> PathBuf {
+    let [old, new] = [("old", released::binary()), ("new", paths::raftlet())].map(|(name, binary)| {
+        let project = directory.join(name);
+        let created = run_binary(
+            &binary,
+            &[&["module", "new", "updated", "--dir", project.to_str().expect("text")], args].concat(),
+            TIMEOUT,
+        );
+        assert!(created.status.success(), "{created:?}");
+        project
+    });
+    prepare(&old);
+    for copy in sdk {
+        fs::remove_dir_all(old.join(copy)).expect("the project has a copy");
+        fs::rename(new.join(copy), old.join(copy)).expect("it can be replaced");
+    }
+    old
+}
+
+#[test]
+fn a_released_rust_project_builds_with_the_new_sdk() {
+    if !released::can_run() {
+        return;
+    }
+    let cargo = |project: &Path, args: &str| {
+        assert_success(
+            Command::new("cargo").args(args.split(' ')).current_dir(project).env("CARGO_TARGET_DIR", build_dir()),
+        );
+    };
+    for (flag, sdk) in [("--worker", &["raftlet-machine", "raftlet-client"][..]), ("--sql", &["raftlet-machine"])] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let project = released_project_with_new_sdk(directory.path(), &[flag], sdk, |project| {
+            cargo(project, "generate-lockfile")
+        });
+        cargo(&project, "test");
+        cargo(
+            &project,
+            if flag == "--worker" { "build --package updated-worker" } else { "build --target wasm32-unknown-unknown" },
+        );
+    }
+}
+
+#[test]
+fn a_released_javascript_project_builds_with_the_new_sdk() {
+    if !released::can_run() {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let project = released_project_with_new_sdk(directory.path(), &["--lang", "ts", "--sql"], &["raftlet"], install);
+    install(&project);
+    for args in [&["test"][..], &["run", "build"]] {
+        assert_success(Command::new("npm").args(args).current_dir(&project));
+    }
+}

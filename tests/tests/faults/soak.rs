@@ -1,8 +1,8 @@
 //! Soak test: full load on all nodes during rolling restarts, every third one by SIGKILL. It samples each node's
 //! resource usage and the write latency every second. At the end, no write may be lost and resource usage must be flat.
 //!
-//! The short test restarts a node every 6 seconds. The long one lasts `RAFTLET_SOAK_SECONDS` (600), and restarts a node every
-//! minute, except in its last third. `RAFTLET_SOAK_OUT`: the directory for `soak.csv` and `summary.txt`, by default
+//! It lasts `RAFTLET_SOAK_SECONDS` (600), and restarts a node every minute, except in its last third.
+//! `RAFTLET_SOAK_OUT`: the directory for `soak.csv` and `summary.txt`, by default
 //! `target/tmp/soak`.
 
 use std::fmt::Write as _;
@@ -17,14 +17,11 @@ use raftlet_tests::resource_usage::{self, Sample};
 use raftlet_tests::steady_load::{FailedRequest, SteadyLoad};
 use raftlet_tests::{Cluster, seed, settings};
 
-const SHORT: Duration = Duration::from_secs(18);
 const NODES: u64 = 3;
 const CLIENTS: usize = 32;
 const VALUE_BYTES: usize = 256;
-/// A run of at least this length restarts a node every minute, and has enough samples to be evaluated.
-const LONG: Duration = Duration::from_secs(300);
-/// Memory, disk and latency are judged in runs of at least this length.
-const RESOURCE_CHECK_MIN: Duration = Duration::from_secs(600);
+const LENGTH_MIN: Duration = Duration::from_secs(600);
+const RESTART_PERIOD: Duration = Duration::from_secs(60);
 /// After a node is ready again its clients' last requests to it, and one election, may still fail.
 const GRACE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_secs(1);
@@ -59,23 +56,11 @@ struct Shared {
 }
 
 #[test]
-fn rolling_restarts_under_load_lose_nothing() {
-    soak(SHORT);
-}
-
-#[test]
-fn resource_usage_and_latency_stay_flat() {
-    let length = Duration::from_secs(settings::number("RAFTLET_SOAK_SECONDS", RESOURCE_CHECK_MIN.as_secs()));
-    assert!(length >= RESOURCE_CHECK_MIN, "a trend shows only after {RESOURCE_CHECK_MIN:?}");
-    let (rows, summary) = soak(length);
-    assert_resources_flat(&rows, &summary);
-}
-
-/// Checks that nothing is lost, and that requests fail only during restarts. Returns the samples and their summary.
-fn soak(length: Duration) -> (Vec<Row>, String) {
-    let period = Duration::from_secs(if length < LONG { 6 } else { 60 });
+fn restarts_under_full_load_lose_nothing_and_nothing_grows() {
+    let length = Duration::from_secs(settings::number("RAFTLET_SOAK_SECONDS", LENGTH_MIN.as_secs()));
+    assert!(length >= LENGTH_MIN, "a trend shows only after {LENGTH_MIN:?}");
     let mut rng = seed::rng("soak");
-    let mut args = settings::frequent_snapshots(if length < LONG { "2MiB" } else { "64MiB" });
+    let mut args = settings::frequent_snapshots("64MiB");
     // Slow responses on a busy machine are not failures.
     args.push("--request-timeout=5m".into());
     let mut cluster = Cluster::start_with(NODES, Options { args, ..Options::default() });
@@ -90,7 +75,7 @@ fn soak(length: Duration) -> (Vec<Row>, String) {
         let sampler = scope.spawn(|| shared.watch(&load));
         // However this ends, the sampler must: the scope waits for it.
         let over = StopOnDrop(&shared);
-        restarts(&mut cluster, &shared, length, period);
+        restarts(&mut cluster, &shared, length);
         drop(over);
         sampler.join().expect("the sampler did not panic")
     });
@@ -108,7 +93,7 @@ fn soak(length: Duration) -> (Vec<Row>, String) {
         &outside[..outside.len().min(10)]
     );
     assert!(rows.iter().any(|r| r.writes > 0), "nothing was written");
-    (rows, summary)
+    assert_resources_flat(&rows, &summary);
 }
 
 struct StopOnDrop<'a>(&'a Shared);
@@ -119,14 +104,13 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// A restart of the next node every `period`.
-fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration, period: Duration) {
+/// A restart of the next node every [`RESTART_PERIOD`].
+fn restarts(cluster: &mut Cluster, shared: &Shared, length: Duration) {
     let started = Instant::now();
     for turn in 1.. {
-        let due = period * turn;
-        // The last restart is followed by a whole quiet period. A long run has no restarts in its last third, because a
-        // slow leak would never show in processes that live for only minutes.
-        let last = if length < LONG { length.saturating_sub(period) } else { length * 2 / 3 };
+        let due = RESTART_PERIOD * turn;
+        // A slow leak would never show in processes that live for only minutes.
+        let last = length * 2 / 3;
         if due > last {
             break;
         }

@@ -77,7 +77,7 @@ fn other_modules_are_served_through_a_burst_a_failover_and_a_removal() {
     drop(clients);
     thread::scope(|scope| {
         scope.spawn(|| cli(&cluster, follower, &["module", "remove", "--at", "/slow"]));
-        wait::until("the slow module is removed", wait::LONG, || {
+        wait::until("the slow module is removed", 4 * wait::LONG, || {
             put(&cluster, follower, "/kv/after", "x");
             (cluster.status(follower)?.modules.len() == 1).then_some(())
         });

@@ -107,7 +107,17 @@ fn names_after<'t>(text: &'t str, before: &'t str) -> impl Iterator<Item = Strin
 #[test]
 fn the_header_reference_lists_exactly_the_headers_in_the_source() {
     let mut files = Vec::new();
-    for directory in ["host/http", "host/raft", "host/src", "host/state", "host/program", "host/guest", "host/node", "wit/src", "wit/contract"] {
+    for directory in [
+        "host/http",
+        "host/raft",
+        "host/src",
+        "host/state",
+        "host/program",
+        "host/guest",
+        "host/node",
+        "wit/src",
+        "wit/contract",
+    ] {
         rust_files(&Path::new(ROOT).join(directory), &mut files);
     }
     // Headers are declared as constants or with `HeaderName::from_static`. The SDK's tables have the same prefix.
@@ -119,7 +129,8 @@ fn the_header_reference_lists_exactly_the_headers_in_the_source() {
     }
     // Names of crates and programs, and the prefix of an invitation.
     declared.retain(|name| {
-        !["raftlet-build", "raftlet-client", "raftlet-contract", "raftlet-machine", "raftlet-invite-"].contains(&name.as_str())
+        !["raftlet-build", "raftlet-client", "raftlet-contract", "raftlet-machine", "raftlet-invite-"]
+            .contains(&name.as_str())
     });
     let page = fs::read_to_string(format!("{ROOT}/docs/reference/headers.md")).unwrap();
     let page = page.replace("-NAME`", "-`").to_lowercase();

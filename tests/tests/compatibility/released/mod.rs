@@ -1,6 +1,7 @@
 //! The current binary opens data written by earlier releases and returns the same responses. `tests/released/README.md`
 //! describes the data; `expected.rs` compares the responses, and `nodes.rs` runs the nodes.
 
+use std::cell::OnceCell;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,11 +17,21 @@ use serde_json::Value;
 mod expected;
 mod nodes;
 
-const TIMEOUT: Duration = raftlet_tests::wait::LONG;
+const TIMEOUT: Duration = raftlet_tests::cluster::START_TIMEOUT;
 
 #[test]
-fn directories_open_and_return_the_recorded_responses() {
-    for cluster in released::clusters() {
+fn directories_of_the_first_release_return_the_recorded_responses() {
+    compare_directories(released::clusters().into_iter().take(1));
+}
+
+#[test]
+fn directories_of_later_releases_return_the_recorded_responses() {
+    compare_directories(released::clusters().into_iter().skip(1));
+}
+
+fn compare_directories(clusters: impl Iterator<Item = PathBuf>) {
+    let (projects, javascript_shop) = (tempfile::tempdir().expect("a directory"), OnceCell::new());
+    for cluster in clusters {
         let mut expected = Expected::read(&cluster);
         let mut nodes = Nodes::new(&cluster, &[1, 2, 4]);
         released::unpack(&cluster, nodes.directory());
@@ -37,7 +48,7 @@ fn directories_open_and_return_the_recorded_responses() {
             // Neither a new feature level nor a new SDK may end a session, or lose a password, an index or a task.
             upgrade(&mut nodes);
             compare(&nodes, &mut expected, "lasting");
-            deploy_rebuilt_shops(&nodes);
+            deploy_rebuilt_shops(&nodes, javascript_shop.get_or_init(|| build_javascript_shop(projects.path())));
             for (line, request) in [expected.requests("lasting"), expected.requests("finally")].concat() {
                 expected.check_rebuilt(line, "rebuilt", &nodes.send(1, &request));
             }
@@ -56,8 +67,8 @@ fn upgrade(nodes: &mut Nodes) {
 }
 
 /// Replaces the shops that the released SDKs have built with the same source built by the present SDKs.
-fn deploy_rebuilt_shops(nodes: &Nodes) {
-    for (at, module) in [("/shop", paths::guest("shop")), ("/shop-js", build_javascript_shop(nodes.directory()))] {
+fn deploy_rebuilt_shops(nodes: &Nodes, javascript: &Path) {
+    for (at, module) in [("/shop", paths::guest("shop")), ("/shop-js", javascript.to_owned())] {
         let module = fs::read(module).expect("the module can be read");
         let deployed = nodes.retry_request(1, "POST", &format!("/_/modules?at={at}"), "operator", &module);
         assert!(deployed.is_success(), "{at}: {deployed}");

@@ -21,7 +21,7 @@ pub struct Nodes {
     /// Tokens, session cookies, idempotency keys and ids of tasks, by name.
     tokens: BTreeMap<String, String>,
     directory: TempDir,
-    /// The cache of compiled modules, which all tests of one release share.
+    /// The cache of compiled modules, which all tests of released data share. With the other tests' modules, it would overflow.
     code: PathBuf,
 }
 
@@ -32,8 +32,7 @@ impl Nodes {
         let tokens =
             tokens.lines().filter_map(|line| line.split_once(' ')).map(|(name, token)| (name.into(), token.into()));
         let directory = tempfile::Builder::new().prefix("raftlet-test-").tempdir().expect("a temporary directory");
-        let release = cluster.parent().and_then(Path::file_name).expect("it is in a release's directory");
-        let code = paths::target().join(format!("code-{}", release.display()));
+        let code = paths::target().join("code-released-data");
         let node = |id| (id, Node::new(directory.path(), &format!("node-{id}")));
         Nodes { nodes: ids.iter().copied().map(node).collect(), tokens: tokens.collect(), directory, code }
     }

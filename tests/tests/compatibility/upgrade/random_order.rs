@@ -43,12 +43,10 @@ fn nodes_switch_binaries_in_any_order() {
     }
 }
 
-/// Runs in the long form only. The cluster begins with the modules, tokens and settings of the last release's backup.
+/// The cluster begins with the modules, tokens and settings of the last release's backup.
 #[test]
 fn nodes_of_a_restored_cluster_switch_binaries() {
-    let Some(length) = length() else {
-        return raftlet_tests::prerequisites::skip("runs only in `cargo xtask stress upgrade`");
-    };
+    let length = length().unwrap_or(Duration::from_secs(30));
     if !released::can_run() {
         return;
     }
