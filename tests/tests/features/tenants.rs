@@ -381,7 +381,7 @@ fn open_connections_close_on_every_node_when_access_ends() {
     put(&cluster, &operator_token, "/team-a/kv/a", "first");
     for mut events in authenticated_streams {
         assert_eq!(events.until("event: "), "event: end\n");
-        assert!(events.until("data: ").contains("/_/problems/unauthorized"));
+        assert!(events.until("data: ").contains("/_/problems/unknown-caller"));
     }
     let mut anonymous_streams = anonymous_streams;
     anonymous_streams.iter_mut().for_each(|events| assert_eq!(events.until("data: "), "data: first\n"));
