@@ -10,6 +10,10 @@ const PACKAGED: &str = ".cargo_vcs_info.json";
 fn main() {
     println!("cargo::rerun-if-env-changed=RAFTLET_COMMIT");
     println!("cargo::rustc-check-cfg=cfg(published)");
+    // `include_dir` notices changed files, but not new ones.
+    for embedded in ["src", "contract", "client", "js/auth", "js/bundler", "js/runtime", "js/tasks", "js/testing"] {
+        println!("cargo::rerun-if-changed=sdk/{embedded}");
+    }
     let packaged = std::fs::read_to_string(PACKAGED).ok();
     if packaged.is_some() {
         println!("cargo::rustc-cfg=published");

@@ -11,7 +11,7 @@ case $CARGO_MANIFEST_DIR/ in
 *) exec $RAFTLET_RUSTC_WRAPPER "$@" ;;
 esac
 case "$CARGO_CRATE_NAME $* " in
-*" --test "* | raftlet_tests* | raftlet_sqlite* | raftlet_native*) ;;
+*" --test "* | raftlet_tests* | raftlet_recorder* | raftlet_sqlite* | raftlet_native*) ;;
 raftlet*) exec $RAFTLET_RUSTC_WRAPPER "$@" -D warnings ;;
 instructions*) exec $RAFTLET_RUSTC_WRAPPER clippy-driver "$@" -D warnings ;;
 esac

@@ -83,7 +83,7 @@ fn standalone_manifest(manifest: &str, contract: &str) -> anyhow::Result<String>
     let (name, package) = (manifest["package"]["name"].clone(), &workspace["package"]);
     manifest.retain(|section, _| ["features", "dependencies", "target"].contains(&section));
     let (edition, license) = (&package["edition"], &package["license"]);
-    // The version is the same in all releases, so that a project's lock file stays valid.
+    // The version is the same in all releases, so that updating the copy changes little in a project's lock file.
     Ok(format!(
         "# Part of Raftlet, copied here by `raftlet module new`.\n\
          [package]\nname = {name}\nversion = \"0.1.0\"\nedition = {edition}\nlicense = {license}\n\n{manifest}"

@@ -1,5 +1,5 @@
-//! What openraft says of a write that came to nothing. Batches are handed over again when it says `ForwardToLeader`, so
-//! that must mean that the entry was never in a log. Only openraft itself can show it: it runs here, with the real log.
+//! How openraft reports a failed write. A batch is proposed again after `ForwardToLeader`, so that error must mean that the
+//! entry was never in a log. This test runs openraft on the real log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

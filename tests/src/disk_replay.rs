@@ -1,6 +1,6 @@
 //! Simulates power cuts. From a recording of a process's file operations (`tests/recorder`), it builds the directories
 //! that a disk could hold at any point: everything that was synced, plus a part of the rest, chosen by the mode and a
-//! seed. The tests in `tests/tests/power_cut/` start nodes on the results.
+//! seed. The tests in `tests/tests/faults/power_cut/` start nodes on the results.
 //!
 //! The disk model guarantees only what POSIX does, which is less than ext4:
 //!

@@ -13,7 +13,7 @@ pub fn raftlet() -> PathBuf {
     };
     assert!(
         path.is_file(),
-        "there is no raftlet binary at {}; build it with `cargo build -p raftlet`, or set RAFTLET_BIN",
+        "there is no raftlet binary at {}; run the test with `cargo xtask test`, or set RAFTLET_BIN",
         path.display()
     );
     path
@@ -38,7 +38,7 @@ pub fn recorder() -> PathBuf {
     let path = env::var_os("RAFTLET_RECORDER").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
-        "there is no recorder at {}; build it with `cargo build -p raftlet-recorder`, or set RAFTLET_RECORDER",
+        "there is no recorder at {}; run the test with `cargo xtask test`, or set RAFTLET_RECORDER",
         path.display()
     );
     path

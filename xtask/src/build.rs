@@ -87,6 +87,9 @@ pub fn test_targets(sh: &Shell) -> Result<Vec<Target>> {
 pub fn tests_command(sh: &Shell, targets: &[Target]) -> Command {
     let packages = targets.iter().map(|target| format!("--package={}", target.package));
     let selectors = std::collections::BTreeSet::from_iter(targets.iter().map(|target| &target.selector));
+    if targets.is_empty() {
+        return Command::new("true");
+    }
     let command = cargo(sh, "test").args(["--no-run", "--message-format=json-render-diagnostics"]);
     command.args(UNIFYING).args(packages).args(selectors).into()
 }

@@ -84,7 +84,7 @@ pub fn check_embedded(sh: &Shell) -> Result<()> {
 pub fn check_sources(sh: &Shell) -> Result<()> {
     for name in embedded_names() {
         let (embedded, sidecar) = files(name);
-        if Facts::read(sh, &sidecar)?.source != source_digest(sh, name)? {
+        if Sidecar::read(sh, &sidecar)?.source != source_digest(sh, name)? {
             bail!("the source of {embedded} has changed. Run `cargo xtask guests --bless` and commit {EMBEDDED_DIR}");
         }
     }
@@ -93,18 +93,17 @@ pub fn check_sources(sh: &Shell) -> Result<()> {
 
 /// A hash of the module's own source, and of the parts of the SDK that it uses.
 fn source_digest(sh: &Shell, name: &str) -> Result<String> {
-    let own: &[&str] =
-        if name == "kv" { &["guest-kv/src"] } else { &["examples/etcd/src", "examples/etcd/etcd.proto"] };
-    let sdk = ["wit/contract/src", "wit/src/guest", "wit/src/conditions.rs"];
-    let (mut paths, mut hasher) = (Vec::from_iter(own.iter().chain(&sdk).map(PathBuf::from)), blake3::Hasher::new());
+    let own = if name == "kv" { "guest-kv" } else { "examples/etcd" };
+    let inputs = [own, "wit/contract/src", "wit/src/guest", "wit/src/conditions.rs", "wit/src/lib.rs"];
+    let (mut paths, mut hasher) = (Vec::from_iter(inputs.iter().map(PathBuf::from)), blake3::Hasher::new());
     while let Some(path) = paths.pop() {
         let file = path.file_name().unwrap_or_default().to_string_lossy();
-        if ["test", "simulation", "crypto", "sql", "."].iter().any(|unused| file.starts_with(unused)) {
+        if ["test", "simulation", "crypto", "sql", "target", "."].iter().any(|unused| file.starts_with(unused)) {
             continue;
         }
         match sh.read_dir(&path) {
             Ok(entries) => paths.extend(entries),
-            Err(_) if file.ends_with(".rs") || file.ends_with(".proto") => {
+            Err(_) if [".rs", ".proto", ".toml"].iter().any(|end| file.ends_with(end)) => {
                 hasher.update(&sh.read_binary_file(&path)?);
             }
             Err(_) => {}
@@ -210,19 +209,19 @@ pub fn rustflags(sh: &Shell, toolchain: &Toolchain) -> Result<Vec<String>> {
     Ok(flags)
 }
 
-/// The sidecar's facts about the embedded module.
+/// What the file next to an embedded module says about it.
 #[derive(PartialEq, Eq)]
-struct Facts {
+struct Sidecar {
     compiler: String,
     blake3: String,
     bytes: i64,
     source: String,
 }
 
-impl Facts {
+impl Sidecar {
     fn of(toolchain: &Toolchain, module: &[u8], source: String) -> Self {
         let blake3 = blake3::hash(module).to_hex().to_string();
-        Facts { compiler: toolchain.identity.clone(), blake3, bytes: module.len() as i64, source }
+        Sidecar { compiler: toolchain.identity.clone(), blake3, bytes: module.len() as i64, source }
     }
 
     fn read(sh: &Shell, sidecar: &str) -> Result<Self> {
@@ -230,7 +229,7 @@ impl Facts {
         let text = |key: &str| table.get(key).and_then(toml::Value::as_str).map(String::from);
         let bytes = table.get("bytes").and_then(toml::Value::as_integer);
         let missing = || format!("{sidecar} must have compiler, blake3, bytes and source");
-        Ok(Facts {
+        Ok(Sidecar {
             compiler: text("compiler").with_context(missing)?,
             blake3: text("blake3").with_context(missing)?,
             bytes: bytes.with_context(missing)?,
@@ -239,7 +238,7 @@ impl Facts {
     }
 
     fn to_toml(&self, name: &str) -> String {
-        let Facts { compiler, blake3, bytes, source } = self;
+        let Sidecar { compiler, blake3, bytes, source } = self;
         format!(
             "# About {name}.wasm, which the binary embeds. Written by `cargo xtask guests --bless`.\n\
              compiler = \"{compiler}\"\nblake3 = \"{blake3}\"\nbytes = {bytes}\nsource = \"{source}\"\n"
@@ -256,7 +255,7 @@ fn bless(sh: &Shell, toolchain: &Toolchain, name: &str, fresh: &[u8]) -> Result<
     let (embedded, sidecar) = files(name);
     sh.create_dir(EMBEDDED_DIR)?;
     sh.write_file(&embedded, fresh)?;
-    sh.write_file(&sidecar, Facts::of(toolchain, fresh, source_digest(sh, name)?).to_toml(name))?;
+    sh.write_file(&sidecar, Sidecar::of(toolchain, fresh, source_digest(sh, name)?).to_toml(name))?;
     println!("updated {embedded}; commit it with {sidecar}");
     Ok(())
 }
@@ -264,7 +263,7 @@ fn bless(sh: &Shell, toolchain: &Toolchain, name: &str, fresh: &[u8]) -> Result<
 fn check(sh: &Shell, toolchain: &Toolchain, name: &str, fresh: &[u8]) -> Result<()> {
     let (embedded, sidecar) = files(name);
     let bytes = sh.read_binary_file(&embedded)?;
-    let facts = Facts::read(sh, &sidecar)?;
+    let facts = Sidecar::read(sh, &sidecar)?;
     let compiler = facts.compiler.clone();
     let digest = blake3::hash(&bytes).to_hex().to_string();
     if facts.blake3 != digest || facts.bytes != bytes.len() as i64 {

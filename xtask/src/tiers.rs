@@ -61,40 +61,90 @@ impl Tiers {
     }
 }
 
-/// The argument of `cargo xtask test`: a crate, or else a part of a test's name.
-pub struct Filter {
-    text: String,
-    is_crate: bool,
+/// An argument of `cargo xtask test`.
+pub enum Filter {
+    Crate(String),
+    /// A part of a test's name.
+    Name(String),
+    /// `--test NAME`: a module of the system tests.
+    SystemModule(String),
 }
 
+/// The names that files of system tests had in release 0.4.0, and their modules now.
+const FORMER_NAMES: [(&str, &str); 17] = [
+    ("bulk", "batch_requests"),
+    ("failpoints_apart", "failpoints_lifecycle"),
+    ("faults", "failover"),
+    ("hostile_text", "injection"),
+    ("live", "subscriptions"),
+    ("machines", "netns"),
+    ("moves", "etcd_migration"),
+    ("neighbours", "noisy_neighbors"),
+    ("others", "etcd_clients"),
+    ("page", "browser"),
+    ("programs", "compatibility"),
+    ("sale", "tickets"),
+    ("talk", "grpc"),
+    ("time", "schedule"),
+    ("together", "interactions"),
+    ("transfer", "snapshot_transfer"),
+    ("web", "typescript_clients"),
+];
+
 impl Filter {
+    /// A crate, if one that has tests is called so.
     pub fn new(text: &str, targets: &[Target]) -> Filter {
-        let mut filter = Filter { text: text.into(), is_crate: true };
-        filter.is_crate = targets.iter().any(|target| filter.may_match(target));
-        filter
+        let filter = Filter::Crate(text.into());
+        let has_tests = |target: &Target| any_source(sources(target), &|source| source.contains("test]"));
+        if targets.iter().any(|target| filter.may_match(target) && has_tests(target)) { filter } else { Filter::Name(text.into()) }
+    }
+
+    pub fn system_module(name: &str) -> Filter {
+        Filter::SystemModule(FORMER_NAMES.iter().find(|(former, _)| *former == name).map_or(name, |(_, now)| now).into())
     }
 
     /// False if the target can't have such a test, so that it needn't be built.
     pub fn may_match(&self, target: &Target) -> bool {
-        if self.is_crate {
-            return [Some(&*target.package), target.package.strip_prefix("raftlet-")].contains(&Some(&self.text));
+        let declares_all = |text: &str| {
+            let mut parts = text.split("::").filter(|part| !target.suite.contains(part));
+            parts.all(|part| any_source(sources(target), &|source| declares(source, part)))
+        };
+        match self {
+            Filter::Crate(name) => [Some(&*target.package), target.package.strip_prefix("raftlet-")].contains(&Some(name)),
+            Filter::Name(text) => declares_all(text),
+            Filter::SystemModule(name) => target.is_system_test() && declares_all(name),
         }
-        let directory = target.source.parent().filter(|directory| !directory.ends_with("tests"));
-        let mut parts = self.text.split("::").filter(|part| !target.suite.contains(part));
-        parts.all(|part| declares(directory.unwrap_or(&target.source), part))
     }
 
-    pub fn matches(&self, test: &str) -> bool {
-        self.is_crate || test.contains(&self.text)
+    /// `target` is None for a test that isn't in a test binary.
+    pub fn matches(&self, test: &str, target: Option<&Target>) -> bool {
+        match self {
+            Filter::Crate(_) => target.is_some_and(|target| self.may_match(target)),
+            Filter::Name(text) => test.contains(text),
+            Filter::SystemModule(name) => {
+                target.is_some_and(Target::is_system_test) && test.split("::").take(2).any(|part| part == name)
+            }
+        }
     }
 }
 
-/// Whether a source file at or below this path has a module, or a function without parameters, with this in its name.
-fn declares(path: &Path, part: &str) -> bool {
-    if let Ok(entries) = fs::read_dir(path) {
-        return entries.flatten().any(|entry| declares(&entry.path(), part));
+/// The target's directory, or its only file.
+fn sources(target: &Target) -> &Path {
+    target.source.parent().filter(|directory| !directory.ends_with("tests")).unwrap_or(&target.source)
+}
+
+fn any_source(path: &Path, is_it: &dyn Fn(&str) -> bool) -> bool {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| any_source(&entry.path(), is_it)),
+        Err(_) => fs::read_to_string(path).is_ok_and(|source| is_it(&source)),
     }
-    let Some(source) = fs::read_to_string(path).ok().filter(|source| source.contains(part)) else { return false };
+}
+
+/// Whether the source has a module, or a function without parameters, with this in its name.
+fn declares(source: &str, part: &str) -> bool {
+    if !source.contains(part) {
+        return false;
+    }
     let words: Vec<&str> = source.split_whitespace().collect();
     // The parameters of a property test are inside its macro.
     let is_test = |name: &str| name.ends_with("()") || source.contains("proptest!");
@@ -130,5 +180,9 @@ mod tests {
         assert_eq!(suites("features::client"), ["features"]);
         assert_eq!(suites("builds_only_the_targets"), ["xtask"]);
         assert_eq!(suites("no such test"), [""; 0]);
+        assert!(suites("sql").contains(&"features".into()), "the crate `sql` has no tests");
+        let features = targets.iter().find(|target| target.suite == "features");
+        assert!(Filter::system_module("live").matches("features::subscriptions::a_test", features));
+        assert!(!Filter::system_module("cli").matches("features::client::a_test", features));
     }
 }

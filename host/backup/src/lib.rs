@@ -165,7 +165,7 @@ impl BackupDir {
 
     /// Deletes all but the newest `count` backups of `new`'s cluster, after checking that `new` is stored with the
     /// right size. Returns the number deleted.
-    pub async fn keep(&self, count: usize, new: &Name, bytes: u64) -> Result<usize, BackupError> {
+    pub async fn apply_retention(&self, count: usize, new: &Name, bytes: u64) -> Result<usize, BackupError> {
         let all = self.list().await?;
         if !all.contains(&(new.clone(), bytes)) {
             return Err(BackupError::Missing(self.path(new).display().to_string()));
@@ -304,20 +304,20 @@ mod tests {
         for backup in [name(10, 1), name(20, 1), name(5, 2), name(30, 1), name(40, 1)] {
             put(&mut directory, &backup).await;
         }
-        assert_eq!(directory.keep(2, &name(40, 1), MAGIC.len() as u64).await.unwrap(), 2);
+        assert_eq!(directory.apply_retention(2, &name(40, 1), MAGIC.len() as u64).await.unwrap(), 2);
         let left = |list: Vec<(Name, u64)>| list.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
         assert_eq!(left(directory.list().await.unwrap()), [name(40, 1), name(30, 1), name(5, 2)]);
         assert!(others.iter().all(|other| dir.path().join(other).exists()));
 
         // The clock was set back.
         put(&mut directory, &name(15, 1)).await;
-        assert_eq!(directory.keep(1, &name(15, 1), MAGIC.len() as u64).await.unwrap(), 2);
+        assert_eq!(directory.apply_retention(1, &name(15, 1), MAGIC.len() as u64).await.unwrap(), 2);
         assert_eq!(left(directory.list().await.unwrap()), [name(15, 1), name(5, 2)]);
 
         // It was cut off, or has been deleted.
         put(&mut directory, &name(50, 1)).await;
         for (new, bytes) in [(name(50, 1), MAGIC.len() as u64 + 1), (name(60, 1), MAGIC.len() as u64)] {
-            assert!(matches!(directory.keep(1, &new, bytes).await, Err(BackupError::Missing(_))));
+            assert!(matches!(directory.apply_retention(1, &new, bytes).await, Err(BackupError::Missing(_))));
         }
         assert_eq!(directory.list().await.unwrap().len(), 3);
     }

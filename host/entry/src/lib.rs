@@ -144,7 +144,7 @@ pub enum Kind {
     Batch = 1,
     /// The next chunk of a module. Chunks arrive in order, and are complete when `ActivateModule` follows.
     ModuleChunk = 2,
-    /// Activates a module. A postcard-encoded `state::Activation`, followed by a `state::Reach` from feature level 2.
+    /// Activates a module. A postcard-encoded `state::Activation`, followed by a `state::Exposure` from feature level 2.
     ActivateModule = 3,
     /// No payload. Every node hashes its whole state at this index, to detect silent corruption.
     Checkpoint = 5,

@@ -13,7 +13,7 @@ use raftlet_program::{Compiler, Description, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::secret::{self, Keys};
-use raftlet_state::{Activation, ROOT, Reach, View, check_migrations, check_settings, generate_secret};
+use raftlet_state::{Activation, ROOT, Exposure, View, check_migrations, check_settings, generate_secret};
 
 use super::built_in::{KEY_VALUE_MODULE, read_module};
 use super::settings::merge_settings;
@@ -58,7 +58,7 @@ pub fn plan(
     let needs = compiled.map(|compiled| compiled.description().limits.clone()).unwrap_or_default();
     let limits = Limits::default().at_least(&needs, &[]);
     let settings = compiler.seal(&settings).map_err(anyhow::Error::msg)?;
-    let reach = config.bootstrap_options.is_public.map(Reach::without_names);
+    let reach = config.bootstrap_options.is_public.map(Exposure::without_names);
     let activation = move |module: &[u8]| {
         let activation = Activation::of(module, cluster, limits, &engine);
         Activation { settings: settings.clone(), ..activation }.to_payload(reach.as_ref())

@@ -24,7 +24,7 @@ use raftlet_raft::Consensus;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
-    Activation, ChangeResult, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Reach, ReachChange, Removal,
+    Activation, ChangeResult, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Exposure, ReachChange, Removal,
     Retained, ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
 };
 
@@ -306,7 +306,7 @@ impl Deployer {
         self.change(self.new_id(), Kind::ChangeSchedule, change.to_bytes()).await
     }
 
-    fn is_active(&self, wanted: &Activation, reach: Option<&Reach>) -> bool {
+    fn is_active(&self, wanted: &Activation, reach: Option<&Exposure>) -> bool {
         let state = self.view.borrow();
         state.mount(&wanted.path).is_some_and(|mount| {
             let active = &mount.module.active.activation;

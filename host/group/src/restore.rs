@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
 use raftlet_state::snapshot::{BACKUP_BYTES_MAX, read_module};
-use raftlet_state::{Active, ChangeResult, Creation, Reach, RestorePayload};
+use raftlet_state::{Active, ChangeResult, Creation, Exposure, RestorePayload};
 use tokio::sync::{MutexGuard, watch};
 
 use super::deploy::{ATTEMPTS, check_command_number};
@@ -21,7 +21,7 @@ pub struct CheckedBackup {
     pub module: Bytes,
     pub store_bytes: u64,
     /// The host names that the module had.
-    pub reach: Reach,
+    pub reach: Exposure,
 }
 
 impl Deployer {

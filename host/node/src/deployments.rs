@@ -7,7 +7,7 @@ use raftlet_http::{ModuleChange, ModuleSpec};
 use raftlet_program::{ChangeError, Feature, Limits, SHARED_LIMITS, Scope};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::BACKUP_BYTES_MAX;
-use raftlet_state::{ROOT, Reach, ReachChange, Retained, State, TokenChange};
+use raftlet_state::{ROOT, Exposure, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
 use crate::status_types::module_status;
@@ -277,7 +277,7 @@ fn lost_maintenance(before: &State, after: &State, path: &str) -> Option<&'stati
 }
 
 /// Warns if a module is created from a backup whose host names now lead nowhere. A backup doesn't grant them, because it may come from a tenant.
-fn lost_hosts(state: &State, path: &str, reach: &Reach) -> Option<String> {
+fn lost_hosts(state: &State, path: &str, reach: &Exposure) -> Option<String> {
     let unused = reach.names().filter(|host| state.at_host(host).is_none());
     let flags: String = unused.map(|host| format!(" --host {}", host.escape_default())).collect();
     let only = if reach.is_by_host_only() { " --host-only" } else { "" };

@@ -33,7 +33,7 @@ pub(super) type Prepared = Result<Request, ModuleResponse>;
 
 /// Why a command isn't logged as it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Screening {
+enum Interception {
     Hook,
     /// The module's routes are complete and none matches, or the path is another spelling of one with a hook.
     NoRoute,
@@ -41,7 +41,7 @@ enum Screening {
     Read,
 }
 
-fn screening(state: &State, method: Method, path: &str) -> Option<Screening> {
+fn screening(state: &State, method: Method, path: &str) -> Option<Interception> {
     let (at, below) = state.route(path).filter(|_| state.has(Feature::HostHeaders))?;
     screening_by(state.mounts[at].module.compiled.description(), method, below)
 }
@@ -50,25 +50,25 @@ fn screening_by(
     Description { steps, routes, routes_complete, .. }: &Description,
     method: Method,
     path: &str,
-) -> Option<Screening> {
+) -> Option<Interception> {
     if steps.iter().any(|step| evades(step, path)) {
-        return Some(Screening::NoRoute);
+        return Some(Interception::NoRoute);
     }
     if steps.iter().any(|step| matches_route(step, path)) {
-        return Some(Screening::Hook);
+        return Some(Interception::Hook);
     }
     if steps.is_empty() && !routes_complete {
         return None;
     }
     let matching = routes.matching(path).filter(|route| route.method == method.name());
     if let Some(reads) = matching.map(|route| route.reads).max() {
-        return (reads && !steps.is_empty()).then_some(Screening::Read);
+        return (reads && !steps.is_empty()).then_some(Interception::Read);
     }
     if *routes_complete {
-        return Some(Screening::NoRoute);
+        return Some(Interception::NoRoute);
     }
     let path = normalized(path);
-    steps.iter().any(|step| matches_route(&normalized(step), &path)).then_some(Screening::NoRoute)
+    steps.iter().any(|step| matches_route(&normalized(step), &path)).then_some(Interception::NoRoute)
 }
 
 /// The path in lower case, decoded, and without empty segments, dot segments and `;parameters`.
@@ -124,7 +124,7 @@ impl Service {
         };
         let mut query_request = request.clone();
         let mut marked = None;
-        if screening == Screening::Hook {
+        if screening == Interception::Hook {
             let Some(mark) = mark(&self.group.view.borrow().clone(), &request) else { return Ok(Ok(request)) };
             marked = Some(mark);
             query_request.headers.insert(0, Header { name: BEFORE.into(), value: Vec::new() });
@@ -149,8 +149,8 @@ impl Service {
         // Prefer the module's own error or redirect. Any other response would look like a successful write.
         let is_unrouted = reply.is_some_and(|reply| (300..500).contains(&reply.status.to_native()));
         Ok(match (screening, marked.zip(reply)) {
-            (Screening::Hook, Some((mark, reply))) if reply.status < 400 => Ok(after_hook(request, mark, reply)),
-            (Screening::NoRoute, _) if !is_unrouted => {
+            (Interception::Hook, Some((mark, reply))) if reply.status < 400 => Ok(after_hook(request, mark, reply)),
+            (Interception::NoRoute, _) if !is_unrouted => {
                 response.reply = CommandReply::Failed(Failure::NoRoute);
                 Err(response)
             }
@@ -185,7 +185,7 @@ impl Service {
         let (mut logged, mut later, mut local) = (Vec::new(), Vec::new(), LocalResponses::default());
         for (at, (command, screening)) in commands.into_iter().enumerate() {
             // A read sees the writes before it.
-            if screening == Some(Screening::Read) && !logged.is_empty() {
+            if screening == Some(Interception::Read) && !logged.is_empty() {
                 later.push((at, command));
                 continue;
             }
@@ -212,7 +212,7 @@ impl Service {
 }
 
 /// The commands of a batch with their screenings, or `None` if no command needs screening.
-fn screened(state: &State, archive: &[u8]) -> Option<Vec<(Request, Option<Screening>)>> {
+fn screened(state: &State, archive: &[u8]) -> Option<Vec<(Request, Option<Interception>)>> {
     let commands = &Batch::access(archive).ok()?.commands;
     let of = |command: &ArchivedRequest| screening(state, command.method.into(), &command.path);
     commands.iter().find_map(of)?;
@@ -257,7 +257,7 @@ impl LocalResponses {
 mod tests {
     use raftlet_program::Route;
 
-    use super::Screening::{Hook, NoRoute};
+    use super::Interception::{Hook, NoRoute};
     use super::*;
 
     #[test]

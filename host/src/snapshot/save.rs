@@ -196,7 +196,7 @@ impl SaveArgs {
         let saved = format!("saved {}: {}", directory.path(&name).display(), describe(&summary));
         let Some(keep) = self.keep else { return Ok(Saved::Here { message: saved, of }) };
         let deleted = directory
-            .keep(keep as usize, &name, bytes)
+            .apply_retention(keep as usize, &name, bytes)
             .await
             .with_context(|| format!("{saved}; but deleting older backups failed"))?;
         let message = if deleted > 0 { format!("{saved}; {deleted} older deleted") } else { saved };

@@ -8,7 +8,7 @@ use raftlet_program::{Access, Caller, Limits};
 use crate::idempotency::IdempotencyLimits;
 use crate::map::Map;
 use crate::overlay::Overlay;
-use crate::{Activation, Reach, ScheduleChange, Step, TokenChange};
+use crate::{Activation, Exposure, ScheduleChange, Step, TokenChange};
 
 const SCHEDULE_KEY: ScheduleKey = ScheduleKey { time_ms: 1_700_000_000_123, number: 4 };
 
@@ -65,9 +65,9 @@ fn payloads_match_golden_bytes() {
 
 #[test]
 fn activation_with_host_names_matches_golden_bytes() {
-    let reach = Reach::of(&["a.example", "b.example"], true);
+    let reach = Exposure::of(&["a.example", "b.example"], true);
     let payload = (activation(), Some(reach));
-    let write = |payload: &(Activation, Option<Reach>)| payload.0.to_payload(payload.1.as_ref());
+    let write = |payload: &(Activation, Option<Exposure>)| payload.0.to_payload(payload.1.as_ref());
     let line = case("activation", &payload, write, |bytes| {
         Activation::read_payload(bytes).map(|read| (read.0, read.1)).unwrap()
     });

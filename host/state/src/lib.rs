@@ -49,7 +49,7 @@ pub use module::deploy::REHEARSAL_OUTDATED;
 pub use module::lifecycle::{COMMANDS_SKIPPED, check_settings, command_number_after_restore};
 pub use module::maintenance::{Maintenance, Rehearsal};
 pub use module::mounts::Mounts;
-pub use module::reach::{Reach, ReachChange};
+pub use module::reach::{Exposure, ReachChange};
 pub use module::restore::{Creation, RestorePayload};
 pub use module::schedule::ScheduleChange;
 pub use module::sql::check_migrations;

@@ -147,7 +147,8 @@ impl Proxy {
     /// Waits for curl to exit, and returns its output.
     #[track_caller]
     fn finish(&self, mut curl: Process) -> String {
-        assert!(curl.wait(wait::LONG).success(), "{}\n{}", curl.stderr(), self.nginx.stderr());
+        // nginx retries for longer than `wait::LONG` while no node responds.
+        assert!(curl.wait(4 * wait::LONG).success(), "{}\n{}", curl.stderr(), self.nginx.stderr());
         curl.stdout()
     }
 

@@ -1,6 +1,6 @@
 //! Serves the status page at `/_/` and the event stream that updates it.
 //!
-//! The page is one self-contained document, concatenated from the files in `page/`. It has no build step and contacts only
+//! The page is one self-contained document, concatenated from the files in `status_page/`. It has no build step and contacts only
 //! this node. It contains no data itself, so the authorization of `/_/overview` and `/_/metrics` decides what a caller sees.
 
 use std::time::Duration;

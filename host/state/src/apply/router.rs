@@ -16,7 +16,7 @@ use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::{
     Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, Creation, DataChangePayload, EntryContext,
-    Mount, Mounts, Reach, Removal, RestorePayload, ScheduleChange, Step, TokenChange, TrackWritesPayload,
+    Mount, Mounts, Exposure, Removal, RestorePayload, ScheduleChange, Step, TokenChange, TrackWritesPayload,
 };
 
 /// What remains to be done for an entry.
@@ -156,7 +156,7 @@ impl Router<'_> {
     fn deployment(
         &self,
         activation: Activation,
-        reach: Option<Reach>,
+        reach: Option<Exposure>,
         module: &[u8],
         rehearsal: &[u8],
     ) -> Result<Deployment, String> {

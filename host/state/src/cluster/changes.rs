@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raftlet_contract::Batch;
 use raftlet_entry::Kind;
 
-use crate::{Activation, DataChangePayload, ROOT, Reach, Removal, RestorePayload, State, TokenChange};
+use crate::{Activation, DataChangePayload, ROOT, Exposure, Removal, RestorePayload, State, TokenChange};
 
 /// The last change at each path, the newest last. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
 #[derive(Debug, Clone, Default)]
@@ -83,7 +83,7 @@ impl Changes {
     }
 
     /// Notes the host names in a deployment to an existing module.
-    pub(crate) fn record_hosts(&mut self, path: &str, reach: &Reach, index: u64) {
+    pub(crate) fn record_hosts(&mut self, path: &str, reach: &Exposure, index: u64) {
         let hosts = Arc::make_mut(&mut self.hosts);
         hosts.retain(|_, (other, _)| other != path);
         hosts.extend(reach.names().map(|name| (name.clone(), (path.to_owned(), index))));

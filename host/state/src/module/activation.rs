@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftlet_contract::sql::Rows;
 use serde::{Deserialize, Serialize};
 
-use crate::Reach;
+use crate::Exposure;
 use crate::idempotency::IdempotencyLimits;
 use raftlet_entry::BatchId;
 use raftlet_program::Limits;
@@ -132,12 +132,12 @@ impl Activation {
 
     /// Encodes the entry's payload: the activation, then `reach` (from feature level 2), then the store quota (from
     /// feature level 3).
-    pub fn to_payload(&self, reach: Option<&Reach>) -> Bytes {
+    pub fn to_payload(&self, reach: Option<&Exposure>) -> Bytes {
         self.to_rehearsed_payload(reach, &[])
     }
 
     /// From feature level 4, the result of the proposer's rehearsal follows.
-    pub fn to_rehearsed_payload(&self, reach: Option<&Reach>, rehearsal: &[u8]) -> Bytes {
+    pub fn to_rehearsed_payload(&self, reach: Option<&Exposure>, rehearsal: &[u8]) -> Bytes {
         let mut bytes = self.to_bytes().to_vec();
         if let Some(reach) = reach {
             bytes.extend(reach.to_bytes());
@@ -149,7 +149,7 @@ impl Activation {
         bytes.into()
     }
 
-    pub(crate) fn read_payload(bytes: &[u8]) -> Result<(Self, Option<Reach>, &[u8]), String> {
+    pub(crate) fn read_payload(bytes: &[u8]) -> Result<(Self, Option<Exposure>, &[u8]), String> {
         let (mut activation, rest): (Activation, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
         if rest.is_empty() {
             return Ok((activation, None, rest));
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn activation_payload_round_trips() {
         let mut limits = Limits::default();
-        for (reach, store_bytes_max) in [(None, 0), (Some(Reach::default()), 0), (Some(Reach::default()), 7)] {
+        for (reach, store_bytes_max) in [(None, 0), (Some(Exposure::default()), 0), (Some(Exposure::default()), 7)] {
             limits.store_bytes_max = store_bytes_max;
             let activation = Activation::of(b"module", 1, limits, "engine");
             for rehearsal in [&b""[..], b"cursor"].into_iter().take(1 + reach.iter().len()) {

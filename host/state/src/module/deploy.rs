@@ -15,7 +15,7 @@ use super::{Installed, Migration, Mount};
 use crate::cluster::level::{MODULE_IMPORTS, check_level};
 use crate::digest::Link;
 use crate::overlay::Writes;
-use crate::{Activation, Change, ClusterState, EntryContext, Reach};
+use crate::{Activation, Change, ClusterState, EntryContext, Exposure};
 
 /// Why a deployment is rejected if the writes since its rehearsal aren't known. Its proposer starts again.
 pub const REHEARSAL_OUTDATED: &str = "the module was changed while this deployment was rehearsed";
@@ -23,7 +23,7 @@ pub const REHEARSAL_OUTDATED: &str = "the module was changed while this deployme
 /// The content of an entry that activates a module.
 pub(crate) struct Deployment {
     pub activation: Activation,
-    pub reach: Option<Reach>,
+    pub reach: Option<Exposure>,
     pub module: Bytes,
     /// A [`Rehearsal`], or empty.
     pub rehearsal: Vec<u8>,

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use self::activation::ROOT;
 use crate::idempotency::IdempotencyTable;
 use crate::map::Map;
-use crate::{Activation, Active, EntryContext, ModuleDigest, Reach};
+use crate::{Activation, Active, EntryContext, ModuleDigest, Exposure};
 
 /// A module at its path, with its data. Cloning is cheap.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ pub struct Mount {
     pub digest: ModuleDigest,
     /// None if all data is in the module's schema.
     pub migration: Option<Migration>,
-    pub reach: Arc<Reach>,
+    pub reach: Arc<Exposure>,
     /// The index of the entry from which the module's key is derived: the first deployment at this path, or the last
     /// restore (`Feature::RestoreRekeys`). 0 without `Feature::ModuleKeys`.
     pub key_epoch: u64,

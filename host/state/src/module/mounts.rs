@@ -224,7 +224,7 @@ mod tests {
     use raftlet_program::schedule::ScheduledRequest;
 
     use super::*;
-    use crate::Reach;
+    use crate::Exposure;
     use crate::map::Map;
     use crate::store::overlay::Overlay;
     use crate::testing::mount;
@@ -236,7 +236,7 @@ mod tests {
             let request = Request { method: Method::Post, path: "/".into(), query, headers, body };
             schedule::put(&mut store, due_ms, &ScheduledRequest::new("job".into(), request));
         }
-        let reach = Arc::new(Reach::of(&[&format!("h{host}")], false));
+        let reach = Arc::new(Exposure::of(&[&format!("h{host}")], false));
         Arc::new(Mount { reach, key_epoch: due_ms, ..mount(&format!("/{number}"), store.finish().0) })
     }
 

@@ -16,15 +16,15 @@ use crate::{Mount, State};
 const BY_HOST_ONLY: &str = "/";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reach {
-    /// Lowercase host names. The module serves all requests for them, whatever the path. Use [`Reach::names`] to read
+pub struct Exposure {
+    /// Lowercase host names. The module serves all requests for them, whatever the path. Use [`Exposure::names`] to read
     /// them.
     hosts: BTreeSet<String>,
     /// Whether the host admits unauthenticated callers, and leaves authentication to the module.
     pub is_public: bool,
 }
 
-/// An operator's change to a [`Reach`]. A field that is None stays unchanged.
+/// An operator's change to a [`Exposure`]. A field that is None stays unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReachChange {
     /// Replaces all host names. Empty names are ignored.
@@ -35,14 +35,14 @@ pub struct ReachChange {
 
 const HOST_BYTES_MAX: usize = 253;
 
-impl Reach {
+impl Exposure {
     #[cfg(test)]
     pub(crate) fn of(hosts: &[&str], is_public: bool) -> Self {
-        Reach { hosts: hosts.iter().copied().map(Into::into).collect(), is_public }
+        Exposure { hosts: hosts.iter().copied().map(Into::into).collect(), is_public }
     }
 
     pub fn without_names(is_public: bool) -> Self {
-        Reach { is_public, ..Reach::default() }
+        Exposure { is_public, ..Exposure::default() }
     }
 
     /// The module's host names.
@@ -61,17 +61,17 @@ impl Reach {
 }
 
 impl State {
-    /// Validates a change, and returns the resulting [`Reach`] of the module at this path. Returns None below feature
+    /// Validates a change, and returns the resulting [`Exposure`] of the module at this path. Returns None below feature
     /// level 2.
     ///
     /// # Errors
     /// A host name is invalid, taken or missing, or the feature level is too low.
-    pub fn reach(&self, path: &str, change: &ReachChange) -> Result<Option<Reach>, String> {
+    pub fn reach(&self, path: &str, change: &ReachChange) -> Result<Option<Exposure>, String> {
         if !self.has(Feature::HostNames) {
             let needed = if *change == ReachChange::default() { FIRST_LEVEL } else { Feature::HostNames.level() };
             return self.check_level(needed, "module host names and public modules are").map(|()| None);
         }
-        let mut reach = self.mount(path).map(|mount| Reach::clone(&mount.reach)).unwrap_or_default();
+        let mut reach = self.mount(path).map(|mount| Exposure::clone(&mount.reach)).unwrap_or_default();
         let is_by_host_only = change.is_by_host_only.unwrap_or(reach.is_by_host_only());
         reach.hosts.remove(BY_HOST_ONLY);
         if let Some(hosts) = &change.hosts {
@@ -97,7 +97,7 @@ impl State {
     ///
     /// # Errors
     /// Another module has one of the names.
-    fn check_hosts(&self, path: &str, reach: &Reach) -> Result<(), String> {
+    fn check_hosts(&self, path: &str, reach: &Exposure) -> Result<(), String> {
         for other in self.mounts.iter().filter(|mount| mount.path() != path) {
             if let Some(host) = other.reach.names().find(|host| reach.hosts.contains(*host)) {
                 return Err(format!(
@@ -138,7 +138,7 @@ mod tests {
     use crate::testing::{at_level, mount};
 
     fn state(level: u32) -> State {
-        let reach = Reach::of(&["a.example"], true);
+        let reach = Exposure::of(&["a.example"], true);
         let known = Mount { reach: Arc::new(reach), ..mount("/a", Map::new()) };
         State { mounts: [mount("/", Map::new()), known].into(), ..at_level(level, &[]) }
     }
@@ -167,10 +167,10 @@ mod tests {
     #[test]
     fn unset_fields_are_unchanged_and_empty_name_clears_hosts() {
         let state = state(2);
-        let before = Reach::clone(&state.mounts[1].reach);
+        let before = Exposure::clone(&state.mounts[1].reach);
         assert_eq!(state.reach("/a", &ReachChange::default()), Ok(Some(before)));
         let change = ReachChange { is_public: Some(false), ..hosts(&[""]) };
-        assert_eq!(state.reach("/a", &change), Ok(Some(Reach::default())));
+        assert_eq!(state.reach("/a", &change), Ok(Some(Exposure::default())));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::module::sql::applied_suffix;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
 use crate::snapshot::read_module;
-use crate::{Activation, Change, EntryContext, Reach};
+use crate::{Activation, Change, EntryContext, Exposure};
 use raftlet_entry::BatchId;
 use raftlet_program::{Cause, Feature, LifecycleEvent, LocalFault};
 
@@ -76,7 +76,7 @@ impl RestorePayload {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Creation {
     pub activation: Activation,
-    pub reach: Reach,
+    pub reach: Exposure,
     /// The id that follows the backup's upload.
     pub backup: BatchId,
     pub payload: RestorePayload,

@@ -43,7 +43,7 @@ use raftlet_program::{Compiler, Credential, Feature, LocalFault};
 use serde::{Deserialize, Serialize};
 
 use super::digest::{self, DigestMetadata};
-use super::{ConsistentState, Leadership, ModuleDigest, Reach, Retained, Token, Upload};
+use super::{ConsistentState, Leadership, ModuleDigest, Exposure, Retained, Token, Upload};
 use crate::Replica;
 use crate::map::{Builder, Entry};
 use crate::module::activation::Activation;
@@ -130,7 +130,7 @@ pub struct MountHeader {
     pub idempotency_keys: u64,
     /// Appended to the header from version 2.
     #[serde(skip)]
-    pub reach: Reach,
+    pub reach: Exposure,
     /// See [`Mount::key_epoch`]. Appended to the header from version 3.
     #[serde(skip)]
     pub key_epoch: u64,
@@ -241,7 +241,7 @@ impl Header {
         if self.level == FIRST_LEVEL {
             return Ok((1, bytes));
         }
-        let reaches: Vec<&Reach> = self.mounts.iter().map(|mount| &mount.reach).collect();
+        let reaches: Vec<&Exposure> = self.mounts.iter().map(|mount| &mount.reach).collect();
         bytes.extend(postcard::to_allocvec(&(self.level, reaches))?);
         if self.level > 2 {
             let more = |mount: &MountHeader| (mount.key_epoch, mount.activation.limits.store_bytes_max);
@@ -261,9 +261,9 @@ impl Header {
         let (mut header, mut rest): (Header, _) = postcard::take_from_bytes(bytes)?;
         if version > 1 {
             (header.level, rest) = postcard::take_from_bytes(rest)?;
-            // The header may end here. Then all modules have the default `Reach`.
+            // The header may end here. Then all modules have the default `Exposure`.
             if !rest.is_empty() {
-                let reaches: Vec<Reach>;
+                let reaches: Vec<Exposure>;
                 (reaches, rest) = postcard::take_from_bytes(rest)?;
                 header.mounts.iter_mut().zip(reaches).for_each(|(mount, reach)| mount.reach = reach);
             }
@@ -331,7 +331,7 @@ impl MountHeader {
             migration: mount.migration.clone(),
             keys: mount.map.len(),
             idempotency_keys: mount.idempotency.records().len(),
-            reach: Reach::clone(&mount.reach),
+            reach: Exposure::clone(&mount.reach),
             key_epoch: mount.key_epoch,
             digest: mount.digest,
         }

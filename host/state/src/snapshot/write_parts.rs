@@ -20,7 +20,7 @@ use super::space::SpaceCheck;
 use super::write::Data;
 use super::{Header, MountHeader};
 use crate::map::{Map, Version};
-use crate::{Activation, ConsistentState, ModuleDigest, Reach};
+use crate::{Activation, ConsistentState, ModuleDigest, Exposure};
 
 /// Smaller stores and modules aren't worth the syncs of a file of their own.
 const STORE_BYTES_MIN: u64 = 256 << 10;
@@ -161,7 +161,7 @@ impl<'a> Plan<'a> {
             migration: None,
             keys: data.stores[0].0.len(),
             idempotency_keys: data.stores[0].1.len(),
-            reach: Reach::default(),
+            reach: Exposure::default(),
             key_epoch: 0,
             digest: ModuleDigest::default(),
         };

@@ -20,8 +20,8 @@ use serde_json::Value;
 
 use super::Release;
 
-const COMMAND_TIMEOUT: Duration = raftlet_tests::wait::LONG;
-const COMPLETION_TIMEOUT: Duration = raftlet_tests::wait::LONG;
+const COMMAND_TIMEOUT: Duration = raftlet_tests::cluster::START_TIMEOUT;
+const COMPLETION_TIMEOUT: Duration = raftlet_tests::cluster::START_TIMEOUT;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A key is kept for ten minutes. At the end, the original responses of the last five minutes are checked.
 const RESPONSE_MAX_AGE: Duration = Duration::from_secs(300);

@@ -20,8 +20,8 @@ use super::{Release, length};
 
 const CLIENTS: u32 = 8;
 const FIRST_OPERATIONS: u64 = 50;
-const PROGRESS_TIMEOUT: Duration = raftlet_tests::wait::LONG;
-const RESTORE_TIMEOUT: Duration = raftlet_tests::wait::LONG;
+const PROGRESS_TIMEOUT: Duration = raftlet_tests::cluster::START_TIMEOUT;
+const RESTORE_TIMEOUT: Duration = raftlet_tests::cluster::START_TIMEOUT;
 /// A node that is killed while it starts has run for so long, at most.
 const STARTING_MS_MAX: u64 = 1_000;
 /// The last message of a node that is stopped too early for a graceful shutdown.

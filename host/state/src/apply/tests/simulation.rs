@@ -20,7 +20,7 @@ use super::super::scheduler::{Action, Budgets, Scheduler};
 use super::*;
 use crate::query::subscribers::Written;
 use crate::snapshot::write_module;
-use crate::{Creation, Reach};
+use crate::{Creation, Exposure};
 use crate::{
     DataChange, DataChangePayload, Mount, NumberBound, Removal, RestorePayload, State, Step, TaskId, TokenChange,
     TrackWritesPayload, digest,
@@ -303,7 +303,7 @@ impl Proposers {
                 log.append(Kind::ModuleChunk, "module 0".into());
                 let activation =
                     Activation { path: path.into(), ..Activation::of(b"module 0", 7, Limits::default(), "none") };
-                let creation = Creation { activation, reach: Reach::default(), backup, payload };
+                let creation = Creation { activation, reach: Exposure::default(), backup, payload };
                 let index = log.append(Kind::CreateFromBackup, creation.to_bytes());
                 let is_created = now.mount(path).is_none() && backup.boot == 1 && now.has(Feature::LargeRestores);
                 let has_data =

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::digest;
 use crate::snapshot::{SnapshotError, rewrite, verify};
-use crate::{Reach, Token};
+use crate::{Exposure, Token};
 use raftlet_entry::LEVEL;
 use raftlet_program::{Access, Caller};
 
@@ -52,7 +52,7 @@ fn format_version_follows_feature_level() {
     for level in 1..=LEVEL {
         let mut state = at_level(level);
         if level > 1 {
-            let reach = Reach::of(&["a.example"], true);
+            let reach = Exposure::of(&["a.example"], true);
             Arc::make_mut(&mut state.state.mounts[1]).reach = Arc::new(reach);
         }
         if level > 2 {
