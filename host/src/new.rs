@@ -34,7 +34,7 @@ const JS: &Files = &[
     ("test/index.test.js", include_str!("project/js/test.js.txt")),
     ("README.md", include_str!("project/js/README.md.txt")),
     ("requests.http", include_str!("project/js/requests.http.txt")),
-    (".gitignore", "node_modules\n/dist\n!/raftlet/build\n"),
+    (".gitignore", "node_modules\n/dist\n"),
 ];
 /// Files that `--worker` adds or replaces.
 const RUST_WORKER: &Files = &[

@@ -20,7 +20,7 @@ static WIT: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/sdk/wit");
 /// The JavaScript SDK, which is the npm package `raftlet`: its directories, and the files in its root.
 static JS_DIRECTORIES: [(&str, Dir<'_>); 5] = [
     ("auth", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/auth")),
-    ("build", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/build")),
+    ("bundler", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/bundler")),
     ("runtime", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/runtime")),
     ("tasks", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/tasks")),
     ("testing", include_dir!("$CARGO_MANIFEST_DIR/sdk/js/testing")),

@@ -144,7 +144,8 @@ impl Run<'_> {
     fn step_names(&self) -> Vec<&'static str> {
         let runs_modules =
             self.has_system_tests() || self.targets.iter().any(|target| target.package == "raftlet-guest");
-        let runs_javascript = self.has_system_tests() || self.commands.iter().any(|test| test.name.starts_with("javascript"));
+        let runs_javascript =
+            self.has_system_tests() || self.commands.iter().any(|test| test.name.starts_with("javascript"));
         let is_needed = |(name, tier): &(&str, Tier)| match *name {
             _ if self.options.only.is_some() => true,
             "lints and build" | "tests" => true,
@@ -190,10 +191,17 @@ impl Run<'_> {
         let mut tests = std::mem::take(&mut self.commands);
         for (target, executable) in &executables {
             let list = cmd!(self.sh, "{executable} --list --format=terse").read()?;
-            let names = list.lines().filter_map(|line| Some(format!("{}::{}", target.suite, line.strip_suffix(": test")?)));
-            let is_selected = |name: &String| self.filters.is_empty() || self.filters.iter().any(|filter| filter.matches(name, Some(target)));
+            let names =
+                list.lines().filter_map(|line| Some(format!("{}::{}", target.suite, line.strip_suffix(": test")?)));
+            let is_selected = |name: &String| {
+                self.filters.is_empty() || self.filters.iter().any(|filter| filter.matches(name, Some(target)))
+            };
             for name in names.filter(is_selected) {
-                tests.push(Test { tier: self.tiers.of(&name, target.is_system_test()), name, kind: Kind::Rust(target, executable) });
+                tests.push(Test {
+                    tier: self.tiers.of(&name, target.is_system_test()),
+                    name,
+                    kind: Kind::Rust(target, executable),
+                });
             }
         }
         let mut tier = self.tier;
@@ -202,7 +210,10 @@ impl Run<'_> {
         } else {
             // The long ones run only with `--full`, or if nothing else matches.
             tier = tests.iter().map(|test| test.tier).min().context(NO_MATCH)?.max(tier).max(Tier::Ci);
-            tests.iter().filter(|test| test.tier > tier).for_each(|test| self.summary.skip(test.name.clone(), "needs --full"));
+            tests
+                .iter()
+                .filter(|test| test.tier > tier)
+                .for_each(|test| self.summary.skip(test.name.clone(), "needs --full"));
         }
         tests.retain(|test| test.tier <= tier);
         if self.options.list {
@@ -262,7 +273,11 @@ impl Run<'_> {
 
 /// The tests that aren't functions of a test binary.
 fn commands(sh: &Shell) -> Vec<Test<'static>> {
-    let test = |tier, name: &str, needs, command| Test { name: name.into(), tier, kind: Kind::Command(Box::new(command), needs) };
+    let test = |tier, name: &str, needs, command| Test {
+        name: name.into(),
+        tier,
+        kind: Kind::Command(Box::new(command), needs),
+    };
     let self_test = sh.cmd(LINT).arg(build::target_dir(sh).join("lint")).arg("--self-test");
     let doctests = build::cargo(sh, "test").args(["--workspace", "--doc", "--no-fail-fast"]);
     let mut tests = vec![

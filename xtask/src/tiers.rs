@@ -96,11 +96,17 @@ impl Filter {
     pub fn new(text: &str, targets: &[Target]) -> Filter {
         let filter = Filter::Crate(text.into());
         let has_tests = |target: &Target| any_source(sources(target), &|source| source.contains("test]"));
-        if targets.iter().any(|target| filter.may_match(target) && has_tests(target)) { filter } else { Filter::Name(text.into()) }
+        if targets.iter().any(|target| filter.may_match(target) && has_tests(target)) {
+            filter
+        } else {
+            Filter::Name(text.into())
+        }
     }
 
     pub fn system_module(name: &str) -> Filter {
-        Filter::SystemModule(FORMER_NAMES.iter().find(|(former, _)| *former == name).map_or(name, |(_, now)| now).into())
+        Filter::SystemModule(
+            FORMER_NAMES.iter().find(|(former, _)| *former == name).map_or(name, |(_, now)| now).into(),
+        )
     }
 
     /// False if the target can't have such a test, so that it needn't be built.
@@ -110,7 +116,9 @@ impl Filter {
             parts.all(|part| any_source(sources(target), &|source| declares(source, part)))
         };
         match self {
-            Filter::Crate(name) => [Some(&*target.package), target.package.strip_prefix("raftlet-")].contains(&Some(name)),
+            Filter::Crate(name) => {
+                [Some(&*target.package), target.package.strip_prefix("raftlet-")].contains(&Some(name))
+            }
             Filter::Name(text) => declares_all(text),
             Filter::SystemModule(name) => target.is_system_test() && declares_all(name),
         }

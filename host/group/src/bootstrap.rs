@@ -13,7 +13,7 @@ use raftlet_program::{Compiler, Description, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::secret::{self, Keys};
-use raftlet_state::{Activation, ROOT, Exposure, View, check_migrations, check_settings, generate_secret};
+use raftlet_state::{Activation, Exposure, ROOT, View, check_migrations, check_settings, generate_secret};
 
 use super::built_in::{KEY_VALUE_MODULE, read_module};
 use super::settings::merge_settings;

@@ -24,7 +24,7 @@ use raftlet_raft::Consensus;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
-    Activation, ChangeResult, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, Exposure, ReachChange, Removal,
+    Activation, ChangeResult, Exposure, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, ReachChange, Removal,
     Retained, ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
 };
 

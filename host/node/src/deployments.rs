@@ -7,7 +7,7 @@ use raftlet_http::{ModuleChange, ModuleSpec};
 use raftlet_program::{ChangeError, Feature, Limits, SHARED_LIMITS, Scope};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::BACKUP_BYTES_MAX;
-use raftlet_state::{ROOT, Exposure, ReachChange, Retained, State, TokenChange};
+use raftlet_state::{Exposure, ROOT, ReachChange, Retained, State, TokenChange};
 use serde_json::{Value, json};
 
 use crate::status_types::module_status;

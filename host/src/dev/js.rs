@@ -1,6 +1,6 @@
 //! Builds a JavaScript project for `raftlet dev`, with `npm run build`.
 //!
-//! If that script is only `raftlet-build`, its process stays for further builds. `wit/js/build/build-reload.js` is the other
+//! If that script is only `raftlet-build`, its process stays for further builds. `wit/js/bundler/build-reload.js` is the other
 //! side. Any other script, and the SDK of an earlier release, exits after one build and is started again.
 
 use std::fs;

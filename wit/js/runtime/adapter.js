@@ -1,12 +1,12 @@
 // The exports of the world `typed` (wit/machine.wit), around a module's `fetch`.
 import { forHost, log, outside } from './install.js';
 import { settle } from './engine.js';
-import * as app from 'raftlet-app'; // the module's file, see build/bundle.js
+import * as app from 'raftlet-app'; // the module's file, see bundler/bundle.js
 import { get as setting } from 'raftlet:machine/settings@0.1.0';
 import * as schedule from 'raftlet:machine/schedule@0.1.0';
 import * as store from 'raftlet:machine/store@0.1.0';
 import { decode, encode } from 'raftlet:machine/text@0.1.0';
-import { migrations, sql } from 'raftlet-database'; // see build/bundle.js
+import { migrations, sql } from 'raftlet-database'; // see bundler/bundle.js
 import { prepared } from './before.js';
 import { failure, printed, watchErrorHandlers } from './exceptions.js';
 import { answer } from './index.js';
@@ -56,7 +56,7 @@ outside.schemaMark = ['raftlet-schema', schema, ''].join('!');
 
 export function describe() {
   begin();
-  // Both are put there by build/bundle.js.
+  // Both are put there by bundler/bundle.js.
   const { name, version } = RAFTLET_PACKAGE;
   const files = migrations.map(({ name, sql }) => ({ method: 'MIGRATION', path: name, summary: sql }));
   try {
@@ -68,7 +68,7 @@ export function describe() {
   }
 }
 
-// Evaluated while the module is built, so that a wrong declaration fails the build. build/bundle.js defines the constant.
+// Evaluated while the module is built, so that a wrong declaration fails the build. bundler/bundle.js defines the constant.
 const complete = isComplete(app, RAFTLET_HAS_NOT_FOUND);
 export const routing = { isComplete: () => complete };
 

@@ -7,7 +7,7 @@ import { WEB_GLOBALS } from './web.js';
 // With the default of 10, a package's frames can crowd out the author's.
 Error.stackTraceLimit = 24;
 
-// `build/bundle.js` makes async functions call this.
+// `bundler/bundle.js` makes async functions call this.
 Object.defineProperty(Promise, '_callAsync', { value: callAsync });
 
 // The engine's own returns a native promise, which never settles.

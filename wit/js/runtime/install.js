@@ -8,7 +8,7 @@ import { explained } from './unsupported.js';
 // While a module is built, there is no host yet.
 export const outside = { isBuilt: false };
 
-/** Prepares a message for the host, which can't take a lone surrogate. build/bundle.js defines the constant. */
+/** Prepares a message for the host, which can't take a lone surrogate. bundler/bundle.js defines the constant. */
 export const forHost = (message) => explained(located(RAFTLET_POSITIONS, message)).toWellFormed();
 export const log = (level, message) => outside.isBuilt && write(level, forHost(message));
 

@@ -1,13 +1,13 @@
 // Translates the positions in a stack trace from the bundle to the author's files.
 //
-// `build/bundle.js` makes the table from the source map. It is one string that is searched only when a stack trace is logged, so other
+// `bundler/bundle.js` makes the table from the source map. It is one string that is searched only when a stack trace is logged, so other
 // requests don't pay for it. Each line is an entry, and numbers start at 1:
 //
 // - `LINE:COLUMN,FILE,LINE,COLUMN;...` has the positions of one line of the bundle that belongs to the author's code.
 // - `LINE=NAME` says that a package's file starts at this line of the bundle. Without a name, it is code of the SDK.
 // - `#FILE=NAME` names one of the author's files.
 
-/** The second name is that of `build/build-reload.js`. */
+/** The second name is that of `bundler/build-reload.js`. */
 const FRAME = /(\n +at (?:.*\()?)(?:componentize-qjs:user\.js|\/bundle\/module\.js):(\d+):(\d+)(\)?)/g;
 
 /** @type {(table: string, key: string) => string | undefined} */

@@ -106,7 +106,7 @@ export class Store {
 
   /** @type {raftlet.Store['count']} */
   count(options = {}) {
-    // Written so, because `build/bundle.js` looks for modules that call it.
+    // Written so, because `bundler/bundle.js` looks for modules that call it.
     const { count } = this.#host.store;
     return Math.max(rangesOf(options).reduce((sum, range) => sum + Number(count(range)), -skipOf(options)), 0);
   }

@@ -3,8 +3,8 @@ import { readFileSync, realpathSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import { fileURLToPath, pathToFileURL } from 'node:url';
 import { build } from 'esbuild';
-import { isSdkFile, NODE_ENV } from '../build/bundle.js';
-import { drizzleBuffer } from '../build/drizzle-plugin.js';
+import { isSdkFile, NODE_ENV } from '../bundler/bundle.js';
+import { drizzleBuffer } from '../bundler/drizzle-plugin.js';
 
 const project = JSON.parse(readFileSync('package.json', 'utf8'));
 if (!project.main) throw new Error('package.json needs as "main" the file that exports fetch');

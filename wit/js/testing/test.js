@@ -3,7 +3,7 @@ import { prepared } from '../runtime/before.js';
 import { answer } from '../runtime/index.js';
 import { migrationStep, restoreHook } from '../runtime/migration.js';
 import { bundledModules, inModule } from './node-globals.js';
-import { readMigrations } from '../build/sql-migrations.js';
+import { readMigrations } from '../bundler/sql-migrations.js';
 import { connect } from './sqlite.js';
 import { encoder, toBinary } from '../runtime/text.js';
 import { warnOfUndeclared } from './undeclared-headers.js';

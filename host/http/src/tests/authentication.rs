@@ -102,12 +102,12 @@ async fn a_public_module_accepts_anonymous_callers() {
         }
     }
     // Whoever follows an answer is looked at again with each new one.
-    rig.node.set_behaviour(live::reply(200, "one", &[]));
+    rig.node.set_behaviour(server_sent_events::reply(200, "one", &[]));
     let mut client = rig.client().await;
     client.send("GET /open/a HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n").await;
     assert!(client.head().await.starts_with("HTTP/1.1 200"));
     client.until("data: one\n").await;
-    rig.node.set_behaviour(live::reply(200, "two", &[]));
+    rig.node.set_behaviour(server_sent_events::reply(200, "two", &[]));
     rig.node.changed.notify_one();
     client.until("data: two\n").await;
 }

@@ -8,7 +8,7 @@ use raftlet_program::{Access, Caller};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::grpc::{call, message, part, rest};
-use super::live::reply;
+use super::server_sent_events::reply;
 use super::websocket::{close, next, open_at};
 use super::*;
 

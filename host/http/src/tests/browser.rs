@@ -119,7 +119,7 @@ async fn allowed_origins_get_cors_headers() {
 #[tokio::test]
 async fn a_modules_root_redirects_to_a_trailing_slash() {
     let rig = Rig::new(HttpLimits::default()).await;
-    rig.node.set_behaviour(super::live::reply(200, "page", &[("raftlet-slash", "")]));
+    rig.node.set_behaviour(super::server_sent_events::reply(200, "page", &[("raftlet-slash", "")]));
     for (target, host, accept, location) in [
         ("/team?a=1", "localhost", "text/html,*/*", Some("team/?a=1")),
         ("/team", "localhost", "text/html", Some("team/")),

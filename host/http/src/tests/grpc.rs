@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use raftlet_contract::{AGAIN, FOLLOW, Method};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::live::reply;
+use super::server_sent_events::reply;
 use super::*;
 
 /// The client's sending side of a call, which ends when this is dropped.
@@ -88,12 +88,12 @@ async fn a_bidirectional_call_works() {
     let keys = rig.node.seen.lock().iter().filter(|(request, _)| request.headers.len() == 2).count();
     assert_eq!(keys, 1, "a key is for one command");
     // The client only listens from now on.
-    rig.node.set_behaviour(super::live::reply(204, "", &[(FOLLOW, "after=7")]));
+    rig.node.set_behaviour(super::server_sent_events::reply(204, "", &[(FOLLOW, "after=7")]));
     message_tx.send(message(b"follow")).unwrap();
     drop(message_tx);
     rig.until("it is followed", |rig| rig.node.last_request().0.method == Method::Get).await;
     assert_eq!(rig.node.last_request().0.query, "after=7");
-    rig.node.set_behaviour(super::live::reply(200, "eight", &[(FOLLOW, "after=8")]));
+    rig.node.set_behaviour(super::server_sent_events::reply(200, "eight", &[(FOLLOW, "after=8")]));
     rig.node.changed.notify_one();
     assert_eq!(part(&mut reply).await, message(b"eight"));
     let Rig { server, .. } = rig;

@@ -5,7 +5,7 @@ use futures_util::{FutureExt as _, SinkExt as _};
 use raftlet_contract::Method;
 use tokio_tungstenite::tungstenite::Message;
 
-use super::live::reply;
+use super::server_sent_events::reply;
 use super::websocket::{next, open_at};
 use super::*;
 use crate::app::App;

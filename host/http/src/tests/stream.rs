@@ -2,7 +2,7 @@
 
 use raftlet_contract::{FOLLOW, Method, STREAM};
 
-use super::live::reply;
+use super::server_sent_events::reply;
 use super::*;
 
 fn post(path: &str) -> String {

@@ -7,7 +7,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::{WebSocketStream, client_async};
 
-use super::live::reply;
+use super::server_sent_events::reply;
 use super::*;
 
 pub(super) type Socket = WebSocketStream<TcpStream>;

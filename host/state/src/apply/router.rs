@@ -16,7 +16,7 @@ use crate::module::split::{Owners, owners};
 use crate::module::task::{Outcome, Task};
 use crate::{
     Activation, COMMANDS_SKIPPED, Change, ClusterSecret, ClusterState, Creation, DataChangePayload, EntryContext,
-    Mount, Mounts, Exposure, Removal, RestorePayload, ScheduleChange, Step, TokenChange, TrackWritesPayload,
+    Exposure, Mount, Mounts, Removal, RestorePayload, ScheduleChange, Step, TokenChange, TrackWritesPayload,
 };
 
 /// What remains to be done for an entry.

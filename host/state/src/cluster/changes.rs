@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raftlet_contract::Batch;
 use raftlet_entry::Kind;
 
-use crate::{Activation, DataChangePayload, ROOT, Exposure, Removal, RestorePayload, State, TokenChange};
+use crate::{Activation, DataChangePayload, Exposure, ROOT, Removal, RestorePayload, State, TokenChange};
 
 /// The last change at each path, the newest last. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
 #[derive(Debug, Clone, Default)]

@@ -4,11 +4,11 @@
 pub(crate) mod activation;
 pub(crate) mod data;
 pub(crate) mod deploy;
+pub(crate) mod exposure;
 pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
 pub(crate) mod mounts;
 mod prefix;
-pub(crate) mod reach;
 pub(crate) mod restore;
 pub(crate) mod schedule;
 pub(crate) mod shared_bytes;
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use self::activation::ROOT;
 use crate::idempotency::IdempotencyTable;
 use crate::map::Map;
-use crate::{Activation, Active, EntryContext, ModuleDigest, Exposure};
+use crate::{Activation, Active, EntryContext, Exposure, ModuleDigest};
 
 /// A module at its path, with its data. Cloning is cheap.
 #[derive(Clone)]

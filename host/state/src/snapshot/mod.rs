@@ -43,7 +43,7 @@ use raftlet_program::{Compiler, Credential, Feature, LocalFault};
 use serde::{Deserialize, Serialize};
 
 use super::digest::{self, DigestMetadata};
-use super::{ConsistentState, Leadership, ModuleDigest, Exposure, Retained, Token, Upload};
+use super::{ConsistentState, Exposure, Leadership, ModuleDigest, Retained, Token, Upload};
 use crate::Replica;
 use crate::map::{Builder, Entry};
 use crate::module::activation::Activation;

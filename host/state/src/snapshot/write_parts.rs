@@ -20,7 +20,7 @@ use super::space::SpaceCheck;
 use super::write::Data;
 use super::{Header, MountHeader};
 use crate::map::{Map, Version};
-use crate::{Activation, ConsistentState, ModuleDigest, Exposure};
+use crate::{Activation, ConsistentState, Exposure, ModuleDigest};
 
 /// Smaller stores and modules aren't worth the syncs of a file of their own.
 const STORE_BYTES_MIN: u64 = 256 << 10;
