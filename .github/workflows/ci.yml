@@ -28,7 +28,8 @@ jobs:
           init-shell: none
       - run: .ci/run "$TIER"
       # These mount file systems and create network namespaces, so they skip themselves for other users than root.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask test --strict faults::disk:: ${TIER:+--full external::netns}
+      - run: |
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask test --strict faults::disk:: ${TIER:+--full external::netns}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
