@@ -44,7 +44,12 @@ pub fn run(sh: &Shell, accept: bool) -> Result<()> {
 /// The bench binary, of the build that the tests use, so that nothing is compiled again.
 fn build(sh: &Shell) -> Result<PathBuf> {
     let selection = ["--workspace", "--bench", BENCH, "--message-format=json-render-diagnostics"];
-    let messages = crate::build::cargo(sh, "build").args(selection).read()?;
+    let messages = crate::build::cargo(sh, "build")
+        .args(selection)
+        // The counts depend on how crates are split into units, which `.ci/run` changes.
+        .env_remove("CARGO_PROFILE_QUICK_CODEGEN_UNITS")
+        .env("CARGO_INCREMENTAL", "1")
+        .read()?;
     let executable =
         messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()).find_map(|message| {
             let target = &message["target"];
