@@ -299,6 +299,6 @@ fn spawn(command: Command) -> io::Result<Child> {
     });
     let (reply, response) = channel();
     let requests = spawner.lock();
-    requests.send((command, reply)).expect("the spawner lasts for ever");
+    requests.send((command, reply)).expect("the spawner thread never exits");
     response.recv().expect("the spawner answers each order")
 }

@@ -1,6 +1,6 @@
 //! `cargo xtask instructions`: counts the instructions of the steps in `host/benches/instructions.rs` with callgrind,
 //! and compares them with a baseline. Unlike timings, the counts don't depend on the machine's load, so a regression of
-//! a few percent is detectable in CI.
+//! a few percent is detectable.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -195,7 +195,7 @@ impl Worker {
             self.done.scheduled += 1;
         }
         self.send("POST", &format!("/later/fail?ms={}", self.number), "once");
-        let failed = wait::until("a request that was put off has failed", COMPLETION_TIMEOUT, || {
+        let failed = wait::until("a scheduled request has failed", COMPLETION_TIMEOUT, || {
             let list: Value = serde_json::from_str(&self.cli(&["schedule", "list", "--json"], None)).ok()?;
             let modules = list["modules"].as_array()?;
             modules.iter().find_map(|module| module["failed"][0]["id"].as_str().map(str::to_owned))
@@ -310,7 +310,7 @@ impl OperatorLog {
     /// All nodes run, and nothing disturbs them any more.
     pub fn verify(&self, cluster: &Cluster) {
         for id in cluster.ids() {
-            wait::until("all requests that were put off have run once", COMPLETION_TIMEOUT, || {
+            wait::until("all scheduled requests have run once", COMPLETION_TIMEOUT, || {
                 let total = cluster.client(id).get("/later/total").ok()?;
                 let total = String::from_utf8_lossy(&total.body).trim().to_owned();
                 (total == format!("{} 1", self.scheduled)).then_some(())

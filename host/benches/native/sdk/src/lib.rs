@@ -110,7 +110,7 @@ pub mod guest {
         }
 
         pub fn at(&mut self, _time_ms: u64, request: Request) {
-            panic!("{} was to be put off", request.path);
+            panic!("{} was to be scheduled", request.path);
         }
     }
 
