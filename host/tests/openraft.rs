@@ -11,7 +11,7 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::impls::ProgressResponder;
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, ClientWriteResult, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, ClientWriteResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{Raft, RaftNetworkFactory, RaftNetworkV2};
 use raftlet_entry::codec::log_id;
@@ -40,9 +40,9 @@ impl RaftNetworkV2<TypeConfig> for Voters {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if request.entries.is_empty() {
-            return Ok(AppendEntriesResponse::Success);
+            return Ok(Ok(request.prev_log_id));
         }
         std::future::pending().await
     }
@@ -130,7 +130,7 @@ async fn forward_to_leader_implies_entry_was_never_logged() {
     let entries = testing::entries(99, 1..2, 10);
     let vote = Vote::new_committed(99, 2);
     let append = AppendEntriesRequest { vote, prev_log_id: Some(log_id(0, 0)), entries, leader_commit: None };
-    assert!(matches!(raft.append_entries(append).await.unwrap(), AppendEntriesResponse::Success));
+    assert!(raft.append_entries(append).await.unwrap().is_ok());
     let result = overwritten.await.unwrap();
     assert!(result.is_err() && !was_never_logged(&result), "it was logged: {result:?}");
 

@@ -1,8 +1,8 @@
-//! Tracks when this node last heard from each peer and from a leader, and implements Raft's check-quorum, which
-//! openraft leaves to the network layer.
+//! Tracks when this node last heard from each peer and from a leader, and implements Raft's check-quorum.
 //!
 //! A leader that has lost contact with a quorum stops sending appends, including heartbeats. Otherwise it would keep
-//! the followers that it still reaches from electing a new leader, even though they can reach a quorum.
+//! the followers that it still reaches from electing a new leader, even though they can reach a quorum. openraft's
+//! `quorum_loss_probe_interval` does that too, but stays silent for up to two election timeouts after the quorum is back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use raftlet_entry::NodeId;
 const OUTAGE_ELECTION_TIMEOUTS: u32 = 3;
 
 pub struct Contact {
-    timing: RaftTiming,
+    pub(crate) timing: RaftTiming,
     last_contact: Mutex<LastContact>,
     /// False while this node is the leader and has no contact with a quorum. Appends wait until it is true.
     quorum: watch::Sender<bool>,

@@ -199,7 +199,7 @@ impl Consensus {
             // `snapshots/compaction.rs` triggers snapshots and purges. openraft would purge up to the newest snapshot.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // A leader that resumes its term after a restart could serve entries that another leader has overwritten.
+            // A former leader that campaigns at once after a restart, without a pre-vote, could depose its successor.
             enable_leader_restore: Some(false),
             // A node that returns from a partition must not force an election.
             enable_pre_vote: Some(true),

@@ -15,8 +15,8 @@ use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::mpsc;
@@ -29,7 +29,6 @@ use crate::entries::disk_space::Disks;
 use crate::network::frame::{FrameReader, FrameWriter, Outgoing};
 use crate::network::handshake::Peers;
 use crate::network::message::{Call, Message, PeerResponse, invalid};
-use crate::network::pipeline::{CloseGuard, Pipeline, Requests};
 use crate::network::rpc::{Connection, send_request};
 use crate::snapshots::serving::{Offer, SnapshotServer};
 use raftlet_entry::{LogId, Member, NodeId, SnapshotFile, TypeConfig, Vote};
@@ -65,6 +64,7 @@ pub struct Link {
     disks: Arc<Disks>,
     contact: Arc<Contact>,
     serving: Arc<SnapshotServer>,
+    response_timeout: Duration,
     open: Option<Connection>,
     /// When the last attempt to connect failed, if it did.
     failed: Option<Instant>,
@@ -87,11 +87,17 @@ impl RaftNetworkFactory<TypeConfig> for Links {
             disks: self.disks.clone(),
             contact: self.contact.clone(),
             serving: self.serving.clone(),
+            response_timeout: RESPONSE_TIMEOUT,
             open: None,
             failed: None,
             last_rejection: None,
             last_conflict: None,
         }
+    }
+
+    /// openraft sends no heartbeat while the last one has no response, so a lost link must be noticed before an election.
+    async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> Link {
+        Link { response_timeout: self.contact.timing.election_min, ..self.new_client(target, member).await }
     }
 }
 
@@ -102,8 +108,7 @@ impl Link {
         if let Some(open) = self.open.take() {
             return Ok(open);
         }
-        // openraft backs off between the requests of a stream, but retries immediately if no stream can be opened.
-        // Without this delay, a leader would spin while a follower is down.
+        // openraft backs off for entries, but not for heartbeats, and each round of reads causes one.
         if let Some(failed) = self.failed {
             tokio::time::sleep_until(failed + RETRY_DELAY).await;
         }
@@ -200,29 +205,16 @@ impl Link {
 impl RaftNetworkV2<TypeConfig> for Link {
     type SnapshotData = SnapshotFile;
 
-    async fn append_entries(
-        &mut self,
-        request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    async fn append_entries(&mut self, request: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> AppendOutcome {
         let mut responses = self.stream_append(stream::once(async { request }).boxed(), option).await?;
-        match responses.next().await {
-            Some(Ok(Ok(_))) => Ok(AppendEntriesResponse::Success),
-            Some(Ok(Err(StreamAppendError::Conflict(_)))) => Ok(AppendEntriesResponse::Conflict),
-            Some(Ok(Err(StreamAppendError::HigherVote(v)))) => Ok(AppendEntriesResponse::HigherVote(v)),
-            Some(Err(e)) => Err(e),
-            None => Err(unreachable(io::ErrorKind::UnexpectedEof.into())),
-        }
+        responses.next().await.unwrap_or_else(|| Err(unreachable(io::ErrorKind::UnexpectedEof.into())))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -230,13 +222,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
             self.contact.may_append().await;
             let (reader, writer) = self.take().await?;
             let (sent, expected) = mpsc::unbounded_channel();
-            let pipeline = Pipeline::default();
-            let input = Requests::new(input, pipeline.clone());
             // A `JoinSet` aborts its task when it is dropped.
             let mut sender = JoinSet::new();
             sender.spawn(send_all(input, writer, sent, self.contact.clone()));
-            let closing = CloseGuard(pipeline.clone());
-            let session = AppendSession { link: self, reader, expected, pipeline, sender, _close_guard: closing };
+            let session = AppendSession { link: self, reader, expected, sender };
             Ok(stream::unfold(Some(session), next_response).boxed())
         })
     }
@@ -297,9 +286,7 @@ struct AppendSession<'s> {
     reader: FrameReader,
     /// The size in bytes of each request that was sent.
     expected: mpsc::UnboundedReceiver<u64>,
-    pipeline: Pipeline,
     sender: JoinSet<io::Result<FrameWriter>>,
-    _close_guard: CloseGuard,
 }
 
 /// Sends each request as openraft produces it.
@@ -325,55 +312,40 @@ where
     Ok(writer)
 }
 
-type AppendOutcome = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Returns the next response that openraft may see (`pipeline.rs`). The stream ends when the input has ended and every
-/// request has a response. Only then is the connection reused.
+/// Returns the next response. The stream ends when the input has ended and every request has a response. Only then is the
+/// connection reused.
 async fn next_response<'s>(session: Option<AppendSession<'s>>) -> Option<(AppendOutcome, Option<AppendSession<'s>>)> {
     let mut session = session?;
-    session.pipeline.polled();
-    loop {
-        let Some(bytes) = session.expected.recv().await else {
-            return match session.sender.join_next().await? {
-                Ok(Ok(writer)) => {
-                    session.link.open = Some((session.reader, writer));
-                    None
-                }
-                Ok(Err(e)) => Some((Err(unreachable(e)), None)),
-                Err(e) => Some((Err(unreachable(io::Error::other(e))), None)),
-            };
-        };
-        let limit = RESPONSE_TIMEOUT + Duration::from_millis(bytes * 1_000 / LINK_BYTES_PER_SECOND_MIN);
-        let frame = match tokio::time::timeout(limit, session.reader.next()).await {
-            Ok(frame) => frame,
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        };
-        match frame.and_then(Message::read) {
-            Ok(Message::Appended(appended)) => {
-                session.link.contact.record(session.link.target);
-                session.link.clocks.record(session.link.target, appended.time_ms);
-                session.link.disks.record(session.link.target, appended.low);
-                let result: StreamAppendResult<TypeConfig> = appended.result.into();
-                if !session.pipeline.on_response(&result) {
-                    continue;
-                }
-                if let Err(StreamAppendError::Conflict(conflict)) = &result {
-                    session.link.conflict(*conflict);
-                }
-                // After a conflict or a higher vote, both sides drop the connection, along with the requests in the
-                // pipeline.
-                let next = result.is_ok().then_some(session);
-                return Some((Ok(result), next));
+    let failed = |error| Some((Err(unreachable(error)), None));
+    let Some(bytes) = session.expected.recv().await else {
+        return match session.sender.join_next().await?.map_err(io::Error::other).flatten() {
+            Ok(writer) => {
+                session.link.open = Some((session.reader, writer));
+                None
             }
-            Ok(_) => {
-                return Some((
-                    Err(unreachable(invalid("the peer sent an unexpected message in response to an append".into()))),
-                    None,
-                ));
-            }
-            Err(e) => return Some((Err(unreachable(e)), None)),
-        }
+            Err(error) => failed(error),
+        };
+    };
+    let limit = session.link.response_timeout + Duration::from_millis(bytes * 1_000 / LINK_BYTES_PER_SECOND_MIN);
+    let frame = tokio::time::timeout(limit, session.reader.next()).await.map_err(io::Error::from).flatten();
+    let appended = match frame.and_then(Message::read) {
+        Ok(Message::Appended(appended)) => appended,
+        Ok(_) => return failed(invalid("the peer sent an unexpected message in response to an append".into())),
+        Err(error) => return failed(error),
+    };
+    let link = &mut *session.link;
+    link.contact.record(link.target);
+    link.clocks.record(link.target, appended.time_ms);
+    link.disks.record(link.target, appended.low);
+    let result: AppendResult<TypeConfig> = appended.result.into();
+    if let Err(AppendError::Conflict { log_id, .. }) = &result {
+        link.conflict(*log_id);
     }
+    // After a conflict or a higher vote, both sides drop the connection, along with the requests in the pipeline.
+    let next = result.is_ok().then_some(session);
+    Some((Ok(result), next))
 }
 
 fn unreachable(error: io::Error) -> RPCError<TypeConfig> {

@@ -41,15 +41,18 @@ impl From<raft::VoteRequest<TypeConfig>> for VoteRequest {
         VoteRequest {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
-            is_transfer: request.leadership_transfer,
+            is_transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
 
-impl From<VoteRequest> for raft::VoteRequest<TypeConfig> {
-    fn from(VoteRequest { vote, last, is_transfer }: VoteRequest) -> Self {
-        let request = raft::VoteRequest::new(vote.into(), last.map(Into::into));
-        raft::VoteRequest { leadership_transfer: is_transfer, ..request }
+impl VoteRequest {
+    /// The request as a node with the vote `own` must see it. A transfer overrides the lease of the leader that asked for
+    /// it. The message doesn't name that leader, but it is the one of the term before the candidate's.
+    pub fn for_voter(self, own: raftlet_entry::Vote) -> raft::VoteRequest<TypeConfig> {
+        let request = raft::VoteRequest::<TypeConfig>::new(self.vote.into(), self.last.map(Into::into));
+        let is_authorized = self.is_transfer && own.leader_id.term + 1 == request.vote.leader_id.term;
+        raft::VoteRequest { leadership_transfer_from: is_authorized.then_some(own), ..request }
     }
 }
 

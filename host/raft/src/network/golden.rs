@@ -82,7 +82,7 @@ fn calls() -> Vec<Call> {
         MemberChange::Rekey(KEY),
     ];
     let mut calls = vec![
-        Call::Vote(VoteRequest { vote, last_log_id: last, leadership_transfer: true }.into()),
+        Call::Vote(VoteRequest { vote, last_log_id: last, leadership_transfer_from: Some(vote) }.into()),
         Call::PreVote(VoteRequest::new(vote, None).into()),
         Call::TransferLeader(TransferLeaderRequest::new(Vote::new_committed(5, 2), 3, last).into()),
         Call::Join { cluster: 0xc1, keys: keys() },

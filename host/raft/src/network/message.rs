@@ -4,7 +4,7 @@
 use std::io;
 
 use bytes::{Buf, Bytes};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{self, AppendEntriesRequest, AppendError};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::modules::ModuleReport;
@@ -86,6 +86,7 @@ pub struct Appended {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum AppendResult {
     Matching(Option<LogId>),
+    /// Without openraft's hint of where the logs diverge, which the protocol doesn't have.
     Conflict(LogId),
     HigherVote(Vote),
 }
@@ -268,22 +269,22 @@ impl Message {
     }
 }
 
-impl From<StreamAppendResult<TypeConfig>> for AppendResult {
-    fn from(result: StreamAppendResult<TypeConfig>) -> Self {
+impl From<raft::AppendResult<TypeConfig>> for AppendResult {
+    fn from(result: raft::AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(matching) => AppendResult::Matching(matching.map(Into::into)),
-            Err(StreamAppendError::Conflict(at)) => AppendResult::Conflict(at.into()),
-            Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(vote.into()),
+            Err(AppendError::Conflict { log_id, .. }) => AppendResult::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendResult> for StreamAppendResult<TypeConfig> {
+impl From<AppendResult> for raft::AppendResult<TypeConfig> {
     fn from(result: AppendResult) -> Self {
         match result {
             AppendResult::Matching(matching) => Ok(matching.map(Into::into)),
-            AppendResult::Conflict(at) => Err(StreamAppendError::Conflict(at.into())),
-            AppendResult::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            AppendResult::Conflict(at) => Err(AppendError::Conflict { log_id: at.into(), hint: None }),
+            AppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }

@@ -10,7 +10,6 @@ mod frame;
 mod golden;
 mod handshake;
 pub mod message;
-mod pipeline;
 pub mod rpc;
 mod server;
 pub mod tls;

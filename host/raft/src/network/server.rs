@@ -345,11 +345,14 @@ async fn append(
 
 async fn reply(call: Call, caller: &Caller, context: &ServerContext) -> io::Result<PeerResponse> {
     let raft = &context.raft;
+    let own_vote = async || raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other);
     Ok(match call {
-        Call::Vote(request) => PeerResponse::Vote(raft.vote(request.into()).await.map_err(io::Error::other)?.into()),
-        Call::PreVote(request) => {
-            PeerResponse::Vote(raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into())
+        Call::Vote(request) => {
+            PeerResponse::Vote(raft.vote(request.for_voter(own_vote().await?)).await.map_err(io::Error::other)?.into())
         }
+        Call::PreVote(request) => PeerResponse::Vote(
+            raft.pre_vote(request.for_voter(own_vote().await?)).await.map_err(io::Error::other)?.into(),
+        ),
         Call::TransferLeader(request) if request.to == *raft.node_id() && !context.audit.may_lead() => {
             PeerResponse::Refused("this node is not eligible to be the leader".into())
         }
