@@ -11,8 +11,8 @@ case $CARGO_MANIFEST_DIR/ in
 *) exec $RAFTLET_RUSTC_WRAPPER "$@" ;;
 esac
 case "$CARGO_CRATE_NAME $* " in
+instructions* | raftlet_simulation*) exec $RAFTLET_RUSTC_WRAPPER clippy-driver "$@" -D warnings ;;
 *" --test "* | raftlet_tests* | raftlet_recorder* | raftlet_sqlite* | raftlet_native*) ;;
 raftlet*) exec $RAFTLET_RUSTC_WRAPPER "$@" -D warnings ;;
-instructions*) exec $RAFTLET_RUSTC_WRAPPER clippy-driver "$@" -D warnings ;;
 esac
 exec $RAFTLET_RUSTC_WRAPPER clippy-driver "$@" -D warnings -C opt-level=0

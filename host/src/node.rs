@@ -26,7 +26,7 @@ use raftlet_backup::Source;
 use raftlet_config::{ConfigError, NodeConfig};
 use raftlet_disk::make_files_for_owner;
 use raftlet_node::recover::Survivor;
-use raftlet_node::{Health, Lines, Logs, Node, bootstraps, discover, plan_invitations, resolve_membership, restore};
+use raftlet_node::{Health, Lines, Logs, Node, bootstraps, prepare};
 
 /// How many log lines may be queued for standard error before lines are dropped.
 const LINES_MAX: usize = 10_000;
@@ -267,7 +267,7 @@ fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
 
 /// Runs the node until it gets a signal or fails.
 async fn serve(
-    mut config: NodeConfig,
+    config: NodeConfig,
     source: Option<(Source, bool)>,
     (_log, logs): (WorkerGuard, Logs),
 ) -> anyhow::Result<()> {
@@ -275,12 +275,7 @@ async fn serve(
     let health = std::sync::Arc::new(Health::default());
     let _probes = health.listen(&config)?;
     let started = async {
-        discover(&mut config, &health).await?;
-        if let Some((source, reset_clock)) = source {
-            restore(&config, source, reset_clock).await?;
-        }
-        plan_invitations(&config)?;
-        let config = resolve_membership(config).await?;
+        let config = prepare(config, source, &health).await?;
         let id = config.id;
         let node = Node::start(config, crate::version::COMMIT, logs, &health)
             .await

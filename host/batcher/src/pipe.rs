@@ -8,6 +8,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 use super::Submitted;
+use raftlet_platform::limit;
 
 /// The wait for returning clients lasts at most this many mean commit times. `max_delay` also limits it.
 const GATHER_COMMITS: u32 = 2;
@@ -39,7 +40,7 @@ struct Flow {
 
 impl Flow {
     fn may_overlap(&self, waiting: usize) -> bool {
-        self.batches == 1 && waiting >= self.commands.max(OVERLAP_MIN)
+        self.batches == 1 && waiting >= self.commands.max(limit!(OVERLAP_MIN))
     }
 }
 

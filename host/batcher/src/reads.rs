@@ -32,6 +32,7 @@ use self::read_index::ReadIndexes;
 use self::sources::{Shares, Sources, source};
 use super::{BatchWaiter, Budget, ModuleQueues, REQUEST_OVERHEAD_BYTES, Waiter, request_bytes};
 use raftlet_metrics::Metrics;
+use raftlet_platform::limit;
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, ReadSet, ReadSets, RequestError, RequestId, Run,
 };
@@ -274,7 +275,7 @@ async fn rounds<P: ReadPort>(
     metrics: Arc<Metrics>,
 ) {
     let mode = Arc::new(mode);
-    let slots = Arc::new(Semaphore::new(if mode.are_updates() { UPDATE_ROUNDS_MAX } else { ROUNDS_MAX }));
+    let slots = Arc::new(Semaphore::new(if mode.are_updates() { UPDATE_ROUNDS_MAX } else { limit!(ROUNDS_MAX) }));
     let confirming = Arc::new(Semaphore::new(1));
     let size = Arc::new(AtomicUsize::new(if mode.are_hooks { 1 } else { FIRST_ROUND_QUERIES.min(mode.round_max()) }));
     let (mut turns, gathering) = (Sources::default(), Arc::<Gathering>::default());

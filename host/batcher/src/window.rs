@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use raftlet_platform::limit;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -53,7 +54,7 @@ impl Window {
         // After a failure, only a module that is known to be slow is blamed for the delay of further requests.
         state.latency = latency.or(state.latency.filter(|last| *last > RECENT));
         if latency.is_some() {
-            if state.completed.len() == BATCHES_MAX - BATCHES_MIN {
+            if state.completed.len() == limit!(BATCHES_MAX, 2) - BATCHES_MIN {
                 state.completed.pop_front();
             }
             state.completed.push_back(Instant::now());

@@ -10,15 +10,18 @@
 #[macro_export]
 macro_rules! failpoint {
     ($name:literal) => {
+        $crate::reached($name);
         #[cfg(debug_assertions)]
         $crate::fail::fail_point!($name, |_| $crate::failpoint::die());
     };
     ($name:literal, io) => {
+        $crate::reached($name);
         #[cfg(debug_assertions)]
         $crate::fail::fail_point!($name, |how: Option<String>| Err($crate::failpoint::error(how.as_deref()).into()));
     };
     // A failpoint that is active only if the condition holds.
     ($name:literal, if $condition:expr) => {
+        $crate::reached($name);
         #[cfg(debug_assertions)]
         $crate::fail::fail_point!($name, $condition, |_| $crate::failpoint::die());
     };

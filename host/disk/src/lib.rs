@@ -30,4 +30,4 @@ pub fn make_files_for_owner(_: &std::path::Path) {}
 
 /// For the macros.
 #[doc(hidden)]
-pub use fail;
+pub use {fail, raftlet_platform::reached};

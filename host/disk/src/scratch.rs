@@ -1,6 +1,7 @@
 //! Frees the space of large files gradually. On a file system that is mounted with `discard`, freeing gigabytes at once
 //! stalls the log's syncs for longer than an election timeout.
 
+use raftlet_platform::thread;
 use std::fs::File;
 use std::io;
 use std::ops::Deref;
@@ -42,7 +43,7 @@ impl Drop for ScratchFile {
         if self.metadata().is_ok_and(|found| found.len() > FREE_BYTES)
             && let Ok(file) = self.try_clone()
         {
-            drop(std::thread::Builder::new().name("scratch-free".into()).spawn(move || truncate_gradually(&file)));
+            drop(thread::spawn("scratch-free", move || drop(truncate_gradually(&file))));
         }
     }
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use raftlet_config::DiskConfig;
+use raftlet_platform::thread;
 
 /// The interval between measurements. At 200 MB/s, 50 MB are written in this time, a fifth of the default reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -218,7 +219,7 @@ async fn watch_disk(dir: PathBuf, limits: Arc<DiskConfig>, sender: watch::Sender
         let before = *sender.borrow();
         let (dir, limits, was_low) = (dir.clone(), limits.clone(), before.shortage.is_some());
         // A hanging disk must not block the runtime.
-        let measured = tokio::task::spawn_blocking(move || measure(&dir, &limits, was_low)).await;
+        let measured = thread::spawn_blocking(move || measure(&dir, &limits, was_low)).await;
         let state = match measured.map_err(io::Error::other).and_then(|measured| measured) {
             Ok(state) => state,
             Err(e) => {

@@ -17,6 +17,7 @@ use super::propose::APPLY_TIMEOUT;
 use super::settings::{check_size, merge_settings};
 use raftlet_contract::limits::counter_floor;
 use raftlet_entry::{BatchId, Kind};
+use raftlet_platform::thread;
 use raftlet_program::{
     ChangeError, CompiledModule, Compiler, Credential, DeclaredMetadata, Description, Feature, Limits, Settings,
 };
@@ -232,7 +233,7 @@ impl Deployer {
         let settings = self.compiler.open(&activation.settings)?;
         let compiled = self.compile(activation, new.module.clone()).await?.with_settings(settings);
         let (set, level) = (new.set.clone(), self.view.borrow().level);
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = thread::spawn_blocking(move || {
             let warnings = check_settings(&*compiled, &Vec::from_iter(set.keys().map(String::as_str)), level)?;
             Ok(CheckedSettings { warnings, _compiled: Some(compiled) })
         });
@@ -250,7 +251,7 @@ impl Deployer {
     /// Runs [`check`] on a blocking thread.
     pub(super) async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn CompiledModule>, String> {
         let (compiler, state) = (self.compiler.clone(), self.view.borrow().clone());
-        let checked = tokio::task::spawn_blocking(move || check(&*compiler, &state, &wanted, &module));
+        let checked = thread::spawn_blocking(move || check(&*compiler, &state, &wanted, &module));
         checked.await.map_err(|e| e.to_string())?
     }
 

@@ -23,6 +23,8 @@ use raftlet_disk::Space;
 use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, LEVEL, LogId};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_metrics::Metrics;
+use raftlet_platform::net::Listener;
+use raftlet_platform::{mpsc, thread};
 use raftlet_program::{BatchReplies, Changed, Compiler, RequestError, SubscriptionResponse};
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::{Consensus, Contact, InFlightProposals, Parts, SnapshotThreshold, StateSummary, quarantine};
@@ -32,7 +34,6 @@ use raftlet_state::{
     ApplyControl, ApplyFault, ApplyObserver, Backlog, ChangeResult, ExitGuard, Gate, Queries, State, StateHandles,
     StateMachine, Subscribers, Uploads, View,
 };
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
@@ -100,9 +101,9 @@ impl Storage {
     pub async fn open(config: &NodeConfig, is_member: bool, metrics: &Arc<Metrics>) -> anyhow::Result<Storage> {
         let (observed, quota_bytes) = (metrics.clone(), config.settings.disk.quota_bytes);
         // The log's lock also protects the snapshots. From then on, both are read at the same time.
-        let (locked, is_locked) = std::sync::mpsc::channel();
+        let (locked, is_locked) = mpsc::channel();
         let (dir, notify) = (config.dir.clone(), locked.clone());
-        let snapshots = tokio::task::spawn_blocking(move || is_locked.recv().map(|()| Snapshots::open(&dir)));
+        let snapshots = thread::spawn_blocking(move || is_locked.recv().map(|()| Snapshots::open(&dir)));
         let options = LogOptions {
             create: !is_member,
             on_locked: Some(Arc::new(move || _ = notify.send(()))),
@@ -110,7 +111,7 @@ impl Storage {
             ..LogOptions::for_quota(quota_bytes)
         };
         let log_dir = config.dir.join(LOG_DIR);
-        let opened = tokio::task::spawn_blocking(move || SledLog::open(&log_dir, options)).await?;
+        let opened = thread::spawn_blocking(move || SledLog::open(&log_dir, options)).await?;
         let log = opened.context("can't open the log")?;
         if (1..log.quota_bytes_min()).contains(&quota_bytes) {
             tracing::warn!(
@@ -134,7 +135,7 @@ impl Group {
         metrics: Arc<Metrics>,
         stored: Storage,
         identity: Identity,
-        peers: TcpListener,
+        peers: Listener,
     ) -> BoxFuture<'static, anyhow::Result<(Group, ExitGuard)>> {
         // Boxing makes the compiler generate the future's code in this crate instead of the caller's.
         Box::pin(Group::begin(config, compiler, metrics, stored, identity, peers))
@@ -146,7 +147,7 @@ impl Group {
         metrics: Arc<Metrics>,
         stored: Storage,
         mut identity: Identity,
-        peers: TcpListener,
+        peers: Listener,
     ) -> anyhow::Result<(Group, ExitGuard)> {
         let Storage { log, snapshots } = stored;
         let compiler: Arc<dyn Compiler> = Arc::new(SealingCompiler { compiler, dir: config.dir.clone() });
@@ -206,7 +207,7 @@ impl Group {
         let loader = parts.loader.clone();
         let consensus = Arc::new(Consensus::start(parts).await?);
 
-        let queries = Queries::start(std::thread::available_parallelism().map_or(2, usize::from).max(2))?;
+        let queries = Queries::start(thread::cpus().max(2))?;
         let (deadline, queue_bytes_max) =
             (config.settings.limits.request_timeout, config.settings.limits.queue_bytes_max);
         let proposals = consensus.proposals.clone();
@@ -449,6 +450,6 @@ struct LogReader {
 impl Backlog for LogReader {
     fn read(&self, start: u64, end: u64) -> std::io::Result<Vec<Entry>> {
         let mut log = self.log.clone();
-        self.runtime.block_on(log.limited_get_log_entries(start, end))
+        thread::block_on(&self.runtime, log.limited_get_log_entries(start, end))
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
+use raftlet_platform::limit;
 use raftlet_program::ChangeError;
 use raftlet_raft::{Proposed, Resolution};
 use raftlet_state::ChangeResult;
@@ -67,7 +68,11 @@ impl Deployer {
         basis: Option<u64>,
     ) -> Result<Arc<ChangeResult>, ChangeError> {
         let loads = matches!(kind, Kind::RestoreModule | Kind::CreateFromBackup);
-        let time_limit = if loads { RESTORE_TIMEOUT } else { APPLY_TIMEOUT };
+        let time_limit = if loads {
+            limit!(RESTORE_TIMEOUT, Duration::from_secs(1))
+        } else {
+            limit!(APPLY_TIMEOUT, Duration::from_secs(1))
+        };
         let checked = |basis| {
             let state = self.view.borrow();
             if state.is_outdated(basis, kind, &bytes) { Err(ChangeError::Outdated) } else { Ok(state.applied_index()) }

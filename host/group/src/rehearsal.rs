@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftlet_entry::Kind;
+use raftlet_platform::thread;
 use raftlet_program::{
     ChangeError, CompiledModule, Compiler, Feature, Limits, LocalFault, STACK_BYTES, Secret, Settings,
 };
@@ -38,8 +39,8 @@ pub(super) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     let (done, result) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("rehearsal".into()).stack_size(STACK_BYTES + (4 << 20));
-    thread.spawn(move || drop(done.send(work()))).map_err(|e| e.to_string())?;
+    thread::spawn_with_stack("rehearsal", STACK_BYTES + (4 << 20), move || drop(done.send(work())))
+        .map_err(|e| e.to_string())?;
     result.await.map_err(|_| "the rehearsal panicked; see the node's log".to_string())?
 }
 
@@ -61,7 +62,7 @@ pub(super) fn in_turn<T>(work: impl FnOnce() -> Result<T, LocalFault>) -> Result
     let result = work();
     drop(turn);
     // The lock isn't fair.
-    std::thread::sleep(TURN / 100);
+    thread::sleep(TURN / 100);
     result.map_err(|fault| fault.to_string())
 }
 

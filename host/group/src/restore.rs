@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_entry::{BatchId, Kind};
+use raftlet_platform::thread;
 use raftlet_program::{ChangeError, Description, Feature, RestoreProgress};
 use raftlet_state::snapshot::{BACKUP_BYTES_MAX, read_module};
 use raftlet_state::{Active, ChangeResult, Creation, Exposure, RestorePayload};
@@ -39,7 +40,7 @@ impl Deployer {
         self.view.borrow().check_level(Feature::ModuleRestore.level(), "single-module backups are")?;
         let (compiler, level) = (self.compiler.clone(), self.view.borrow().level);
         let cluster_number = self.view.borrow().first_command;
-        let read = tokio::task::spawn_blocking(move || -> Result<_, String> {
+        let read = thread::spawn_blocking(move || -> Result<_, String> {
             let loaded = read_module(&[backup], level, tenants_bytes_max.unwrap_or(u64::MAX))?;
             if tenants_bytes_max.is_some() {
                 check_command_number(loaded.header.mounts[0].first_command, cluster_number)?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, select_all};
 use raftlet_entry::{BatchId, Kind, LEVEL, NodeId};
+use raftlet_platform::limit;
 use raftlet_state::{CHUNK_BYTES, State, Uploads};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,14 +44,16 @@ impl Deployer {
     /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns the id for the entry
     /// that will use the upload, or None if it has to start again. `report` gets the number of bytes so far.
     pub(super) async fn upload(&self, bytes: &[u8], report: impl Fn(u64)) -> Result<Option<BatchId>, String> {
-        let (first, count) = (self.new_id(), bytes.len().div_ceil(CHUNK_BYTES));
+        let (first, count) = (self.new_id(), bytes.len().div_ceil(limit!(CHUNK_BYTES, 64)));
         let id = |chunk: usize| BatchId { sequence: first.sequence + chunk as u64, ..first };
         let (mut arrived, mut stalls, mut pacer) = (0, 0, Pacer::default());
         while arrived < count {
             let consensus = &self.consensus;
             pacer.begin_round(consensus.settled(), consensus.other_voters(), |node| consensus.settled_on(node)).await;
             let mut proposed = Vec::new();
-            for (at, chunk) in bytes.chunks(CHUNK_BYTES).enumerate().skip(arrived).take(CHUNKS_IN_FLIGHT_MAX) {
+            for (at, chunk) in
+                bytes.chunks(limit!(CHUNK_BYTES, 64)).enumerate().skip(arrived).take(limit!(CHUNKS_IN_FLIGHT_MAX))
+            {
                 // Copied, because a slice would keep the whole upload alive for as long as the log caches the entry.
                 proposed.push(self.propose(id(at), Kind::ModuleChunk, Bytes::copy_from_slice(chunk)).await?);
             }
@@ -81,7 +84,7 @@ impl Deployer {
             if arrived == 0 || stalls == ATTEMPTS {
                 return Ok(None);
             }
-            report(bytes.len().min(arrived * CHUNK_BYTES) as u64);
+            report(bytes.len().min(arrived * limit!(CHUNK_BYTES, 64)) as u64);
         }
         Ok(Some(id(count)))
     }

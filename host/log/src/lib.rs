@@ -16,6 +16,7 @@
 //! - `writer/mod.rs` makes operations durable, with `pending.rs`, `journal.rs`, `flusher.rs` and `parts.rs`.
 //! - `keys.rs`, `commit_meta.rs`, `group.rs` and `record.rs` define the formats, and `walk.rs` reads them.
 //! - `open.rs`, `files.rs` and `rewrite.rs` run at startup, and `inspect.rs` reads a stopped node's log.
+//! - `simulated.rs` replaces the writer and its files in the cluster simulation.
 //!
 //! The failpoints (`raftlet_disk::failpoint`) follow. All but the last eight can also inject an I/O error.
 //!
@@ -57,6 +58,8 @@ mod read;
 mod record;
 mod rewrite;
 mod round_trip;
+#[cfg(debug_assertions)]
+pub mod simulated;
 mod store;
 mod tail;
 #[cfg(test)]
@@ -68,7 +71,7 @@ mod writer;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -82,6 +85,7 @@ pub use record::Damage;
 pub use round_trip::round_trip;
 
 use raftlet_disk::Growth;
+use raftlet_platform::{mpsc, thread};
 
 use files::Marker;
 use queue::{Ack, Op, Queued};
@@ -201,6 +205,8 @@ struct Shared {
     /// Serializes access to the tree, except for flushes, because sled can hang with many threads (sled issue 1412).
     /// `None` after the log is closed.
     disk: Mutex<Option<sled::Tree>>,
+    #[cfg(debug_assertions)]
+    simulated: std::sync::OnceLock<Arc<dyn simulated::Storage>>,
     metrics: Arc<LogMetrics>,
     failed: watch::Sender<Option<Arc<str>>>,
     options: LogOptions,
@@ -220,26 +226,44 @@ pub struct SledLog {
 impl SledLog {
     /// Opens the log in `dir` and verifies all of it. Blocks, for seconds if the log is large.
     pub fn open(dir: &Path, options: LogOptions) -> Result<SledLog, OpenError> {
+        #[cfg(debug_assertions)]
+        if let Some(open) = simulated::OPEN.get() {
+            return simulated::start(open(options.create).ok_or_else(|| OpenError::Absent(dir.into()))?, dir, options);
+        }
         let opened = open::open(dir, &options)?;
-        let metrics = LogMetrics { growth: Arc::new(Growth::new(opened.bytes)), ..LogMetrics::default() };
         let start = opened.start;
         let view = View::new(start.bounds, start.vote, start.committed, options.tail_bytes_max);
+        let (log, queue) = SledLog::new(dir, options, opened.marker, view, opened.bytes);
+        *log.shared.disk.lock() = Some((*start.db).clone());
+        let failed = |error| OpenError::Io { dir: dir.to_owned(), error };
+        let writer = Writer::new(log.shared.clone(), queue, start).map_err(failed)?;
+        thread::spawn("log-writer", move || writer.run()).map_err(failed)?;
+        Ok(log)
+    }
+
+    /// Returns the handle, and the queue for its writer. `bytes` is the size of the stored entries.
+    fn new(
+        dir: &Path,
+        options: LogOptions,
+        marker: Marker,
+        view: View,
+        bytes: u64,
+    ) -> (SledLog, mpsc::Receiver<Queued>) {
         let (queue, receiver) = mpsc::channel();
         let queue_budget = Arc::new(Semaphore::new(options.queue_bytes_max / QUEUE_UNIT_BYTES));
         let shared = Arc::new(Shared {
             calls: Mutex::default(),
             view: Mutex::new(view),
-            disk: Mutex::new(Some((*start.db).clone())),
-            metrics: Arc::new(metrics),
+            disk: Mutex::default(),
+            #[cfg(debug_assertions)]
+            simulated: Default::default(),
+            metrics: Arc::new(LogMetrics { growth: Arc::new(Growth::new(bytes)), ..LogMetrics::default() }),
             failed: watch::Sender::new(None),
             options,
             dir: dir.to_owned(),
-            marker: Mutex::new(opened.marker),
+            marker: Mutex::new(marker),
         });
-        let failed = |error| OpenError::Io { dir: dir.to_owned(), error };
-        let writer = Writer::new(shared.clone(), receiver, start).map_err(failed)?;
-        std::thread::Builder::new().name("log-writer".into()).spawn(move || writer.run()).map_err(failed)?;
-        Ok(SledLog { shared, queue, queue_budget })
+        (SledLog { shared, queue, queue_budget }, receiver)
     }
 
     /// The smallest disk quota that leaves this log's file enough space under any load.
@@ -271,7 +295,7 @@ impl SledLog {
     /// Durably records that the log needs this feature level, so that older binaries refuse to open it.
     pub async fn raise(&self, level: u32) -> io::Result<()> {
         let shared = self.shared.clone();
-        let raised = tokio::task::spawn_blocking(move || shared.marker.lock().raise(&shared.dir, level));
+        let raised = thread::spawn_blocking(move || shared.marker.lock().raise(&shared.dir, level));
         raised.await.map_err(io::Error::other)?
     }
 

@@ -13,6 +13,7 @@ use super::record::Damage;
 use super::walk::{self, Walk};
 use super::{Shared, SledLog};
 use raftlet_entry::{Entry, TypeConfig, Vote};
+use raftlet_platform::thread;
 
 type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
 
@@ -69,7 +70,7 @@ impl SledLog {
     async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<(Vec<Entry>, usize)> {
         let shared = self.shared.clone();
         let bytes_max = bytes_max.min(shared.options.read_bytes_max);
-        let read = tokio::task::spawn_blocking(move || shared.read_disk(range, bytes_max));
+        let read = thread::spawn_blocking(move || shared.read_disk(range, bytes_max));
         read.await.map_err(io::Error::other)?
     }
 
@@ -102,6 +103,10 @@ impl SledLog {
 
 impl Shared {
     fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<(Vec<Entry>, usize)> {
+        #[cfg(debug_assertions)]
+        if let Some(storage) = self.simulated.get() {
+            return super::simulated::read(&**storage, range, bytes_max);
+        }
         let guard = self.disk.lock();
         let Some(tree) = guard.as_ref() else {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed"));

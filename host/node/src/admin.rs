@@ -17,6 +17,7 @@ use raftlet_http::{
 
 use raftlet_disk::ScratchFile;
 use raftlet_entry::{LogId, ReadAt as _};
+use raftlet_platform::thread;
 use raftlet_program::schedule::{self, ScheduleKey, ScheduledRequest};
 use raftlet_program::{
     Access, Caller, ChangeError, CommandReply, Failure, Feature, KeyRange, ModuleResponse, Order, PREFIX,
@@ -90,7 +91,7 @@ impl AdminService {
         write: impl FnOnce(&mut PacedFile) -> Option<io::Result<u64>> + Send + 'static,
     ) -> Result<Backup, String> {
         let (dir, space) = (self.service.process.config.dir.clone(), self.group.space.clone());
-        let written = tokio::task::spawn_blocking(move || {
+        let written = thread::spawn_blocking(move || {
             let file = ScratchFile::from(tempfile::tempfile_in(dir)?);
             let written =
                 write(&mut PacedFile::new(file.try_clone()?, Box::new(move |bytes, _| space.check_reserve(bytes))));

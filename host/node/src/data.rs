@@ -7,6 +7,7 @@ use raftlet_contract::record_keys::to_hex;
 use raftlet_contract::sql::{Rows, Value};
 use raftlet_group::data::{self, Import, Page, Selection};
 use raftlet_http::{DataError, DataRequest, DataResponse};
+use raftlet_platform::thread;
 use raftlet_program::{ChangeError, database};
 use raftlet_state::Mount;
 use serde_json::json;
@@ -55,7 +56,7 @@ impl AdminService {
                 let rows = deployer.run_sql(mount, (statements, may_write), is_authorized).await;
                 let rows = rows.map_err(DataError::Change)?;
                 // The statements may have written, so a failure here is no rejection.
-                let encoded = tokio::task::spawn_blocking(move || rows_json(&rows)).await;
+                let encoded = thread::spawn_blocking(move || rows_json(&rows)).await;
                 let failed =
                     |reason| DataError::Change(ChangeError::Unknown(format!("the result can't be sent: {reason}")));
                 encoded.map(DataResponse::Json).map_err(failed)
@@ -94,6 +95,6 @@ async fn read<T: Send + 'static>(
     mount: Arc<Mount>,
     work: impl FnOnce(Arc<Mount>) -> Result<T, String> + Send + 'static,
 ) -> Result<T, DataError> {
-    let read = tokio::task::spawn_blocking(move || work(mount)).await;
+    let read = thread::spawn_blocking(move || work(mount)).await;
     read.map_err(|reason| DataError::Unavailable(reason.to_string()))?.map_err(DataError::NotFound)
 }

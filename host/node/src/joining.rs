@@ -9,6 +9,7 @@ use raftlet_raft::identity::Identity;
 use raftlet_raft::{Bootstrap, Invitation, joining};
 
 use crate::restore::{Restore, Restored, ca_notice};
+use crate::{Health, seeds};
 use raftlet_backup::Source;
 
 pub(super) fn is_member(config: &NodeConfig) -> bool {
@@ -25,8 +26,25 @@ pub fn bootstraps(config: &NodeConfig, is_restore: bool) -> bool {
     (config.bootstrap || is_restore || !config.seeds.0.is_empty()) && !is_member(config) || has_begun()
 }
 
+/// Does whatever must precede the start of a node, and returns its complete configuration. `backup` is for `--restore`, with
+/// whether to reset the clock.
+pub async fn prepare(
+    mut config: NodeConfig,
+    backup: Option<(Source, bool)>,
+    health: &Health,
+) -> anyhow::Result<NodeConfig> {
+    seeds::discover(&mut config, health).await?;
+    if let Some((source, reset_clock)) = backup {
+        restore(&config, source, reset_clock).await?;
+    }
+    seeds::plan_invitations(&config)?;
+    let config = resolve_membership(config).await?;
+    config.validate().with_context(|| format!("node {} can't start", config.id))?;
+    Ok(config)
+}
+
 /// Restores a backup into the data directory, unless the node is already a member of a cluster.
-pub async fn restore(config: &NodeConfig, source: Source, reset_clock: bool) -> anyhow::Result<()> {
+async fn restore(config: &NodeConfig, source: Source, reset_clock: bool) -> anyhow::Result<()> {
     if is_member(config) {
         tracing::warn!(
             "ignoring --restore: {} already belongs to a cluster. To restore the backup, use an empty --dir",
@@ -78,7 +96,7 @@ pub(super) async fn join(config: &NodeConfig, invitation: &str) -> anyhow::Resul
 }
 
 /// Joins a cluster if `--join` requires it, and fills in the node's ID and peers.
-pub async fn resolve_membership(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
+async fn resolve_membership(mut config: NodeConfig) -> anyhow::Result<NodeConfig> {
     if let Some(invitation) = config.join.as_ref().filter(|_| !is_member(&config)) {
         check_id(&config, invitation)?;
         join(&config, invitation).await?;

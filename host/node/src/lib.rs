@@ -35,12 +35,14 @@ use parking_lot::Mutex;
 use raftlet_config::{HttpLimits, NodeConfig};
 use raftlet_group::{Group, Storage};
 use raftlet_guest::{Engine, Worker};
-use raftlet_http::{LAST_REQUEST_TIMEOUT, Server};
+use raftlet_http::{Admin, Api, ClientCertificates, LAST_REQUEST_TIMEOUT, Server};
 use raftlet_metrics::Metrics;
+use raftlet_platform::net::{self, Listener};
+use raftlet_program::Compiler;
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::Identity;
 use raftlet_state::ExitGuard;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -52,11 +54,10 @@ use cluster_header::Cluster;
 use service::Service;
 
 pub use deployments::{limit_names, unknown_limit};
-pub use joining::{bootstraps, resolve_membership, restore};
+pub use joining::{bootstraps, prepare};
 pub use listening::Listening;
 pub use log_buffer::{Lines, Logs, is_line_of};
 pub use probes::Health;
-pub use seeds::{discover, plan_invitations};
 pub use starting::mark_for_rejoin;
 pub use status::CLOCK_AHEAD_MAX;
 
@@ -68,16 +69,13 @@ const EARLY_FILES: [&str; 6] = ["log", "log.old", "pid", "pid.new", LOST_AND_FOU
 pub const LOST_AND_FOUND: &str = "lost+found";
 /// The default code cache, in the data directory.
 const CODE_CACHE_DIR: &str = "compiled";
-/// The listen backlog. When a node fails, all its clients may reconnect here at once, and those beyond the backlog wait
-/// a second or more. Matches the usual `net.core.somaxconn`.
-const BACKLOG: u32 = 4096;
 /// How long in-flight requests may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resources that belong to the process rather than to the Raft group.
 pub struct Process {
     pub config: NodeConfig,
-    pub engine: Engine,
+    pub engine: Arc<dyn Compiler>,
     pub metrics: Arc<Metrics>,
     pub started: Instant,
     /// The commit that the binary was built from; empty if it isn't known.
@@ -85,6 +83,51 @@ pub struct Process {
     /// The bound address of the admin listener.
     pub admin_address: Option<SocketAddr>,
     pub dropped: ErrorCounter,
+}
+
+/// A running node without its HTTP listeners. The cluster simulation runs this.
+pub struct Services {
+    pub group: Arc<Group>,
+    pub admin: Arc<dyn Admin>,
+    service: Arc<Service>,
+    tasks: JoinSet<()>,
+    exit: ExitGuard,
+}
+
+impl Services {
+    /// Opens the data directory, recovers, and starts the Raft group. A long recovery reports its progress to `clients`.
+    pub async fn start(
+        process: Process,
+        peers: Listener,
+        clients: Option<&TcpListener>,
+        logs: Logs,
+        client_certificates: Arc<ClientCertificates>,
+    ) -> anyhow::Result<Services> {
+        let (config, engine, metrics) = (process.config.clone(), process.engine.clone(), process.metrics.clone());
+        let identity = Identity::open(&config.dir, config.id, &EARLY_FILES)?;
+        let mut stored = Storage::open(&config, identity.cluster.is_some(), &metrics).await?;
+        starting::make_startable(&config, process.commit, identity, &mut stored, clients, &peers).await?;
+        let (group, exit) = Group::start(config, engine, metrics, stored, identity, peers).await?;
+        let group = Arc::new(group);
+        let service = Arc::new(Service {
+            process: Arc::new(Process { started: Instant::now(), ..process }),
+            group: group.clone(),
+            unready_since: Mutex::default(),
+            deferred_writes: Arc::default(),
+            subscription_error: watch::Sender::default(),
+            cluster: Cluster::default(),
+        });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(service.clone().watch_readiness());
+        let admin =
+            Arc::new(AdminService { group: group.clone(), service: service.clone(), logs, client_certificates });
+        Ok(Services { group, admin, service, tasks, exit })
+    }
+
+    /// The client API.
+    pub fn api(&self) -> &dyn Api {
+        &*self.service
+    }
 }
 
 /// A running node.
@@ -98,17 +141,16 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the data directory, recovers, and starts listening. The node may not be ready when this returns: it may
+    /// Opens the data directory, recovers, and starts listening. `config` comes from [`prepare`]. The node may not be ready when this returns: it may
     /// still have to join its cluster or apply its log.
     pub async fn start(config: NodeConfig, commit: &'static str, logs: Logs, health: &Health) -> anyhow::Result<Node> {
-        config.validate()?;
         let executable = std::env::current_exe().context("can't find the raftlet executable")?;
         let code_dir = config.code_dir.clone().unwrap_or_else(|| config.dir.join(CODE_CACHE_DIR));
         let engine = Engine::with_worker(Worker { executable, cache: Some(code_dir) })?;
         // Bind first: a port in use is the most common mistake, and it should fail before a directory is created or a
         // long recovery starts.
         let clients = bind(config.listen, "--listen")?;
-        let peers = bind(config.peer_listen, "--peer-listen")?;
+        let peers = bind_peers(&config)?;
         let address = clients.local_addr()?;
         let client_url = config.client_url.clone().or_else(|| client_url(&config, address));
         let mut config = NodeConfig { client_url, ..config };
@@ -124,33 +166,22 @@ impl Node {
         let admin_address = operators.as_ref().map(TcpListener::local_addr).transpose()?;
         let client_certificates =
             authentication::client_certificates(&config, [address].into_iter().chain(admin_address))?;
-        let identity = Identity::open(&config.dir, config.id, &EARLY_FILES)?;
-
-        let metrics = Arc::new(Metrics::new());
-        let mut stored = Storage::open(&config, identity.cluster.is_some(), &metrics).await?;
-        starting::make_startable(&config, commit, identity, &mut stored, &clients, &peers).await?;
-        let dropped = logs.dropped.clone();
-        let process =
-            Arc::new(Process { config, engine, metrics, started: Instant::now(), commit, admin_address, dropped });
-        let (config, metrics) = (process.config.clone(), process.metrics.clone());
-        let (group, exit) =
-            Group::start(config, Arc::new(process.engine.clone()), metrics, stored, identity, peers).await?;
-        let group = Arc::new(group);
-
-        let service = Arc::new(Service {
-            process: process.clone(),
-            group: group.clone(),
-            unready_since: Mutex::default(),
-            deferred_writes: Arc::default(),
-            subscription_error: watch::Sender::default(),
-            cluster: Cluster::default(),
-        });
-        let mut tasks = JoinSet::new();
-        tasks.spawn(service.clone().watch_readiness());
+        let process = Process {
+            config,
+            engine: Arc::new(engine),
+            metrics: Arc::new(Metrics::new()),
+            started: Instant::now(),
+            commit,
+            admin_address,
+            dropped: logs.dropped.clone(),
+        };
+        let Services { group, service, admin: operator, mut tasks, exit } =
+            Services::start(process, peers, Some(&clients), logs, client_certificates.clone()).await?;
+        let process = &service.process;
         let limits = &process.config.settings.limits;
         let limits = HttpLimits { connections_max: descriptors::for_clients(limits.connections_max), ..limits.clone() };
         let allowed_hosts = limits.allowed_hosts.clone();
-        let callers = Callers::new(group.clone(), process.config.clone(), client_certificates.clone());
+        let callers = Callers::new(group.clone(), process.config.clone(), client_certificates);
         tasks.spawn(callers.clone().run_housekeeping());
         let server = Server::start(
             clients,
@@ -160,7 +191,6 @@ impl Node {
             process.metrics.http.clone(),
         );
         health.set_started(&service);
-        let operator = Arc::new(AdminService { group: group.clone(), service, logs, client_certificates });
         let admin = match operators.zip(admin_address) {
             Some((listener, address)) => {
                 Some(Server::start_admin(listener, callers.authenticator(address)?, operator, allowed_hosts))
@@ -214,13 +244,14 @@ fn client_url(config: &NodeConfig, mut address: SocketAddr) -> Option<String> {
 }
 
 fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    let listen = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        // Lets a restarted node bind while its old connections are in TIME_WAIT.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(BACKLOG)
-    };
-    listen()
-        .with_context(|| format!("can't listen on {address}; if another process uses the port, choose another {flag}"))
+    net::bind_tcp(address).with_context(|| bind_error(address, flag))
+}
+
+/// Listens on the peer port.
+pub fn bind_peers(config: &NodeConfig) -> anyhow::Result<Listener> {
+    net::bind(config.peer_listen).with_context(|| bind_error(config.peer_listen, "--peer-listen"))
+}
+
+fn bind_error(address: SocketAddr, flag: &str) -> String {
+    format!("can't listen on {address}; if another process uses the port, choose another {flag}")
 }

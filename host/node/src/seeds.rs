@@ -39,7 +39,7 @@ pub async fn discover(config: &mut NodeConfig, health: &Health) -> anyhow::Resul
     }
     while !is_member(config) && config.join.is_none() {
         let invitation = tokio::select! {
-            invitation = seed::wait_for_invitation(super::bind(config.peer_listen, "--peer-listen")?, &seeds) => invitation,
+            invitation = seed::wait_for_invitation(super::bind_peers(config)?, &seeds) => invitation,
             () = may_bootstrap(&seeds, &own, health) => {
                 tracing::info!("all seeds are empty, so this node creates the cluster");
                 config.bootstrap = true;

@@ -19,6 +19,7 @@ use raftlet_group::Storage;
 use raftlet_http::{Api, Authenticator, Client, Consistency, Server, Status};
 use raftlet_log::SledLog;
 use raftlet_metrics::HttpMetrics;
+use raftlet_platform::net::Listener;
 use raftlet_program::{BatchResponse, ModuleResponse, RequestError, Scope, SubscriptionResponse};
 use raftlet_raft::identity::Identity;
 use raftlet_raft::reconcile;
@@ -36,22 +37,26 @@ pub async fn make_startable(
     commit: &'static str,
     identity: Identity,
     Storage { log, snapshots }: &mut Storage,
-    clients: &TcpListener,
-    peers: &TcpListener,
+    clients: Option<&TcpListener>,
+    peers: &Listener,
 ) -> anyhow::Result<()> {
     if let Some(reason) = Reload::reason(&config.dir, log, snapshots).await? {
         let (progress, progress_rx) = watch::channel("starting".to_string());
-        // Duplicate the socket, so that the real server can take it over later.
-        let listener = rustix::io::fcntl_dupfd_cloexec(clients, 0)?;
-        let listener = TcpListener::from_std(listener.into())?;
-        let authenticator = Authenticator::new(certificates(config, config.listen, |_| Vec::new())?, false, |_| None);
-        let server = Server::start(
-            listener,
-            Arc::new(authenticator),
-            Arc::new(Starting { node: config.id, commit, identity, progress_rx }),
-            config.settings.limits.clone(),
-            HttpMetrics::default(),
-        );
+        let serve = |clients| {
+            // Duplicate the socket, so that the real server can take it over later.
+            let listener = rustix::io::fcntl_dupfd_cloexec(clients, 0)?;
+            let listener = TcpListener::from_std(listener.into())?;
+            let authenticator =
+                Authenticator::new(certificates(config, config.listen, |_| Vec::new())?, false, |_| None);
+            anyhow::Ok(Server::start(
+                listener,
+                Arc::new(authenticator),
+                Arc::new(Starting { node: config.id, commit, identity, progress_rx }),
+                config.settings.limits.clone(),
+                HttpMetrics::default(),
+            ))
+        };
+        let server = clients.map(serve).transpose()?;
         let reload = Reload {
             dir: config.dir.clone(),
             identity,
@@ -60,7 +65,9 @@ pub async fn make_startable(
             progress,
         };
         let reloaded = reload.run(&reason, log, peers).await;
-        server.release_listener(DRAIN_TIMEOUT, clients).await;
+        if let Some((server, clients)) = server.zip(clients) {
+            server.release_listener(DRAIN_TIMEOUT, clients).await;
+        }
         reloaded?;
     }
     let newest = snapshots.retained().first().and_then(|file| file.meta.last_log_id);

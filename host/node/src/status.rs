@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftlet_entry::{Member, NodeId, Role};
 use raftlet_http::{DiskStatus, MemberRole, QuarantineStatus, Status, UnreadyStatus};
-use raftlet_program::{Compiler as _, RequestError, Scope};
+use raftlet_program::{RequestError, Scope};
 use raftlet_raft::AppliedByQuorum;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{Mount, State};

@@ -26,7 +26,6 @@ use std::time::Duration;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -42,6 +41,8 @@ use raftlet_config::{ChecksConfig, RaftTiming};
 use raftlet_disk::Space;
 use raftlet_entry::{BatchId, Member, NodeId, TypeConfig};
 use raftlet_metrics::Metrics;
+use raftlet_platform::limit;
+use raftlet_platform::net::Listener;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, Gate, Loader, StateMachine, View};
 use snapshots::compaction::Compaction;
@@ -133,7 +134,7 @@ pub struct Parts<L> {
     /// The log growth at which a snapshot is due.
     pub due: SnapshotThreshold,
     pub metrics: Arc<Metrics>,
-    pub listener: TcpListener,
+    pub listener: Listener,
     pub in_flight: Arc<InFlightProposals>,
     pub state_summary: Box<dyn Fn() -> StateSummary + Send + Sync>,
     /// Set if this node has an unfinished cluster bootstrap.
@@ -195,7 +196,7 @@ impl Consensus {
             heartbeat_interval: timing.heartbeat.as_millis() as u64,
             election_timeout_min: timing.election_min.as_millis() as u64,
             election_timeout_max: timing.election_max.as_millis() as u64,
-            max_payload_entries: APPEND_ENTRIES_MAX,
+            max_payload_entries: limit!(APPEND_ENTRIES_MAX),
             // `snapshots/compaction.rs` triggers snapshots and purges. openraft would purge up to the newest snapshot.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
@@ -203,7 +204,7 @@ impl Consensus {
             enable_leader_restore: Some(false),
             // A node that returns from a partition must not force an election.
             enable_pre_vote: Some(true),
-            state_machine_channel_size: Some(APPLIES_WAITING_MAX),
+            state_machine_channel_size: Some(limit!(APPLIES_WAITING_MAX)),
             ..openraft::Config::default()
         };
         let mut peers = Peers::new(dir.clone(), identity, addresses)?;

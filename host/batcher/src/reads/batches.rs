@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::super::BatchWaiter;
 use super::{QueryResults, ROUND_QUERIES_MAX, ROUNDS_MAX, ReadMode, ReadPort, confirm};
 use raftlet_metrics::Metrics;
+use raftlet_platform::limit;
 use raftlet_program::{BatchReplies, BatchResponse, CommandReply, Failure, ReplyView, RequestError, RequestId, Run};
 
 /// The maximum number of queries in one run. If a run times out, it affects no more than these.
@@ -32,7 +33,7 @@ pub(super) async fn rounds<P: ReadPort>(
     turn: Arc<Semaphore>,
 ) {
     let mode = Arc::new(mode);
-    let slots = Arc::new(Semaphore::new(ROUNDS_MAX));
+    let slots = Arc::new(Semaphore::new(limit!(ROUNDS_MAX)));
     loop {
         let slot = slots.clone().acquire_owned().await.expect("never closed");
         let mut round = Vec::new();

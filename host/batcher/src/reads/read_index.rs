@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::{ROUNDS_MAX, ReadPort};
+use raftlet_platform::limit;
 
 type SharedReadIndex = Shared<BoxFuture<'static, Option<u64>>>;
 
@@ -22,7 +23,7 @@ pub(super) struct ReadIndexes<P> {
 
 impl<P: ReadPort> ReadIndexes<P> {
     pub(super) fn new(port: Arc<P>) -> Arc<ReadIndexes<P>> {
-        let turns = Arc::new(Semaphore::new(ROUNDS_MAX));
+        let turns = Arc::new(Semaphore::new(limit!(ROUNDS_MAX)));
         Arc::new_cyclic(|this| ReadIndexes { port, turns, next: Mutex::default(), this: this.clone() })
     }
 

@@ -12,7 +12,6 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
@@ -30,6 +29,7 @@ use super::view::Bounds;
 use super::{Shared, failed_error, sled_error};
 use raftlet_disk::failpoint;
 use raftlet_entry::{BatchId, Entry, LogId, Vote};
+use raftlet_platform::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 
 mod deletions;
 

@@ -24,6 +24,7 @@ use crate::network::message::{Forward, Message};
 use crate::network::{FrameReader, FrameWriter, Outgoing};
 use raftlet_entry::{FIRST_LEVEL, NodeId};
 use raftlet_metrics::PeerMetrics;
+use raftlet_platform::limit;
 
 /// Capacity of the send queue. When it is full, batches wait in the batcher.
 const WAITING_MAX: usize = 256;
@@ -77,6 +78,7 @@ impl Drop for Queue {
         self.waiting.close();
         while let Ok(message) = self.waiting.try_recv() {
             if let Message::Forward(forward) = message {
+                raftlet_platform::reached("forward.never-sent");
                 self.in_flight.rejected(forward.id.sequence, forward.term);
             }
         }
@@ -97,7 +99,7 @@ impl Drop for Round<'_> {
 impl Unconfirmed {
     fn add(&self, batch: Sent) {
         let mut sent = self.lock();
-        if sent.len() == SENT_MAX {
+        if sent.len() == limit!(SENT_MAX) {
             sent.pop_front();
         }
         sent.push_back(Some(batch));
@@ -197,7 +199,7 @@ impl Forwarder {
         }
         let dialled = self.peers.dial(to.node, None).await;
         let (reader, writer, _) = dialled.map_err(|e| tracing::debug!("can't reach the leader: {e}"))?;
-        let (out, waiting) = mpsc::channel(WAITING_MAX);
+        let (out, waiting) = mpsc::channel(limit!(WAITING_MAX));
         let unconfirmed = self.unconfirmed.of(to.term);
         if !unconfirmed.is_empty() && self.peers.builds.of(to.node).is_some_and(|build| build.level > FIRST_LEVEL) {
             out.try_send(Message::Interrupted(unconfirmed)).expect("there is room for the first message");
@@ -250,7 +252,9 @@ async fn write_all(mut writer: FrameWriter, mut queue: Queue, context: &Connecti
     let mut pinged = Instant::now();
     loop {
         let mut out = Outgoing::default();
-        match tokio::time::timeout_at(pinged + PING_INTERVAL, queue.waiting.recv_many(&mut ready, WAITING_MAX)).await {
+        match tokio::time::timeout_at(pinged + PING_INTERVAL, queue.waiting.recv_many(&mut ready, limit!(WAITING_MAX)))
+            .await
+        {
             Ok(0) => return Ok(()),
             Ok(_) => {
                 for message in ready.drain(..) {

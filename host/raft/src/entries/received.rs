@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
 use raftlet_entry::{BatchId, NodeId};
+use raftlet_platform::limit;
 
 /// How many batches of each node the leader remembers.
 pub(crate) const SENT_MAX: usize = 1024;
@@ -48,9 +49,10 @@ impl Received {
         if connection < inbox.connection {
             return false;
         }
-        if inbox.accepted.len() == SENT_MAX
+        if inbox.accepted.len() == limit!(SENT_MAX)
             && let Some(oldest @ (term, _, sequence)) = inbox.accepted.pop_front()
         {
+            raftlet_platform::reached("forward.record-evicted");
             let highest = inbox.evicted.entry(series(oldest)).or_default();
             *highest = (term, sequence).max(*highest);
         }

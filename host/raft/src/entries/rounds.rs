@@ -16,6 +16,7 @@ use crate::entries::fence::Fence;
 use crate::entries::proposals::Stopped;
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{NodeId, Proposal, TypeConfig};
+use raftlet_platform::limit;
 
 /// The next round waits at most this long for the previous one to commit, so that a distant peer, a slow disk or a
 /// large batch doesn't delay others.
@@ -38,7 +39,7 @@ pub struct Rounds(mpsc::Sender<QueuedProposal>);
 impl Rounds {
     /// Spawns the task that runs the rounds. It ends when the returned value is dropped.
     pub fn start(raft: Raft) -> Rounds {
-        let (sender, waiting) = mpsc::channel(WAITING_MAX);
+        let (sender, waiting) = mpsc::channel(limit!(WAITING_MAX));
         tokio::spawn(run(raft, waiting));
         Rounds(sender)
     }
@@ -62,10 +63,10 @@ impl Rounds {
 async fn run(raft: Raft, mut waiting: mpsc::Receiver<QueuedProposal>) {
     let mut last = [Vec::new(), Vec::new()];
     let (mut round, mut fence) = (Vec::new(), Fence::default());
-    while waiting.recv_many(&mut round, WAITING_MAX).await > 0 {
+    while waiting.recv_many(&mut round, limit!(WAITING_MAX)).await > 0 {
         let until = Instant::now() + GATHER_TIMEOUT;
         while should_wait(&last, &nodes(&round)) {
-            match timeout_at(until, waiting.recv_many(&mut round, WAITING_MAX)).await {
+            match timeout_at(until, waiting.recv_many(&mut round, limit!(WAITING_MAX))).await {
                 Ok(1..) => {}
                 _ => break,
             }
@@ -99,6 +100,7 @@ async fn propose(
     for QueuedProposal { proposal, term, basis, on_rejection } in round.drain(..) {
         fence.enter_term(term, || raft.data_metrics().borrow_watched().last_log.map_or(0, |last| last.index));
         if basis.is_some_and(|basis| fence.rejects(&proposal, basis)) {
+            raftlet_platform::reached("proposal.fenced");
             on_rejection();
             continue;
         }

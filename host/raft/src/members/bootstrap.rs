@@ -29,6 +29,7 @@ use crate::network::message::{Call, PeerResponse};
 use crate::network::rpc::send_request;
 use crate::{Leader, MemberChange, Members, Proposals, Raft, secret, seed};
 use raftlet_entry::{Kind, Member, NodeId, Upgrade};
+use raftlet_platform::limit;
 use raftlet_state::CHUNK_BYTES;
 
 const FILE: &str = "bootstrap.wasm";
@@ -116,6 +117,7 @@ impl Bootstrap {
 
     /// Durably stops holding back writes.
     fn move_to_background(&mut self, bootstrapping: &watch::Sender<bool>) {
+        raftlet_platform::reached("bootstrap.background");
         tracing::info!("another node leads the cluster, so the bootstrap continues in the background");
         if let Err(e) = Self::plan_invitations(&self.dir).and_then(|()| remove_durably(&self.dir, FILE)) {
             tracing::warn!("can't remove {FILE}: {e}; the next start will hold back writes again");
@@ -263,8 +265,8 @@ impl Bootstrap {
             proposals.submit(id, kind, bytes, None).await
         };
         propose(Kind::Upgrade, self.level.clone()).await?;
-        for start in (0..module.len()).step_by(CHUNK_BYTES) {
-            let end = (start + CHUNK_BYTES).min(module.len());
+        for start in (0..module.len()).step_by(limit!(CHUNK_BYTES, 64)) {
+            let end = (start + limit!(CHUNK_BYTES, 64)).min(module.len());
             propose(Kind::ModuleChunk, module.slice(start..end)).await?;
         }
         propose(Kind::ActivateModule, (self.activation)(module)).await?;

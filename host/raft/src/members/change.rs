@@ -28,6 +28,7 @@ use crate::network::rpc::RpcClient;
 use crate::network::tls::authority_of;
 use crate::{Leader, Proposals, Raft, Resolution, joining, secret};
 use raftlet_entry::{Kind, Member, NodeId, Role};
+use raftlet_platform::limit;
 use raftlet_program::ChangeError;
 use raftlet_state::{TokenChange, View};
 
@@ -272,13 +273,15 @@ impl Members {
 
     /// Sets `may_have_begun` once a leader may have recorded the change. Any later leader would then complete it.
     async fn retry(&self, change: &MemberChange, may_have_begun: &mut bool) -> Result<NodeId, MemberChangeError> {
-        let until = Instant::now() + CHANGE_TIMEOUT;
+        let until = Instant::now() + limit!(CHANGE_TIMEOUT, LIVENESS_TIMEOUT);
         loop {
             let leader = *self.leader.borrow();
             let done = match leader {
-                Some(Leader { local: true, .. }) => timeout(CHANGE_TIMEOUT, self.apply_change(change))
-                    .await
-                    .unwrap_or_else(|_| Err(MemberChangeError::Transient("no quorum has confirmed the change".into()))),
+                Some(Leader { local: true, .. }) => {
+                    timeout(limit!(CHANGE_TIMEOUT, LIVENESS_TIMEOUT), self.apply_change(change)).await.unwrap_or_else(
+                        |_| Err(MemberChangeError::Transient("no quorum has confirmed the change".into())),
+                    )
+                }
                 Some(Leader { node, .. }) => match self.rpc.call(node, Call::Members(change.clone())).await {
                     Ok(PeerResponse::Member(id)) => Ok(id),
                     Ok(PeerResponse::Refused(reason)) => Err(MemberChangeError::Permanent(reason)),
@@ -444,7 +447,7 @@ impl Members {
         let last = m.last_log_index.unwrap_or(0);
         let is_caught_up = |id: &NodeId| {
             let matching = m.replication.as_ref().and_then(|all| all.get(id)).and_then(Option::as_ref);
-            *id == m.id || matching.is_some_and(|matching| matching.index + LAG_MAX > last)
+            *id == m.id || matching.is_some_and(|matching| matching.index + limit!(LAG_MAX, 4) > last)
         };
         let caught_up = nodes.keys().copied().filter(|id| is_caught_up(id)).collect();
         let is_joint = membership.get_joint_config().len() > 1;
@@ -468,6 +471,7 @@ impl Members {
     async fn step(&self) -> Result<(), MemberChangeError> {
         let current = self.current();
         if current.is_joint {
+            raftlet_platform::reached("members.joint-resumed");
             // A previous leader failed during joint consensus. Complete its change.
             return self.commit(ChangeMembers::AddVoterIds(BTreeSet::new())).await;
         }

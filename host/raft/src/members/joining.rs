@@ -14,7 +14,6 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use raftlet_disk::{create_durably, read_checked, write_checked};
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -24,6 +23,7 @@ use crate::members::secret;
 use crate::network::Build;
 use crate::network::tls::{Authority, pinned_client, server_name};
 use raftlet_entry::NodeId;
+use raftlet_platform::net;
 
 /// The HTTP path on the peer port for join requests.
 pub(crate) const PATH: &str = "/join";
@@ -129,7 +129,7 @@ async fn send_join_request(
     authority: Authority,
     join_request: &JoinRequest,
 ) -> anyhow::Result<Result<JoinResponse, String>> {
-    let stream = TcpStream::connect(member).await?;
+    let stream = net::connect(member).await?;
     let stream = TlsConnector::from(pinned_client(authority)).connect(server_name(None), stream).await?;
     let (mut send, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let connection = tokio::spawn(connection);

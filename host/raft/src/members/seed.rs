@@ -14,7 +14,6 @@ use hyper::header::HOST;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -23,6 +22,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::members::invitation::Invitation;
 use crate::members::joining::BODY_BYTES_MAX;
 use crate::network::tls::{Tls, server_name};
+use raftlet_platform::net::{self, Listener, Stream};
 
 /// After this time, a seed gives up its invitation, so that it can get another one.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -52,7 +52,7 @@ pub async fn send(address: &str, invitation: &str) -> anyhow::Result<()> {
 
 async fn send_request(address: &str, method: Method, body: &str) -> anyhow::Result<(StatusCode, String)> {
     let exchange = async {
-        let stream = TcpStream::connect(address).await?;
+        let stream = net::connect(address).await?;
         let stream = TlsConnector::from(Tls::of_non_member().unauthenticated_client())
             .connect(server_name(None), stream)
             .await?;
@@ -75,7 +75,7 @@ async fn text(body: Incoming) -> anyhow::Result<String> {
 }
 
 /// Serves the peer port of an empty node, until it gets an invitation to a cluster that has one of the `seeds`.
-pub async fn wait_for_invitation(listener: TcpListener, seeds: &[String]) -> String {
+pub async fn wait_for_invitation(listener: Listener, seeds: &[String]) -> String {
     let (acceptor, mut connections) = (TlsAcceptor::from(Tls::of_non_member().server), JoinSet::new());
     loop {
         tokio::select! {
@@ -85,7 +85,7 @@ pub async fn wait_for_invitation(listener: TcpListener, seeds: &[String]) -> Str
                 }
             }
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => _ = connections.spawn(timeout(RESPONSE_TIMEOUT, serve(acceptor.clone(), stream, seeds.to_vec()))),
+                Ok(stream) => _ = connections.spawn(timeout(RESPONSE_TIMEOUT, serve(acceptor.clone(), stream, seeds.to_vec()))),
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
         }
@@ -93,7 +93,7 @@ pub async fn wait_for_invitation(listener: TcpListener, seeds: &[String]) -> Str
 }
 
 /// Responds to one request. Returns the invitation that it has accepted, if any.
-async fn serve(acceptor: TlsAcceptor, stream: TcpStream, seeds: Vec<String>) -> Option<String> {
+async fn serve(acceptor: TlsAcceptor, stream: Stream, seeds: Vec<String>) -> Option<String> {
     let stream = acceptor.accept(stream).await.ok()?;
     let (accepted, mut invitations) = mpsc::channel(1);
     let service = service_fn(move |request: Request<Incoming>| {

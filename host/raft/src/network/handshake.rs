@@ -14,7 +14,6 @@ use hyper::header::{CONNECTION, HOST, UPGRADE};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, RwLock};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{TlsConnector, TlsStream};
 
@@ -28,6 +27,7 @@ use crate::network::message::PROTOCOL;
 use crate::network::tls::{Tls, server_name};
 use raftlet_entry::{Member, NodeId};
 use raftlet_metrics::PeerMetrics;
+use raftlet_platform::net::{self, Stream};
 
 const NODE: &str = "raftlet-node";
 const TARGET: &str = "raftlet-target";
@@ -239,8 +239,7 @@ impl Peers {
         let address_owned = || address.to_owned();
         let io = |error| DialError::Io { node: target, address: address_owned(), error };
         let protocol = |reason: String| DialError::Protocol { node: target, address: address_owned(), reason };
-        let stream = TcpStream::connect(address).await.map_err(io)?;
-        stream.set_nodelay(true).map_err(io)?;
+        let stream = net::connect(address).await.map_err(io)?;
         let tls = self.tls();
         let config =
             if unauthenticated { None } else { tls.member_client() }.unwrap_or_else(|| tls.unauthenticated_client());
@@ -432,7 +431,7 @@ impl Peers {
 
 /// Extracts the TLS stream from an upgraded connection and splits it.
 fn halves(upgraded: hyper::upgrade::Upgraded) -> Result<(FrameReader, FrameWriter), String> {
-    let parts = upgraded.downcast::<TokioIo<TlsStream<TcpStream>>>().map_err(|_| "not a TLS connection".to_string())?;
+    let parts = upgraded.downcast::<TokioIo<TlsStream<Stream>>>().map_err(|_| "not a TLS connection".to_string())?;
     let (read, write) = tokio::io::split(parts.io.into_inner());
     Ok((FrameReader::new(read, parts.read_buf), FrameWriter::new(write)))
 }

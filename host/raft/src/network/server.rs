@@ -15,7 +15,6 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -36,6 +35,8 @@ use crate::snapshots::serving::SnapshotServer;
 use crate::{Prepare, Raft};
 use raftlet_disk::Space;
 use raftlet_entry::{Entry, Kind, TypeConfig};
+use raftlet_platform::limit;
+use raftlet_platform::net::{Listener, Stream};
 
 /// How many appends of one connection may wait for openraft. At the limit, the connection isn't read.
 const APPENDS_WAITING_MAX: usize = 64;
@@ -65,11 +66,11 @@ pub struct ServerContext {
 }
 
 /// Accepts peer connections until it is dropped, which also closes all of them.
-pub async fn serve(listener: TcpListener, context: Arc<ServerContext>) {
+pub async fn serve(listener: Listener, context: Arc<ServerContext>) {
     let mut connections = JoinSet::new();
     for number in 0.. {
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok(stream) => {
                 let context = context.clone();
                 connections.spawn(async move {
                     if let Err(e) = connection(number, stream, context).await {
@@ -87,10 +88,10 @@ pub async fn serve(listener: TcpListener, context: Arc<ServerContext>) {
 }
 
 /// Stands in for [`serve`] while Raft can't start yet: rejects every caller, but learns the address that it announces.
-pub async fn learn_addresses(listener: &TcpListener, peers: Arc<Peers>) -> Infallible {
+pub async fn learn_addresses(listener: &Listener, peers: Arc<Peers>) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok(stream) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
@@ -111,7 +112,7 @@ pub async fn learn_addresses(listener: &TcpListener, peers: Arc<Peers>) -> Infal
 }
 
 /// Also returns whether the caller has presented a certificate of this cluster.
-async fn accept_tls(stream: TcpStream, peers: &Peers) -> io::Result<(TlsStream<TcpStream>, bool)> {
+async fn accept_tls(stream: Stream, peers: &Peers) -> io::Result<(TlsStream<Stream>, bool)> {
     let accepted = timeout(HEADER_TIMEOUT, TlsAcceptor::from(peers.tls().server.clone()).accept(stream)).await;
     let stream = accepted.map_err(|_| io::ErrorKind::TimedOut)??;
     let is_certified = stream.get_ref().1.peer_certificates().is_some();
@@ -125,8 +126,7 @@ fn respond(status: StatusCode, body: Vec<u8>) -> Response<Full<Bytes>> {
 }
 
 /// Serves one connection. Later connections have a higher `number`.
-async fn connection(number: u64, stream: TcpStream, context: Arc<ServerContext>) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+async fn connection(number: u64, stream: Stream, context: Arc<ServerContext>) -> io::Result<()> {
     // Subscribe before the TLS handshake, so that a key that is retired during it also ends the session.
     let key_retired = context.peers.key_retired.subscribe();
     let (stream, is_certified) = accept_tls(stream, &context.peers).await?;
@@ -197,7 +197,7 @@ async fn session(
     context: Arc<ServerContext>,
     mut key_retired: watch::Receiver<()>,
 ) -> io::Result<()> {
-    let (out, outgoing) = mpsc::channel(OUTGOING_MAX);
+    let (out, outgoing) = mpsc::channel(limit!(OUTGOING_MAX));
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         // End the session when a key is retired.
@@ -216,7 +216,7 @@ async fn session(
 
 async fn write_all(mut writer: FrameWriter, mut outgoing: mpsc::Receiver<Message>) -> io::Result<()> {
     let mut ready = Vec::new();
-    while outgoing.recv_many(&mut ready, OUTGOING_MAX).await > 0 {
+    while outgoing.recv_many(&mut ready, limit!(OUTGOING_MAX)).await > 0 {
         let mut out = Outgoing::default();
         for message in ready.drain(..) {
             message.push_to(&mut out);
@@ -256,7 +256,7 @@ async fn read_all(
                         .map_err(|_| io::Error::other("rejected entries from the leader: the disk is nearly full"))?;
                 }
                 let sender = appends.get_or_insert_with(|| {
-                    let (sender, requests) = mpsc::channel(APPENDS_WAITING_MAX);
+                    let (sender, requests) = mpsc::channel(limit!(APPENDS_WAITING_MAX));
                     tasks.spawn(append(
                         context.raft.clone(),
                         requests,
@@ -286,6 +286,7 @@ async fn read_all(
             }
             Message::Interrupted(sent) => {
                 for (term, _, sequence) in context.proposals.missing((connection, caller.node), sent) {
+                    raftlet_platform::reached("forward.missing");
                     if out.send(Message::Nack { sequence, term, full: false }).await.is_err() {
                         return Ok(());
                     }

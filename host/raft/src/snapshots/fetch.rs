@@ -18,6 +18,8 @@ use crate::network::rpc::send_request;
 use crate::network::{FrameReader, FrameWriter, Outgoing, Peers};
 use crate::snapshots::serving::{CHUNK_BYTES_MAX, Offer};
 use raftlet_entry::{NodeId, SnapshotFile};
+use raftlet_platform::limit;
+use raftlet_platform::thread;
 use raftlet_state::snapshot::{self, Incoming, SnapshotError, Snapshots};
 
 /// How many chunks may be requested ahead. This limits the memory and the data in flight to 1 MiB.
@@ -85,7 +87,7 @@ impl Source {
         self.check_cluster(&incoming)?;
         raftlet_disk::failpoint!("transfer.before-adopt");
         let (snapshots, name) = (snapshots.clone(), offer.name.clone());
-        let adopted = tokio::task::spawn_blocking(move || snapshots.adopt(incoming)).await;
+        let adopted = thread::spawn_blocking(move || snapshots.adopt(incoming)).await;
         let file = match adopted {
             Ok(Ok(file)) => file,
             Ok(Err(SnapshotError::Io { error, .. })) => return Err(FetchError::Local(error.to_string())),
@@ -179,11 +181,11 @@ impl Source {
         let transport_error = |e: io::Error| FetchError::Unreachable(self.node, e.to_string());
         let (mut reader, mut writer) = self.dial().await.map_err(transport_error)?;
         let mut requested = *have;
-        let mut expected = VecDeque::with_capacity(CHUNKS_AHEAD);
+        let mut expected = VecDeque::with_capacity(limit!(CHUNKS_AHEAD));
         let (mut synced, mut logged) = (*have, Instant::now());
         loop {
-            while expected.len() < CHUNKS_AHEAD && requested < offer.bytes {
-                let bytes = (offer.bytes - requested).min(u64::from(CHUNK_BYTES_MAX)) as u32;
+            while expected.len() < limit!(CHUNKS_AHEAD) && requested < offer.bytes {
+                let bytes = (offer.bytes - requested).min(u64::from(limit!(CHUNK_BYTES_MAX, 256))) as u32;
                 let call = Call::SnapshotChunk { name: offer.name.clone(), offset: requested, bytes };
                 send(&mut writer, call).await.map_err(transport_error)?;
                 expected.push_back(bytes);
@@ -235,7 +237,7 @@ async fn send(writer: &mut FrameWriter, call: Call) -> io::Result<()> {
 
 async fn write_at(file: &Arc<File>, offset: u64, chunk: Bytes, sync: bool) -> io::Result<()> {
     let file = file.clone();
-    let written = tokio::task::spawn_blocking(move || {
+    let written = thread::spawn_blocking(move || {
         file.write_all_at(&chunk, offset)?;
         raftlet_disk::failpoint!("transfer.chunk", io);
         if sync { file.sync_data() } else { Ok(()) }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -23,6 +22,7 @@ use crate::network::{Peers, learn_addresses};
 use crate::snapshots::fetch::{FetchError, Source, percent};
 use raftlet_disk::{remove_durably, write_durably};
 use raftlet_entry::{LogId, NodeId, SnapshotFile, Vote};
+use raftlet_platform::net::Listener;
 use raftlet_state::crash_marker;
 use raftlet_state::snapshot::Snapshots;
 
@@ -74,7 +74,7 @@ impl Reload {
     }
 
     /// Tries all peers repeatedly, and returns once a peer's snapshot is stored durably. `listener` is the peer port.
-    pub async fn run(self, reason: &Reason, log: &mut impl Log, listener: &TcpListener) -> anyhow::Result<()> {
+    pub async fn run(self, reason: &Reason, log: &mut impl Log, listener: &Listener) -> anyhow::Result<()> {
         let purged = log.get_log_state().await?.last_purged_log_id;
         let cause = match reason {
             Reason::Rejoin => "this data directory was marked by `raftlet node rejoin`",

@@ -16,6 +16,7 @@ use crate::network::message::{Message, PeerResponse};
 use crate::snapshots::bandwidth::Bandwidth;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{SnapshotFile, SnapshotMeta};
+use raftlet_platform::thread;
 use raftlet_state::snapshot::{self, SnapshotError, Snapshots};
 use raftlet_state::{ConsistentState, Loader, View};
 
@@ -244,7 +245,7 @@ impl SnapshotServer {
 
     async fn is_complete(&self, file: &SnapshotFile) -> Result<(), String> {
         let (snapshots, file) = (self.snapshots.clone(), file.clone());
-        tokio::task::spawn_blocking(move || snapshots.check_lengths(&file)).await.unwrap_or(Ok(()))
+        thread::spawn_blocking(move || snapshots.check_lengths(&file)).await.unwrap_or(Ok(()))
     }
 
     /// Verifies a snapshot that can't be read or that a peer has reported as damaged, and replaces it if it is.
@@ -257,7 +258,7 @@ impl SnapshotServer {
             }
         }
         let path = file.path.clone();
-        match tokio::task::spawn_blocking(move || snapshot::verify(&path)).await {
+        match thread::spawn_blocking(move || snapshot::verify(&path)).await {
             Ok(Ok(_)) => {
                 tracing::warn!("a transfer of {} has failed, but the local file is intact", file.path.display())
             }
@@ -313,7 +314,7 @@ async fn release_when_unused(held: Weak<Mutex<HashMap<String, Held>>>, name: Str
 
 /// Reads exactly `bytes` at `offset`, on a blocking thread.
 pub async fn read_at(file: SnapshotFile, offset: u64, bytes: usize) -> io::Result<Bytes> {
-    let read = tokio::task::spawn_blocking(move || file.file.read_exactly(bytes, offset));
+    let read = thread::spawn_blocking(move || file.file.read_exactly(bytes, offset));
     read.await.map_err(io::Error::other)?
 }
 

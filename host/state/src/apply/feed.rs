@@ -14,11 +14,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use openraft::EntryPayload;
 use raftlet_entry::Entry;
+use raftlet_platform::limit;
+use raftlet_platform::mpsc::{Receiver, RecvTimeoutError};
+use raftlet_platform::thread;
 use raftlet_program::OwnedBatch;
 use tokio::sync::oneshot;
 
@@ -47,6 +49,7 @@ pub(super) enum Work {
 
 /// Reads the batch in this entry.
 pub(super) fn read_batch(backlog: &dyn Backlog, index: u64) -> io::Result<OwnedBatch> {
+    raftlet_platform::reached("apply.batch-read-again");
     let entries = backlog.read(index, index + 1)?;
     let entry = entries.first().filter(|entry| entry.log_id.index == index);
     let Some(EntryPayload::Normal(proposal)) = entry.map(|entry| &entry.payload) else {
@@ -92,7 +95,7 @@ impl Feed {
                     Ok(entries) => return Some(Work::Apply(entries, None)),
                     Err(e) => {
                         tracing::error!("can't read the suspended entries from the log, retrying: {e}");
-                        std::thread::sleep(RETRY);
+                        thread::sleep(RETRY);
                     }
                 },
             }
@@ -100,7 +103,8 @@ impl Feed {
     }
 
     fn read(&self, next: u64) -> io::Result<Vec<Entry>> {
-        let end = self.delivered.min(next + ENTRIES_MAX as u64);
+        raftlet_platform::reached("apply.resumed");
+        let end = self.delivered.min(next + limit!(ENTRIES_MAX) as u64);
         let entries = self.backlog.read(next, end)?;
         if !(next..).zip(&entries).all(|(index, entry)| entry.log_id.index == index) || entries.is_empty() {
             return Err(io::Error::other(format!("the log is missing entries between {next} and {end}")));

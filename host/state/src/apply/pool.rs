@@ -7,13 +7,13 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
 use raftlet_disk::failpoint;
 use raftlet_entry::Entry;
+use raftlet_platform::mpsc::Receiver;
+use raftlet_platform::thread::{self, Condvar};
 use raftlet_program::LocalFault;
 use tokio::sync::watch;
 
@@ -88,7 +88,7 @@ impl Pool {
     /// Starts the thread `apply`. All threads end after their current job once `incoming` is closed.
     pub fn start(ports: Ports, task_context: TaskContext, incoming: Receiver<Work>) -> std::io::Result<()> {
         let workers_max = task_context.compiler.runs_max().saturating_sub(OTHER_INSTANCES).clamp(2, MARKERS - 1);
-        let cpus = thread::available_parallelism().map_or(2, usize::from).clamp(2, workers_max);
+        let cpus = thread::cpus().clamp(2, workers_max);
         let shared = Mutex::new(Shared {
             scheduler: Scheduler::new(task_context.clone(), Budgets::default()),
             is_draining: false,
@@ -97,7 +97,7 @@ impl Pool {
             running: Vec::new(),
             has_standby: false,
         });
-        let pool = Arc::new(Pool { ports, task_context, cpus, workers_max, shared, work_arrived: Condvar::new() });
+        let pool = Arc::new(Pool { ports, task_context, cpus, workers_max, shared, work_arrived: Condvar::default() });
         pool.spawn("apply".into(), move |pool| pool.receive(&incoming))
     }
 
@@ -113,7 +113,7 @@ impl Pool {
             Ok(Err(fault)) => pool.stop(Some(fault.to_string())),
             Err(_) => pool.stop(Some(PANICKED.into())),
         };
-        thread::Builder::new().name(name).stack_size(THREAD_STACK_BYTES).spawn(run).map(drop)
+        thread::spawn_with_stack(&name, THREAD_STACK_BYTES, run)
     }
 
     /// Works on an entry. A failure is recorded at once, before any other thread can notice it and end the process.
@@ -328,5 +328,5 @@ fn free_in_background(mounts: Vec<Arc<Mount>>) {
             }
         }
     };
-    drop(thread::Builder::new().name("free".into()).spawn(free));
+    drop(thread::spawn("free", free));
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raftlet_entry::{BatchId, Entry, LogId};
+use raftlet_platform::limit;
 use raftlet_program::LocalFault;
 
 use super::AppliedBatch;
@@ -58,7 +59,14 @@ pub(super) struct Budgets {
 
 impl Default for Budgets {
     fn default() -> Self {
-        Budgets { module_batches: 16 << 20, all_batches: 64 << 20, unsettled: 256 << 20 }
+        const MODULE_BATCH_BYTES: usize = 16 << 20;
+        const ALL_BATCH_BYTES: usize = 64 << 20;
+        const UNSETTLED_BYTES: usize = 256 << 20;
+        Budgets {
+            module_batches: limit!(MODULE_BATCH_BYTES, 100),
+            all_batches: limit!(ALL_BATCH_BYTES, 200),
+            unsettled: limit!(UNSETTLED_BYTES, 1024),
+        }
     }
 }
 
@@ -286,7 +294,8 @@ impl Scheduler {
         let first = queue.tasks[0].now.log_id.index;
         let mut barriers = self.barriers.iter().map(|barrier| barrier.state.applied_index());
         let last = barriers.find(|index| *index >= first).unwrap_or(u64::MAX);
-        let count = queue.tasks.iter().take(JOB_TASKS_MAX).take_while(|task| task.now.log_id.index <= last).count();
+        let count =
+            queue.tasks.iter().take(limit!(JOB_TASKS_MAX)).take_while(|task| task.now.log_id.index <= last).count();
         queue.running = queue.lag().map(|lag| Lag { tasks: count, ..lag });
         let tasks: VecDeque<QueuedTask> = queue.tasks.drain(..count).collect();
         let bytes = tasks.iter().map(|queued| queued.task.bytes()).sum();

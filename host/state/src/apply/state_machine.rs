@@ -2,7 +2,7 @@
 //! thread `apply`, so that no module can delay an election.
 
 use std::io;
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Weak};
 
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
@@ -11,6 +11,8 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 use raftlet_disk::failpoint;
 use raftlet_entry::{LogId, SnapshotFile, StoredMembership, TypeConfig};
 use raftlet_metrics::Metrics;
+use raftlet_platform::limit;
+use raftlet_platform::{mpsc, thread};
 use raftlet_program::{Compiler, STACK_BYTES};
 use tokio::sync::{oneshot, watch};
 
@@ -115,7 +117,7 @@ impl Loader {
             let _ = tx.send(load(&*compiler, &snapshots, &snapshot, &active));
         };
         // As much stack as the apply thread: a module describes itself when it is compiled.
-        std::thread::Builder::new().name("install".into()).stack_size(THREAD_STACK_BYTES).spawn(load)?;
+        thread::spawn_with_stack("install", THREAD_STACK_BYTES, load)?;
         let state = rx.await.map_err(|_| io::Error::other("the thread that read the snapshot panicked"))??;
         self.replace(state).await
     }
@@ -163,7 +165,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (entry, responder) = first?;
             let mut ready = vec![entry];
             let mut responders = vec![responder];
-            while ready.len() < ENTRIES_MAX
+            while ready.len() < limit!(ENTRIES_MAX)
                 && let Some(Some(more)) = entries.next().now_or_never()
             {
                 let (entry, responder) = more?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftlet_entry::BatchId;
+use raftlet_platform::limit;
 use raftlet_program::Feature;
 
 use crate::snapshot::BACKUP_BYTES_MAX;
@@ -12,6 +13,8 @@ use crate::snapshot::BACKUP_BYTES_MAX;
 /// The size of a chunk. Each chunk is one log entry.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
+/// From `Feature::ManyUploads`.
+const UPLOADS_MAX: usize = 64;
 /// An upload expires when it has received no chunk for this long.
 const TTL_MS: u64 = 3_600_000;
 /// The same for a large backup (`Feature::LargeRestores`), which is used as soon as it is complete.
@@ -49,7 +52,7 @@ impl Upload {
 impl Uploads {
     /// The maximum number of concurrent uploads at a feature level. A further one evicts the oldest.
     pub fn capacity(level: u32) -> usize {
-        if Feature::ManyUploads.is_enabled_at(level) { 64 } else { 8 }
+        if Feature::ManyUploads.is_enabled_at(level) { limit!(UPLOADS_MAX, 2) } else { 8 }
     }
 
     /// The index of the upload that the entry `id` continues.
@@ -74,6 +77,7 @@ impl Uploads {
         while self.0.len() >= Uploads::capacity(level)
             || Feature::ManyUploads.is_enabled_at(level) && is_too_large(&self.0)
         {
+            raftlet_platform::reached("upload.evicted");
             let spares_large = Feature::LargeRestores.is_enabled_at(level);
             let oldest = self.0.iter().position(|upload| !(spares_large && upload.is_large()));
             self.0.remove(oldest.unwrap_or(0));

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::ConsistentState;
 use crate::digest;
 use crate::divergence::ring::{ShortDigest, short};
+use raftlet_platform::limit;
+use raftlet_platform::thread;
 
 /// Digests that are kept.
 const RETAINED_DIGESTS: usize = 8;
@@ -37,7 +39,7 @@ impl Checkpoints {
             return;
         }
         let this = self.clone();
-        let started = std::thread::Builder::new().name("checkpoint".into()).spawn(move || this.run());
+        let started = thread::spawn("checkpoint", move || this.run());
         match started {
             Ok(_) => inner.busy = true,
             Err(e) => {
@@ -60,7 +62,7 @@ impl Checkpoints {
             raftlet_disk::failpoint!("checkpoint.before-digest");
             let digest = short(&digest::content(&state));
             let mut inner = self.lock();
-            if inner.known.len() == RETAINED_DIGESTS {
+            if inner.known.len() == limit!(RETAINED_DIGESTS) {
                 inner.known.pop_front();
             }
             inner.known.push_back((state.applied_index(), digest));

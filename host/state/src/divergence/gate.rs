@@ -20,6 +20,7 @@ use crate::{ConsistentState, ModuleHistory, skips};
 use raftlet_config::SkipEntry;
 use raftlet_entry::codec;
 use raftlet_entry::{Entry, Kind, LogId};
+use raftlet_platform::limit;
 
 /// [`CRASHES_MAX`] for an entry that activates a module. Compiling takes so long that a process which is killed during
 /// startup is most likely at such an entry.
@@ -237,7 +238,7 @@ impl Gate {
             let ring = lock(&self.ring);
             if ring.newest().is_none_or(|(newest, _)| newest < index) {
                 let mut pending_stamps = lock(&self.pending_stamps);
-                if pending_stamps.len() < PENDING_STAMPS_MAX
+                if pending_stamps.len() < limit!(PENDING_STAMPS_MAX)
                     && pending_stamps.back().is_none_or(|last| last.index < index)
                 {
                     pending_stamps.push_back(stamp);

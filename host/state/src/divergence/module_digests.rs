@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Link;
 use crate::divergence::ring::{INDICES_MAX, ShortDigest, short};
+use raftlet_platform::limit;
 
 /// A running hash of one module's writes and responses. It is zero until `Feature::ModuleDigests` is enabled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +52,7 @@ impl ModuleHistory {
     pub fn record(&mut self, task: TaskId, digest: ModuleDigest) {
         self.recorded += 1;
         self.digests.insert(task, digest.0);
-        if self.digests.len() > INDICES_MAX {
+        if self.digests.len() > limit!(INDICES_MAX, 4) {
             self.digests.pop_first();
         }
     }

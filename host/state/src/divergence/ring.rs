@@ -1,6 +1,7 @@
 //! An in-memory ring buffer of the chain digests at recent indices, so that nodes can compare them at an index that all
 //! have applied. `raft/src/audit/mod.rs` does the comparison.
 
+use raftlet_platform::limit;
 use std::collections::VecDeque;
 
 /// The capacity. It takes 1 MiB, and is far more than the lag between healthy nodes.
@@ -28,7 +29,7 @@ impl Ring {
             self.digests.clear();
             self.first = index;
         }
-        if self.digests.len() == INDICES_MAX {
+        if self.digests.len() == limit!(INDICES_MAX, 4) {
             self.digests.pop_front();
             self.first += 1;
         }

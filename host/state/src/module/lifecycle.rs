@@ -49,10 +49,8 @@ pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32)
         let checked = compiled.check_settings(names, &context, Box::new(Overlay::new(Map::new())));
         checked.map_err(|fault| fault.to_string())?.0
     };
-    let findings = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES + (1 << 20)).spawn_scoped(scope, check);
-        thread.map_err(|error| error.to_string())?.join().expect("wasmtime doesn't panic")
-    });
+    let findings = raftlet_platform::thread::run("check", STACK_BYTES + (1 << 20), check);
+    let findings = findings.map_err(|error| error.to_string())?.expect("wasmtime doesn't panic");
     let findings = findings.map_err(|reason| format!("the module can't check its settings: {reason}"))?;
     let messages = |wanted: bool| -> Vec<String> {
         let selected = findings.iter().filter(|Finding { is_error, .. }| *is_error == wanted);

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use raftlet_contract::{Batch, Header, SCHEDULED};
+use raftlet_platform::limit;
 use raftlet_program::schedule::{self, Failed, ScheduleKey, ScheduledRequest};
 use raftlet_program::{CommandStore, Failure, LocalFault, ReplyView, ValidBatch};
 use serde::{Deserialize, Serialize};
@@ -66,7 +67,7 @@ impl Mount {
         if !self.is_due(now.time_ms) {
             return Ok(());
         }
-        let due = self.alter(now, effects, |store| schedule::take(store, now.time_ms, REQUESTS_PER_TICK_MAX));
+        let due = self.alter(now, effects, |store| schedule::take(store, now.time_ms, limit!(REQUESTS_PER_TICK_MAX)));
         let command = |(_, scheduled): &(ScheduleKey, ScheduledRequest)| {
             let mut request = scheduled.request();
             request.headers.push(Header { name: SCHEDULED.into(), value: scheduled.name.clone().into() });

@@ -35,10 +35,8 @@ pub fn check_migrations(compiled: &dyn CompiledModule) -> Result<(), String> {
         let context = StepContext { is_local: true, ..StepContext::default() };
         run(compiled, job, &context, store).map_err(|fault| fault.to_string())?.0.map(drop)
     };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES + (1 << 20)).spawn_scoped(scope, check);
-        thread.map_err(|error| error.to_string())?.join().expect("wasmtime doesn't panic")
-    })
+    let checked = raftlet_platform::thread::run("check", STACK_BYTES + (1 << 20), check);
+    checked.map_err(|error| error.to_string())?.expect("wasmtime doesn't panic")
 }
 
 /// Makes a failed statement an error of the step.

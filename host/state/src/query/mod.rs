@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::module::split;
 use crate::query::fair_queue::FairQueue;
 use crate::{Mount, State};
+use raftlet_platform::thread::{self, Condvar};
 use raftlet_program::{
     BatchReplies, CommandReply, Failure, LocalFault, QueryBounds, ReadSet, ReadStore, RecordedReads, RecordingStore,
     Run, STACK_BYTES, ValidBatch,
@@ -87,12 +88,11 @@ impl Jobs {
 impl Queries {
     /// Starts a pool for this many CPUs.
     pub fn start(processors: usize) -> io::Result<Queries> {
-        let (queue, changed) = (Mutex::new(FairQueue::new(processors)), Condvar::new());
+        let (queue, changed) = (Mutex::new(FairQueue::new(processors)), Condvar::default());
         let jobs = Arc::new(Jobs { queue, changed, is_stopped: AtomicBool::new(false) });
         for i in 0..processors * THREADS {
             let jobs = jobs.clone();
-            let thread = std::thread::Builder::new().name(format!("query-{i}"));
-            thread.stack_size(STACK_BYTES + HOST_STACK_BYTES).spawn(move || jobs.work())?;
+            thread::spawn_with_stack(&format!("query-{i}"), STACK_BYTES + HOST_STACK_BYTES, move || jobs.work())?;
         }
         Ok(Queries { _shutdown: Arc::new(ShutdownGuard(jobs.clone())), jobs })
     }

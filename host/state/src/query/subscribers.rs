@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::overlay::Writes;
+use raftlet_platform::limit;
 use raftlet_program::{ReadSet, Span};
 
 /// How many entries' writes are retained per module, and their maximum total size.
@@ -160,7 +161,7 @@ impl Index {
     fn record(&mut self, new: Written) {
         self.bytes += new.writes.as_bytes().len();
         self.recent.push_back(new);
-        while (self.recent.len() > RETAINED_ENTRIES_MAX || self.bytes > RETAINED_BYTES_MAX)
+        while (self.recent.len() > limit!(RETAINED_ENTRIES_MAX) || self.bytes > RETAINED_BYTES_MAX)
             && let Some(evicted) = self.recent.pop_front()
         {
             self.bytes -= evicted.writes.as_bytes().len();

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::file::{BUILDING, Unlinked, free_gradually, sync_dir, write_unnamed};
 use super::load::LoadedSnapshot;
-use super::pace::{Pace, lower_priority};
+use super::pace::Pace;
 use super::parts::{self, StoredSnapshot};
 use super::read::ReadError;
 use super::space::{HasSpace, SpaceCheck};
@@ -30,6 +30,7 @@ use super::{Header, SnapshotError, file_name};
 use crate::ConsistentState;
 use raftlet_disk::{create_durably, failpoint};
 use raftlet_entry::{LogId, SnapshotFile};
+use raftlet_platform::thread;
 
 const DIR: &str = "snapshots";
 const COMPLETE: &str = ".snapshot";
@@ -156,17 +157,14 @@ impl Snapshots {
         let older = snapshots.retained.lock().get(1).cloned();
         if let Some(older) = older.filter(|older| older.file.bytes > VERIFIED_AT_START_BYTES_MAX) {
             let snapshots = snapshots.clone();
-            std::thread::Builder::new()
-                .name("snapshot-check".into())
-                .spawn(move || snapshots.check(&older))
-                .map_err(io)?;
+            thread::spawn("snapshot-check", move || snapshots.check(&older)).map_err(io)?;
         }
         Ok(snapshots)
     }
 
     /// Verifies a snapshot at low priority, and sets it aside if it is damaged.
     fn check(&self, RetainedSnapshot { file, stored }: &RetainedSnapshot) {
-        lower_priority();
+        thread::lower_priority();
         let result =
             match stored.files().try_for_each(|file| stored.verify_checksums(file)).map_err(|e| e.at(&file.path)) {
                 _ if stored.is_deleted.get().is_some() => Ok(()),
@@ -319,10 +317,10 @@ impl Snapshots {
         let snapshots = self.clone();
         let build = move || {
             let _ = tx.send(snapshots.build_unless(&state, damaged.as_deref()));
-            lower_priority();
+            thread::lower_priority();
         };
         let io = |error| SnapshotError::Io { path: self.dir.clone(), error };
-        std::thread::Builder::new().name("snapshot".into()).spawn(build).map_err(io)?;
+        thread::spawn("snapshot", build).map_err(io)?;
         rx.await.unwrap_or_else(|_| Err(io(io::Error::other("the snapshot writer thread panicked"))))
     }
 

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::pace::lower_priority;
 use super::read::ReadError;
 use super::space::{HasSpace, SpaceCheck};
 use raftlet_disk::{failpoint, truncate_gradually};
+use raftlet_platform::thread;
 
 /// The suffix of a file that is still being written.
 pub(super) const BUILDING: &str = ".building";
@@ -128,7 +128,7 @@ impl Unlinked {
     pub(super) fn free_when_unused(self) {
         for _ in 0..POLLS_MAX {
             // Sleep first, so that a reader that found the name just before the unlink has time to open the file.
-            std::thread::sleep(POLL_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
             match self.free() {
                 Ok(0) => {}
                 Ok(_) => return,
@@ -156,8 +156,8 @@ impl Unlinked {
 
 /// Runs `free` on a thread of low priority.
 pub(super) fn free_gradually(free: impl FnOnce() + Send + 'static) {
-    let thread = std::thread::Builder::new().name("snapshot-free".into()).spawn(|| {
-        lower_priority();
+    let thread = thread::spawn("snapshot-free", || {
+        thread::lower_priority();
         free();
     });
     if let Err(e) = thread {

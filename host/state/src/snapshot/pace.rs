@@ -3,12 +3,10 @@
 //! A thread can't raise its priority again. So the work is done in slices: each on a new thread of low priority, or on the
 //! caller's if the snapshot has fallen behind.
 
+use raftlet_platform::thread;
 use std::io;
-use std::thread;
 use std::time::{Duration, Instant};
 
-/// The nice increment of the threads that write and delete snapshots.
-const NICENESS: i32 = 10;
 /// The size of a slice. A thread with a fiftieth of a core needs about half a second for it.
 pub(super) const SLICE_BYTES: u64 = 4 << 20;
 /// A snapshot has fallen behind if it is this much later than at [`BYTES_PER_SECOND_MIN`].
@@ -48,20 +46,11 @@ impl Pace {
 }
 
 fn at_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    thread::scope(|scope| {
-        let thread = thread::Builder::new().name("snapshot".into()).spawn_scoped(scope, || {
-            lower_priority();
-            work()
-        })?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
-}
-
-/// Lowers this thread's priority, as a best effort. Only on Linux, because elsewhere `nice` affects the whole process.
-pub(super) fn lower_priority() {
-    if cfg!(target_os = "linux") {
-        let _ = rustix::process::nice(NICENESS);
-    }
+    let result = thread::run("snapshot", thread::DEFAULT_STACK_BYTES, || {
+        thread::lower_priority();
+        work()
+    });
+    result?.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 #[cfg(test)]

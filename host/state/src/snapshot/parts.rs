@@ -183,7 +183,7 @@ impl StoredSnapshot {
             }
         };
         thread::scope(|scope| {
-            for _ in 1..thread::available_parallelism().map_or(1, usize::from).min(files.len()) {
+            for _ in 1..raftlet_platform::thread::cpus().min(files.len()) {
                 // Without the thread, it only takes longer.
                 drop(thread::Builder::new().name("snapshot-read".into()).spawn_scoped(scope, work));
             }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftlet_entry::codec::log_id;
+use raftlet_platform::limit;
 use raftlet_program::{Feature, Limits};
 
 use super::file::{sync_dir, write_unnamed};
@@ -81,7 +82,7 @@ impl<'a> Plan<'a> {
             }
         }
         for (mount, store) in data.stores.iter().enumerate() {
-            if store.0.bytes() + store.1.bytes() >= STORE_BYTES_MIN {
+            if store.0.bytes() + store.1.bytes() >= limit!(STORE_BYTES_MIN) {
                 let digest = known.get(&header.mounts[mount].activation.path, store);
                 plan.parts.push((Content::Store(mount), digest.and_then(|digest| reusable.get(&digest).copied())));
             }
