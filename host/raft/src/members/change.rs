@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::entries::clock::now_ms;
+use crate::entries::read_index;
 use crate::leadership::Leadership;
 use crate::members::invitation::Invitation;
 use crate::members::rekey::Rekeying;
@@ -183,13 +185,20 @@ impl Members {
     /// Creates an invitation for one new node, valid for the duration `ttl`.
     ///
     /// # Errors
-    /// `replaces` is not a voter, or the cluster key can't be read.
+    /// `replaces` is not a voter or is the only one, or the cluster key can't be read.
     pub fn invite(&self, ttl: Duration, is_learner: bool, replaces: Option<NodeId>) -> Result<String, String> {
         let current = self.current();
         if let Some(id) = replaces
             && !current.voters.contains(&id)
         {
             return Err(format!("node {id} is not a voter in this cluster"));
+        }
+        // It would have to hand over its leadership first, and no other node can take that.
+        if let Some(id) = replaces.filter(|_| current.voters.len() == 1) {
+            return Err(format!(
+                "node {id} is the only voter, so it can't be replaced in one step; add the new node with `raftlet node invite`, \
+                 and then run `raftlet node remove {id}`"
+            ));
         }
         let key = self.key()?;
         let invitation = Invitation {
@@ -325,7 +334,7 @@ impl Members {
         let Some(member) = current.nodes.get(&id) else {
             let was_member = role == Role::Gone && id <= self.view.borrow().highest_node;
             let none = || MemberChangeError::Permanent(format!("node {id} is not a member of this cluster"));
-            return if was_member { Ok(id) } else { Err(none()) };
+            return if was_member { self.confirm(&current, id).await } else { Err(none()) };
         };
         // Once the role is recorded, the change can't be rejected any more: `step` completes it when that is safe.
         if member.role != role {
@@ -333,7 +342,7 @@ impl Members {
                 self.check_quorum(&without(&current.voters, id)).await?;
             }
             let member = Member { role, replaces: None, ..member.clone() };
-            self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, member)]))).await?;
+            self.commit(&current, ChangeMembers::SetNodes(BTreeMap::from([(id, member)]))).await?;
         }
         match role {
             Role::Voter if !votes => {
@@ -341,7 +350,7 @@ impl Members {
             }
             Role::Learner if votes => Err(MemberChangeError::Transient("the node is still a voter".into())),
             Role::Gone => Err(MemberChangeError::Transient("the node is still being removed".into())),
-            _ => Ok(id),
+            _ => self.confirm(&current, id).await,
         }
     }
 
@@ -353,12 +362,16 @@ impl Members {
         identity: u64,
     ) -> Result<NodeId, MemberChangeError> {
         if let Some((id, _)) = current.nodes.iter().find(|(_, member)| member.identity == identity) {
-            return Ok(*id);
+            return self.confirm(current, *id).await;
         }
         if let Some((id, _)) = current.nodes.iter().find(|(_, member)| member.invitation == invitation.id) {
             let reason =
                 format!("node {id} has used this invitation already; create a new one with `raftlet node invite`");
             return Err(MemberChangeError::Permanent(reason));
+        }
+        // Only the state knows the ids and the invitations of removed nodes.
+        if *self.view.borrow().membership.log_id() != current.log_id {
+            return Err(transient("the leader has not applied the last membership change yet"));
         }
         if self.view.borrow().revoked.contains_key(&invitation.id) {
             return Err(MemberChangeError::Permanent(REVOKED.into()));
@@ -377,7 +390,7 @@ impl Members {
         let (invitation_id, replaces) = (invitation.id, invitation.replaces);
         let member =
             Member { address: address.into(), identity, invitation: invitation_id, role, replaces, has_moved: false };
-        self.raft.add_learner(id, member, false).await.map_err(transient)?;
+        self.commit(current, ChangeMembers::AddNodes(BTreeMap::from([(id, member)]))).await?;
         tracing::info!("added node {id} at {address} as a learner; it is catching up");
         Ok(id)
     }
@@ -387,7 +400,7 @@ impl Members {
         let member = current.nodes.get(&id).ok_or_else(none)?;
         if member.address != address {
             let moved = Member { address: address.into(), has_moved: true, ..member.clone() };
-            self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, moved)]))).await?;
+            self.commit(current, ChangeMembers::SetNodes(BTreeMap::from([(id, moved)]))).await?;
             tracing::info!("the address of node {id} changed to {address}");
         }
         Ok(id)
@@ -410,8 +423,24 @@ impl Members {
         }
     }
 
-    async fn commit(&self, change: ChangeMembers<NodeId, Member>) -> Result<(), MemberChangeError> {
-        self.raft.change_membership(change, true).await.map(drop).map_err(transient)
+    /// Fails if the membership has changed since `planned_on`, because the change could undo that.
+    async fn commit(
+        &self,
+        planned_on: &MembershipView,
+        change: ChangeMembers<NodeId, Member>,
+    ) -> Result<(), MemberChangeError> {
+        let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id: planned_on.log_id };
+        self.raft.change_membership_if(change, true, [is_unchanged]).await.map(drop).map_err(transient)
+    }
+
+    /// Reports a change of node `id` as complete if `seen`, which shows it, is the cluster's committed membership. It could also be
+    /// an entry that the next leader will discard, or the outdated view of a deposed leader.
+    async fn confirm(&self, seen: &MembershipView, id: NodeId) -> Result<NodeId, MemberChangeError> {
+        let is_confirmed = seen.is_committed
+            && !seen.is_joint
+            && read_index::confirm(&self.raft, None).await.is_some()
+            && self.current().log_id == seen.log_id;
+        if is_confirmed { Ok(id) } else { Err(transient("no quorum has confirmed the change")) }
     }
 
     /// Checks that a quorum of these voters is reachable. It contacts them, because a node that has just crashed still
@@ -451,7 +480,17 @@ impl Members {
         };
         let caught_up = nodes.keys().copied().filter(|id| is_caught_up(id)).collect();
         let is_joint = membership.get_joint_config().len() > 1;
-        MembershipView { nodes, voters: membership.voter_ids().collect(), alive, caught_up, is_joint }
+        let (log_id, is_committed) =
+            (*m.membership_config.log_id(), m.committed_membership_config == m.membership_config);
+        MembershipView {
+            log_id,
+            is_committed,
+            nodes,
+            voters: membership.voter_ids().collect(),
+            alive,
+            caught_up,
+            is_joint,
+        }
     }
 
     /// While this node is the leader, moves the membership towards the members' desired roles. Runs forever.
@@ -473,7 +512,7 @@ impl Members {
         if current.is_joint {
             raftlet_platform::reached("members.joint-resumed");
             // A previous leader failed during joint consensus. Complete its change.
-            return self.commit(ChangeMembers::AddVoterIds(BTreeSet::new())).await;
+            return self.commit(&current, ChangeMembers::AddVoterIds(BTreeSet::new())).await;
         }
         let votes = |id: &NodeId| current.voters.contains(id);
         let superseded = current.superseded();
@@ -497,7 +536,7 @@ impl Members {
                 ));
             }
             let changes = vec![ChangeMembers::SetNodes(gone), ChangeMembers::ReplaceAllVoters(voters.clone())];
-            self.commit(ChangeMembers::Batch(changes)).await?;
+            self.commit(&current, ChangeMembers::Batch(changes)).await?;
             tracing::info!("the voters are now nodes {}", list(&voters));
             return Ok(());
         }
@@ -506,7 +545,7 @@ impl Members {
                 "removing nodes {}: another node has already replaced the voter that they were invited to replace",
                 list(&superseded.keys().copied().collect())
             );
-            return self.commit(ChangeMembers::SetNodes(superseded)).await;
+            return self.commit(&current, ChangeMembers::SetNodes(superseded)).await;
         }
         let gone: BTreeSet<NodeId> =
             current.nodes.iter().filter(|(_, member)| member.role == Role::Gone).map(|(id, _)| *id).collect();
@@ -514,7 +553,7 @@ impl Members {
             for id in &gone {
                 self.revoke(current.nodes[id].invitation).await?;
             }
-            self.commit(ChangeMembers::RemoveNodes(gone.clone())).await?;
+            self.commit(&current, ChangeMembers::RemoveNodes(gone.clone())).await?;
             tracing::info!("removed nodes {} from the cluster", list(&gone));
         }
         Ok(())

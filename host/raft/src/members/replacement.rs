@@ -2,10 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftlet_entry::{Member, NodeId, Role};
+use raftlet_entry::{LogId, Member, NodeId, Role};
 
 /// The membership as the leader sees it.
+#[derive(Default)]
 pub struct MembershipView {
+    /// The entry that it is from.
+    pub log_id: Option<LogId>,
+    pub is_committed: bool,
     pub nodes: BTreeMap<NodeId, Member>,
     pub voters: BTreeSet<NodeId>,
     /// The reachable members, including this node.
@@ -50,7 +54,7 @@ mod tests {
         let nodes = (1..=3).map(|id| (id, invited(None))).chain((4..=6).map(|id| (id, invited(Some(3)))));
         let (voters, alive) = ([1, 2, 3].into(), [1, 2].into());
         let mut view =
-            MembershipView { nodes: nodes.collect(), voters, alive, caught_up: [1, 2].into(), is_joint: false };
+            MembershipView { nodes: nodes.collect(), voters, alive, caught_up: [1, 2].into(), ..Default::default() };
         assert_eq!((view.replacement(3), view.superseded().len()), (None, 0), "nobody has caught up");
         view.caught_up.insert(5);
         assert_eq!(view.replacement(3), Some(5));
