@@ -172,9 +172,9 @@ mod tests {
         for level in [2, 3] {
             assert_eq!(one.identity(level), two.identity(level));
         }
-        // As 0.2.0's: a node that has another one says so.
+        // It includes wasmtime's patch version. Below level 3, a node that has another one logs a warning.
         #[cfg(target_arch = "x86_64")]
-        assert_eq!(one.identity(2), "wasmtime-48 x86_64-unknown-linux-gnu settings-6 af76c9862cca73f5");
+        assert_eq!(one.identity(2), "wasmtime-48 x86_64-unknown-linux-gnu settings-6 9dbff1cf6e8a9d74");
         assert_eq!(one.identity(3), "wasmtime-48 settings-6.1 counted");
     }
 }
