@@ -105,6 +105,8 @@ pub struct Consensus {
     pub serving: Arc<SnapshotServer>,
     installer: Arc<Installer>,
     raft: Raft,
+    /// See [`watch_raft`].
+    raft_changes: watch::Receiver<()>,
     peers: Arc<Peers>,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -243,7 +245,8 @@ impl Consensus {
 
         let mut tasks = JoinSet::new();
         let (leader_changed, leader) = watch::channel(None);
-        tasks.spawn(watch_leader(raft.clone(), leader_changed));
+        let (raft_changed, raft_changes) = watch::channel(());
+        tasks.spawn(watch_raft(raft.clone(), leader_changed, raft_changed));
         tasks.spawn(contact.clone().watch(raft.clone(), peers.clone(), leader.clone()));
         let (set_bootstrapping, bootstrapping) =
             watch::channel(bootstrap.as_ref().is_some_and(Bootstrap::blocks_writes));
@@ -281,7 +284,7 @@ impl Consensus {
             members_dir.clone(),
         );
         tasks.spawn(members.clone().converge());
-        tasks.spawn(change::save_members(raft.clone(), members_dir));
+        tasks.spawn(change::save_members(raft.clone(), raft_changes.clone(), members_dir));
         if let Some(address) = parts.advertised {
             tasks.spawn(members.clone().announce(address));
         }
@@ -337,6 +340,7 @@ impl Consensus {
             serving,
             installer,
             raft,
+            raft_changes,
             peers,
             tasks: Mutex::new(tasks),
         })
@@ -462,8 +466,7 @@ impl Consensus {
     pub fn failed(&self) -> impl Future<Output = String> + Send + 'static {
         use openraft::async_runtime::watch::WatchReceiver;
         let metrics = self.raft.metrics();
-        // The full metrics change with every entry. The server metrics change rarely, but they do on a stop.
-        let mut server_metrics = self.raft.server_metrics();
+        let mut changes = self.raft_changes.clone();
         let mut exit_reason = self.peers.exit_reason.subscribe();
         async move {
             let stopped = async {
@@ -472,7 +475,7 @@ impl Consensus {
                     if let Some(failure) = failure {
                         return failure;
                     }
-                    if server_metrics.changed().await.is_err() {
+                    if changes.changed().await.is_err() {
                         // openraft's core is gone. Its last full metrics contain the reason.
                         let last = metrics.borrow_watched().running_state.as_ref().err().map(|e| e.to_string());
                         return last.unwrap_or_else(|| "Raft has stopped".to_string());
@@ -498,7 +501,7 @@ impl Consensus {
 
     /// Stops openraft and closes the peer connections.
     pub async fn shutdown(&self) {
-        if let Err(e) = self.raft.shutdown().await {
+        if let Err(e) = self.raft.try_shutdown().await {
             tracing::warn!("Raft did not shut down cleanly: {e}");
         }
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
@@ -507,12 +510,16 @@ impl Consensus {
     }
 }
 
-async fn watch_leader(raft: Raft, changed: watch::Sender<Option<Leader>>) {
+/// Publishes the leader, and signals when this node's state or the membership changes. Only this task waits for openraft's metrics,
+/// which change with every append.
+async fn watch_raft(raft: Raft, changed: watch::Sender<Option<Leader>>, raft_changed: watch::Sender<()>) {
     use openraft::async_runtime::watch::WatchReceiver;
-    let mut metrics = raft.server_metrics();
+    let (mut metrics, mut last) = (raft.server_metrics(), None);
     loop {
         let leader = {
             let m = metrics.borrow_watched();
+            let now = (m.state, *m.membership_config.log_id());
+            raft_changed.send_if_modified(|()| last.replace(now) != Some(now));
             let local = m.state.is_leader();
             // A committed vote means that a quorum elected that node in that term.
             let elected = m.vote.is_committed().then_some((m.vote.leader_id.voted_for, m.vote.leader_id.term));

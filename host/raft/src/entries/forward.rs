@@ -259,6 +259,7 @@ async fn write_all(mut writer: FrameWriter, mut queue: Queue, context: &Connecti
             Ok(_) => {
                 for message in ready.drain(..) {
                     if let Message::Forward(Forward { term, id, .. }) = &message {
+                        raftlet_platform::reached("forward.sent");
                         context.unconfirmed.add((*term, id.boot, id.sequence));
                     }
                     message.push_to(&mut out);

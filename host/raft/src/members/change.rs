@@ -46,6 +46,9 @@ const LIST_TIMEOUT: Duration = Duration::from_millis(200);
 const REVOKED: &str = "this invitation has been revoked, or was used by a node that has been removed; create a new one with `raftlet node invite`";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Builds that support this feature level understand [`Call::MembersAt`].
+const BASIS_LEVEL: u32 = 5;
+
 /// A requested membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
@@ -64,6 +67,18 @@ pub enum MemberChange {
     Move(NodeId, String),
     /// Rotates the cluster key to this one.
     Rekey(secret::Key),
+}
+
+impl MemberChange {
+    /// The member and its new role, if this change sets one.
+    fn role(&self) -> Option<(NodeId, Role)> {
+        match *self {
+            MemberChange::Remove(id) => Some((id, Role::Gone)),
+            MemberChange::Promote(id) => Some((id, Role::Voter)),
+            MemberChange::Demote(id) => Some((id, Role::Learner)),
+            MemberChange::Join { .. } | MemberChange::Move(..) | MemberChange::Rekey(_) => None,
+        }
+    }
 }
 
 /// A member as it is shown to operators.
@@ -283,15 +298,34 @@ impl Members {
     /// Sets `may_have_begun` once a leader may have recorded the change. Any later leader would then complete it.
     async fn retry(&self, change: &MemberChange, may_have_begun: &mut bool) -> Result<NodeId, MemberChangeError> {
         let until = Instant::now() + limit!(CHANGE_TIMEOUT, LIVENESS_TIMEOUT);
+        let mut was_recorded = false;
         loop {
-            let leader = *self.leader.borrow();
+            let (leader, seen) = (*self.leader.borrow(), self.current());
+            // Recording the role a second time would undo another operator's change.
+            if let Some((id, role)) = change.role()
+                && let Some(member) = seen.nodes.get(&id)
+            {
+                if was_recorded && member.role != role {
+                    return Err(MemberChangeError::Permanent(format!(
+                        "another command has changed the role of node {id}"
+                    )));
+                }
+                was_recorded |= *may_have_begun && seen.is_committed && member.role == role;
+            }
+            let basis = seen.log_id.map_or(0, |log_id| log_id.index);
+            let call = |leader| match self.rekeying.peers.builds.of(leader) {
+                Some(build) if build.level >= BASIS_LEVEL => Call::MembersAt { change: change.clone(), basis },
+                _ => Call::Members(change.clone()),
+            };
             let done = match leader {
                 Some(Leader { local: true, .. }) => {
-                    timeout(limit!(CHANGE_TIMEOUT, LIVENESS_TIMEOUT), self.apply_change(change)).await.unwrap_or_else(
-                        |_| Err(MemberChangeError::Transient("no quorum has confirmed the change".into())),
-                    )
+                    timeout(limit!(CHANGE_TIMEOUT, LIVENESS_TIMEOUT), self.apply_change(change, Some(basis)))
+                        .await
+                        .unwrap_or_else(|_| {
+                            Err(MemberChangeError::Transient("no quorum has confirmed the change".into()))
+                        })
                 }
-                Some(Leader { node, .. }) => match self.rpc.call(node, Call::Members(change.clone())).await {
+                Some(Leader { node, .. }) => match self.rpc.call(node, call(node)).await {
                     Ok(PeerResponse::Member(id)) => Ok(id),
                     Ok(PeerResponse::Refused(reason)) => Err(MemberChangeError::Permanent(reason)),
                     Ok(_) => Err(MemberChangeError::Transient("the leader has not completed the change yet".into())),
@@ -309,26 +343,24 @@ impl Members {
     }
 
     /// Handles a change that another node has forwarded to this leader.
-    pub(crate) async fn reply(&self, change: MemberChange) -> PeerResponse {
-        match self.apply_change(&change).await {
+    pub(crate) async fn reply(&self, change: MemberChange, basis: Option<u64>) -> PeerResponse {
+        match self.apply_change(&change, basis).await {
             Ok(id) => PeerResponse::Member(id),
             Err(MemberChangeError::Permanent(reason)) => PeerResponse::Refused(reason),
             Err(MemberChangeError::Transient(_)) => PeerResponse::Done,
         }
     }
 
-    /// Records the desired change. Returns `Ok` only once it has taken full effect.
-    async fn apply_change(&self, change: &MemberChange) -> Result<NodeId, MemberChangeError> {
+    /// Records the desired change. Returns `Ok` only once it has taken full effect. For `basis`, see [`Call::MembersAt`].
+    async fn apply_change(&self, change: &MemberChange, basis: Option<u64>) -> Result<NodeId, MemberChangeError> {
         let current = self.current();
         let (id, role) = match change {
             MemberChange::Join { invitation, address, identity } => {
                 return self.add_member(&current, invitation, address, *identity).await;
             }
-            MemberChange::Remove(id) => (*id, Role::Gone),
-            MemberChange::Promote(id) => (*id, Role::Voter),
-            MemberChange::Demote(id) => (*id, Role::Learner),
             MemberChange::Move(id, address) => return self.move_to(&current, *id, address).await,
-            MemberChange::Rekey(key) => return self.rekeying.run(*key, || self.reachability()).await,
+            MemberChange::Rekey(key) => return self.rotate_key(&current, *key).await,
+            _ => change.role().expect("the other changes set a role"),
         };
         let votes = current.voters.contains(&id);
         let Some(member) = current.nodes.get(&id) else {
@@ -338,8 +370,15 @@ impl Members {
         };
         // Once the role is recorded, the change can't be rejected any more: `step` completes it when that is safe.
         if member.role != role {
+            if member.role == Role::Gone {
+                return Err(MemberChangeError::Permanent(format!("node {id} is being removed")));
+            }
             if votes && role != Role::Voter {
-                self.check_quorum(&without(&current.voters, id)).await?;
+                let stays = |voter: &NodeId| *voter != id && current.nodes[voter].role == Role::Voter;
+                self.check_quorum(&current.voters.iter().copied().filter(stays).collect()).await?;
+            }
+            if basis.zip(current.log_id).is_some_and(|(basis, last)| basis != last.index) {
+                return Err(transient("the membership has changed since the request was sent"));
             }
             let member = Member { role, replaces: None, ..member.clone() };
             self.commit(&current, ChangeMembers::SetNodes(BTreeMap::from([(id, member)]))).await?;
@@ -395,6 +434,19 @@ impl Members {
         Ok(id)
     }
 
+    async fn rotate_key(&self, current: &MembershipView, key: secret::Key) -> Result<NodeId, MemberChangeError> {
+        // The bootstrap gives a node the key before it adds it, so a rotation could lock that node out.
+        let highest = current.nodes.keys().copied().fold(self.view.borrow().highest_node, NodeId::max);
+        if self.proposals.is_bootstrapping() || self.rekeying.peers.addresses.keys().any(|id| *id > highest) {
+            return Err(MemberChangeError::Permanent(
+                "the key can't be rotated until all nodes in --peers or --seeds have joined".into(),
+            ));
+        }
+        let leader = self.rekeying.run(key, || self.reachability()).await?;
+        // A node that has joined meanwhile may still accept the old key.
+        self.confirm(current, leader).await
+    }
+
     async fn move_to(&self, current: &MembershipView, id: NodeId, address: &str) -> Result<NodeId, MemberChangeError> {
         let none = || MemberChangeError::Permanent(format!("node {id} is not a member of this cluster"));
         let member = current.nodes.get(&id).ok_or_else(none)?;
@@ -402,19 +454,21 @@ impl Members {
             let moved = Member { address: address.into(), has_moved: true, ..member.clone() };
             self.commit(current, ChangeMembers::SetNodes(BTreeMap::from([(id, moved)]))).await?;
             tracing::info!("the address of node {id} changed to {address}");
+            return Ok(id);
         }
-        Ok(id)
+        self.confirm(current, id).await
     }
 
     /// Announces this node's address until the membership contains it.
     pub(crate) async fn announce(self: Arc<Self>, address: String) {
         let me = *self.raft.node_id();
         loop {
-            let known = self.current().nodes.get(&me).map(|member| member.address.clone());
-            if known.as_ref() == Some(&address) {
+            let current = self.current();
+            let is_known = current.nodes.get(&me).map(|member| member.address == address);
+            if is_known == Some(true) && current.is_committed {
                 return;
             }
-            if known.is_some()
+            if is_known == Some(false)
                 && let Err(reason) = self.change(MemberChange::Move(me, address.clone())).await
             {
                 tracing::warn!("can't announce this node's new address {address} to the cluster yet: {reason}");
@@ -578,8 +632,8 @@ impl Members {
 
 /// Saves the members' addresses in the data directory whenever they change, so that the node can restart without
 /// `--peers`. Runs until Raft stops.
-pub(crate) async fn save_members(raft: Raft, dir: PathBuf) {
-    let mut metrics = raft.server_metrics();
+pub(crate) async fn save_members(raft: Raft, mut changes: watch::Receiver<()>, dir: PathBuf) {
+    let metrics = raft.server_metrics();
     let mut known = BTreeMap::new();
     loop {
         let members: BTreeMap<NodeId, String> = {
@@ -593,7 +647,7 @@ pub(crate) async fn save_members(raft: Raft, dir: PathBuf) {
             }
             known = members;
         }
-        if metrics.changed().await.is_err() {
+        if changes.changed().await.is_err() {
             return;
         }
     }
@@ -601,10 +655,6 @@ pub(crate) async fn save_members(raft: Raft, dir: PathBuf) {
 
 fn list(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn without(voters: &BTreeSet<NodeId>, id: NodeId) -> BTreeSet<NodeId> {
-    voters.iter().copied().filter(|voter| *voter != id).collect()
 }
 
 fn transient(error: impl std::fmt::Display) -> MemberChangeError {

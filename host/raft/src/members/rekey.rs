@@ -31,6 +31,16 @@ pub enum Rekey {
 }
 
 impl Rekey {
+    /// Whether this step belongs to the rotation that has begun last on this node, whose key is `latest`. A late step of an earlier
+    /// one could retire a key that other nodes are about to use.
+    pub(crate) fn is_of_latest(&self, latest: &mut Option<Key>) -> bool {
+        let (Rekey::Accept(new) | Rekey::Use(new) | Rekey::Forget(new)) = self;
+        if matches!(self, Rekey::Accept(_)) {
+            *latest = Some(*new);
+        }
+        *latest == Some(*new)
+    }
+
     /// Returns the keys after this step, or `None` if the previous step is missing or another rotation has intervened.
     pub(crate) fn applied_to(&self, mut keys: Keys) -> Option<Keys> {
         match self {
@@ -110,6 +120,31 @@ impl Rekeying {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// As by a deposed leader and its successor.
+    #[test]
+    fn overlapping_rotations_lock_no_node_out() {
+        for seed in 0..2_000 {
+            let (mut random, mut nodes) =
+                (fastrand::Rng::with_seed(seed), vec![(Keys { valid: vec![[0; 32]], old: Vec::new() }, None); 3]);
+            let mut progress = [0; 2];
+            for _ in 0..20 {
+                let rotation = random.usize(..2);
+                for _ in 0..random.usize(..9) {
+                    let step =
+                        [Rekey::Accept, Rekey::Use, Rekey::Forget][progress[rotation] / 3]([1 + rotation as u8; 32]);
+                    let (keys, latest) = &mut nodes[progress[rotation] % 3];
+                    let after = step.applied_to(keys.clone()).filter(|_| step.is_of_latest(latest));
+                    // A rotation begins again after a rejection, or a lost response.
+                    progress[rotation] = after.map(|after| *keys = after).map_or(0, |()| (progress[rotation] + 1) % 9);
+                    assert!(
+                        nodes.iter().all(|(one, _)| nodes.iter().all(|(other, _)| one.valid.contains(other.in_use()))),
+                        "seed {seed}"
+                    );
+                }
+            }
+        }
+    }
 
     #[test]
     fn nodes_authenticate_each_other_after_each_step() {

@@ -95,3 +95,23 @@ impl From<raft::TransferLeaderError<TypeConfig>> for TransferRejection {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raftlet_entry::Vote;
+
+    use super::VoteRequest;
+
+    #[test]
+    fn a_transfer_overrides_only_the_lease_of_the_previous_term() {
+        for (is_transfer, own_term, overrides) in
+            [(true, 4, true), (true, 3, false), (true, 5, false), (false, 4, false)]
+        {
+            let (request, own) = (
+                VoteRequest { vote: Vote::new(5, 2).into(), last: None, is_transfer },
+                Vote::new_committed(own_term, 1),
+            );
+            assert_eq!(request.for_voter(own).leadership_transfer_from, overrides.then_some(own));
+        }
+    }
+}

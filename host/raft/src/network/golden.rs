@@ -198,6 +198,7 @@ fn messages_have_the_released_bytes() {
         }))),
     ];
     assert_golden("messages-4", since_level_4.map(line));
+    assert_golden("messages-5", [line(Message::Call(Call::MembersAt { change: MemberChange::Demote(3), basis: 300 }))]);
 }
 
 #[test]

@@ -46,6 +46,8 @@ pub struct Peers {
     tls: RwLock<Arc<Tls>>,
     /// Signals that a key was retired. Incoming connections are then closed, so that peers authenticate again.
     pub key_retired: watch::Sender<()>,
+    /// The new key of the rotation that has begun last.
+    rotation: Mutex<Option<secret::Key>>,
     /// The addresses from `--peers`, including this node's.
     pub addresses: BTreeMap<NodeId, String>,
     /// The address that this node announces, if one is configured.
@@ -108,6 +110,7 @@ impl Peers {
             dir,
             tls: RwLock::new(Arc::new(tls)),
             key_retired: watch::Sender::new(()),
+            rotation: Mutex::default(),
             me: RwLock::new(me),
             addresses,
             advertised: None,
@@ -144,9 +147,12 @@ impl Peers {
     pub fn rekey(&self, step: &Rekey) -> io::Result<()> {
         let me = self.me.write();
         let before = secret::of_member(&self.dir)?;
+        let is_latest = step.is_of_latest(&mut self.rotation.lock());
+        raftlet_platform::reached("rekey.step");
         let keys = step
             .applied_to(before.clone())
-            .ok_or_else(|| io::Error::other("a rotation to a different key is in progress"))?;
+            .filter(|_| is_latest)
+            .ok_or_else(|| io::Error::other("a restart or another rotation has interrupted this one"))?;
         if keys == before {
             return Ok(());
         }

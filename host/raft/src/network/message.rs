@@ -153,6 +153,12 @@ pub enum Call {
         task: TaskId,
         expected: ShortDigest,
     },
+    /// Like [`Call::Members`], but a role is set only while the membership is the one at the index `basis`. So a retry that the
+    /// network has delayed can't undo a later change. Sent only to builds that support feature level 5.
+    MembersAt {
+        change: MemberChange,
+        basis: u64,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

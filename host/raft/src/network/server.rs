@@ -405,7 +405,8 @@ async fn reply(call: Call, caller: &Caller, context: &ServerContext) -> io::Resu
             context.audit.request_round();
             PeerResponse::Done
         }
-        Call::Members(change) => context.members.reply(change).await,
+        Call::Members(change) => context.members.reply(change, None).await,
+        Call::MembersAt { change, basis } => context.members.reply(change, Some(basis)).await,
         Call::ListMembers => PeerResponse::Members(context.members.list()),
         Call::Prepare { id, activation } if (context.prepare)(id, &activation) => PeerResponse::Done,
         Call::Prepare { .. } => PeerResponse::Refused("the module is still being compiled".into()),
