@@ -105,8 +105,8 @@ impl<P> ReadMode<P> {
     fn round_max(&self) -> usize {
         match (self.are_hooks, self.are_updates()) {
             (true, _) => ROUND_HOOKS_MAX,
-            (_, true) => ROUND_UPDATES_MAX,
-            _ => ROUND_QUERIES_MAX,
+            (_, true) => limit!(ROUND_UPDATES_MAX),
+            _ => limit!(ROUND_QUERIES_MAX),
         }
     }
 }

@@ -17,6 +17,7 @@ use super::propose::APPLY_TIMEOUT;
 use super::settings::{check_size, merge_settings};
 use raftlet_contract::limits::counter_floor;
 use raftlet_entry::{BatchId, Kind};
+use raftlet_platform::limit;
 use raftlet_platform::thread;
 use raftlet_program::{
     ChangeError, CompiledModule, Compiler, Credential, DeclaredMetadata, Description, Feature, Limits, Settings,
@@ -324,7 +325,7 @@ impl Deployer {
     /// Waits until all reachable voters have compiled the module. With `by_all`, every voter must compile it; otherwise
     /// a quorum is enough after the timeout.
     pub(super) async fn prepare(&self, id: BatchId, activation: &Activation, by_all: bool) -> Result<(), String> {
-        let until = Instant::now() + PREPARE_TIMEOUT;
+        let until = Instant::now() + limit!(PREPARE_TIMEOUT, Duration::from_secs(1));
         loop {
             let is_ready = prepare(&*self.compiler, &self.view, id, activation);
             let (ready, busy, unreachable) = self.consensus.prepare(id, activation).await;

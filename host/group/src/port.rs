@@ -130,9 +130,8 @@ impl ReadPort for Port {
 
     async fn run(&self, batch: Bytes, run: Run) -> Result<QueryResults, RequestError> {
         let mut view = self.view.clone();
-        let can_run = |state: &Arc<State>| !state.any_module_of(&batch, |mount| !mount.is_compiled());
         let waited_ms = self.deadline.as_millis() as u64;
-        let state = timeout(self.deadline, view.wait_for(can_run))
+        let state = timeout(self.deadline, view.wait_for(|state| state.can_query(&batch)))
             .await
             .map_err(|_| RequestError::Lagging { waited_ms })?
             .map_err(|_| RequestError::ShuttingDown)?

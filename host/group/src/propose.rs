@@ -69,9 +69,9 @@ impl Deployer {
     ) -> Result<Arc<ChangeResult>, ChangeError> {
         let loads = matches!(kind, Kind::RestoreModule | Kind::CreateFromBackup);
         let time_limit = if loads {
-            limit!(RESTORE_TIMEOUT, Duration::from_secs(1))
+            limit!(RESTORE_TIMEOUT, Duration::from_millis(500))
         } else {
-            limit!(APPLY_TIMEOUT, Duration::from_secs(1))
+            limit!(APPLY_TIMEOUT, Duration::from_millis(500))
         };
         let checked = |basis| {
             let state = self.view.borrow();
@@ -80,6 +80,7 @@ impl Deployer {
         let mut first_lost = None;
         loop {
             let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
+            raftlet_platform::reached("change.proposed");
             match timeout(time_limit, proposed).await {
                 Ok(Resolution::Changed(done)) => {
                     return match &done.result {
@@ -87,12 +88,16 @@ impl Deployer {
                         Err(reason) => Err(ChangeError::Rejected(reason.clone())),
                     };
                 }
-                Ok(Resolution::Unknown(reason)) => return Err(ChangeError::Unknown(reason.to_string())),
+                Ok(Resolution::Unknown(reason)) => {
+                    raftlet_platform::reached("change.replaced");
+                    return Err(ChangeError::Unknown(reason.to_string()));
+                }
                 Ok(Resolution::Lost) if first_lost.get_or_insert_with(Instant::now).elapsed() >= APPLY_TIMEOUT => {
                     return Err(ChangeError::Rejected(NO_LEADER.into()));
                 }
                 Ok(Resolution::Lost) => sleep(RETRY_PAUSE).await,
                 Err(_) => {
+                    raftlet_platform::reached("change.timed-out");
                     let seconds = time_limit.as_secs();
                     let reason = format!("the change was not applied within {seconds} s, but it may still take effect");
                     return Err(ChangeError::Unknown(reason));

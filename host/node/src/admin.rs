@@ -79,7 +79,9 @@ impl AdminService {
 
     async fn backup_of(&self, path: &str) -> Result<Backup, String> {
         let state = self.current_state(path).await?;
-        let at = state.find_context(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
+        // Until its first deployment has run, a module is only an empty placeholder.
+        let deployed = state.mount(path).filter(|mount| mount.is_compiled());
+        let at = deployed.and(state.find_context(path)).ok_or_else(|| format!("no module is deployed at {path}"))?;
         let path = path.to_owned();
         self.write_backup(at.log_id, move |file| write_module(&state, &path, file)).await
     }

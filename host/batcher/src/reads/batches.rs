@@ -37,7 +37,7 @@ pub(super) async fn rounds<P: ReadPort>(
     loop {
         let slot = slots.clone().acquire_owned().await.expect("never closed");
         let mut round = Vec::new();
-        if waiting.recv_many(&mut round, ROUND_QUERIES_MAX).await == 0 {
+        if waiting.recv_many(&mut round, limit!(ROUND_QUERIES_MAX)).await == 0 {
             return;
         }
         metrics.read_rounds.inc();
@@ -77,7 +77,7 @@ async fn run<P: ReadPort>(
     let id = RequestId::of_queries();
     let mut reply_bytes_left = REPLIES_BYTES_MAX;
     let mut parts = Vec::with_capacity(1);
-    for first in (0..count).step_by(RUN_QUERIES_MAX) {
+    for first in (0..count).step_by(limit!(RUN_QUERIES_MAX)) {
         if reply_bytes_left == 0 {
             break;
         }
@@ -85,7 +85,7 @@ async fn run<P: ReadPort>(
         if batch.waiter.respond.is_closed() || Instant::now() >= until {
             return Err(late());
         }
-        let last = count.min(first + RUN_QUERIES_MAX);
+        let last = count.min(first + limit!(RUN_QUERIES_MAX));
         let positions = first as u32..last as u32;
         let run = Run { id, positions, reply_bytes_max: reply_bytes_left, memory_bytes_max: None, is_followed: false };
         let QueryResults { index, term, replies, .. } = port.run(batch.archive.clone(), run).await?;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use raftlet_contract::Batch;
 use raftlet_entry::Kind;
 
+use crate::Mount;
 use crate::{Activation, DataChangePayload, Exposure, ROOT, Removal, RestorePayload, State, TokenChange};
 
 /// The last change at each path, the newest last. Not replicated: a state that comes from a snapshot counts as changed everywhere at that snapshot.
@@ -106,6 +107,20 @@ impl State {
         self.route(path).map_or_else(|| self.applied_index(), |(at, _)| self.context_of(at).log_id.index)
     }
 
+    /// Whether the modules can answer this batch of queries. A module that has inherited a path from a removed one must first
+    /// reach that removal, or it would respond with a state that the path never had.
+    pub fn can_query(&self, batch: &[u8]) -> bool {
+        let is_before_removal = |mount: &Mount| {
+            let later = mount.lag.iter().flat_map(|lag| self.changes.after(lag.applied.log_id.index));
+            let nested =
+                Vec::from_iter(later.filter(|path| {
+                    *path != mount.path() && is_within(mount.path(), path) && self.mount(path).is_none()
+                }));
+            is_affected(&nested, Kind::Batch, batch)
+        };
+        !self.any_module_of(batch, |mount| !mount.is_compiled() || is_before_removal(mount))
+    }
+
     /// Whether a request with this path that was prepared at `basis` is outdated.
     pub fn changed_since(&self, basis: u64, path: &str) -> bool {
         self.changes.after(basis).any(|changed| is_within(changed, path))
@@ -131,6 +146,23 @@ mod tests {
     use super::*;
     use crate::testing::with_modules;
 
+    fn request(path: &str) -> Request {
+        Request { method: Method::Post, path: path.into(), query: String::new(), headers: Vec::new(), body: Vec::new() }
+    }
+
+    #[test]
+    fn queries_for_a_removed_module_wait_until_the_one_above_has_reached_the_removal() {
+        let mut state = crate::testing::at_level(raftlet_entry::LEVEL, &["/", "/b"]);
+        let lag = crate::Lag { applied: state.context(), since: std::time::Instant::now(), tasks: 1, has_tick: false };
+        Arc::make_mut(&mut state.mounts[0]).lag = Some(lag);
+        for (path, later) in [("/c", 0), ("/a", 1)] {
+            state.cluster.changes.record(Kind::RemoveModule, path.as_bytes(), lag.applied.log_id.index + later, 0);
+        }
+        for path in ["/x", "/a/x", "/b/x", "/c/x"] {
+            assert_eq!(state.can_query(&Batch { commands: vec![request(path)] }.to_bytes()), path != "/a/x", "{path}");
+        }
+    }
+
     #[test]
     fn a_change_outdates_earlier_requests_at_and_below_its_path() {
         let mut state = with_modules(&["/", "/a", "/ab"]);
@@ -138,13 +170,6 @@ mod tests {
         state.cluster.changes.record(Kind::RemoveModule, b"/a", 7, 70);
         state.cluster.changes.record(Kind::ChangeTokens, &TokenChange::Used(Vec::new()).to_bytes(), 9, 90);
         for (path, last, last_ms) in [("/a", 7, 70), ("/a/x", 7, 70), ("/ab", 5, 0), ("/", 5, 0)] {
-            let request = |path: &str| Request {
-                method: Method::Put,
-                path: path.into(),
-                query: String::new(),
-                headers: Vec::new(),
-                body: Vec::new(),
-            };
             let batch = Batch { commands: vec![request("/other"), request(path)] }.to_bytes();
             for basis in 0..10 {
                 assert_eq!(state.changed_since(basis, path), basis < last, "{path} {basis}");
