@@ -66,11 +66,14 @@ pub fn run(sh: &Shell, from: Option<&str>, program: &Path) -> Result<()> {
             |test: &&&str| [".rs", "/main.rs"].iter().any(|end| sh.path_exists(format!("tests/tests/{test}{end}")));
         let tests = TESTS.iter().filter(exists).flat_map(|test| ["--test", test]);
         let skipped = DIFFERENT.iter().flat_map(|(_, tests)| *tests).flat_map(|test| ["--skip", test]);
-        cmd!(sh, "{cargo} test --locked --workspace --no-fail-fast {tests...} -- --test-threads 2 {skipped...}")
-            .env("RAFTLET_BIN", program)
-            .env("RAFTLET_GUESTS", &guests)
-            .run()
-            .context("the earlier commit's tests fail against the current binary")?;
+        cmd!(
+            sh,
+            "{cargo} test --locked --package raftlet-tests --no-fail-fast {tests...} -- --test-threads 4 {skipped...}"
+        )
+        .env("RAFTLET_BIN", program)
+        .env("RAFTLET_GUESTS", &guests)
+        .run()
+        .context("the earlier commit's tests fail against the current binary")?;
     }
     println!("=== testing the current client against the last release");
     sh.cmd(stress::system_test(sh, "features")?)

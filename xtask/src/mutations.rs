@@ -39,6 +39,8 @@ struct Edit {
 /// A test that must fail.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Check {
+    /// `simulation`: the cluster simulation, until a seed fails.
+    Simulation,
     /// `unit CRATE FILTER`: of one crate, named without `raftlet-`.
     Unit { krate: String, filter: String },
     /// `system MODULE [FILTER] [VARIABLE=VALUE ...]`: a module of the system tests, such as `faults::soak`, with the binary of the copy.
@@ -138,6 +140,7 @@ impl Check {
     fn parse(line: &str) -> Result<Check> {
         let mut words = line.split_whitespace();
         let check = match (words.next(), words.next()) {
+            (Some("simulation"), None) => Check::Simulation,
             (Some("unit"), Some(krate)) => match (words.next(), words.next()) {
                 (Some(filter), None) => Check::Unit { krate: krate.into(), filter: filter.into() },
                 _ => bail!("a check of one crate is `unit CRATE FILTER`, not {line:?}"),
@@ -152,7 +155,9 @@ impl Check {
                 }
                 Check::System { test: test.into(), filter, variables }
             }
-            _ => bail!("a check is `unit CRATE FILTER` or `system MODULE [FILTER] [VARIABLE=VALUE ...]`, not {line:?}"),
+            _ => bail!(
+                "a check is `simulation`, `unit CRATE FILTER` or `system MODULE [FILTER] [VARIABLE=VALUE ...]`, not {line:?}"
+            ),
         };
         Ok(check)
     }
@@ -161,6 +166,7 @@ impl Check {
 impl std::fmt::Display for Check {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Check::Simulation => write!(f, "simulation"),
             Check::Unit { krate, filter } => write!(f, "unit {krate} {filter}"),
             Check::System { test, filter, .. } => {
                 write!(f, "system {test}{}", filter.as_ref().map(|filter| format!("::{filter}")).unwrap_or_default())

@@ -30,7 +30,13 @@ struct StressTest {
     about: &'static str,
 }
 
-const STRESS_TESTS: [StressTest; 11] = [
+const STRESS_TESTS: [StressTest; 12] = [
+    StressTest {
+        name: SIMULATION,
+        filter: "raftlet-simulation::runner::random_seeds",
+        length: Length::Minutes("RAFTLET_SIMULATION_SECONDS", 60),
+        about: "whole clusters in virtual time, with new seeds on all cores; --seed prints one's trace",
+    },
     StressTest {
         name: "linearizability",
         filter: "faults::linearizability::",
@@ -98,6 +104,7 @@ const STRESS_TESTS: [StressTest; 11] = [
         about: "rolling upgrades and rollbacks between the last release and this build, under faults and load",
     },
 ];
+const SIMULATION: &str = "simulation";
 const UPGRADE: &str = "upgrade";
 const MUTATIONS: &str = "mutations";
 const MUTATIONS_ABOUT: &str = "mutation tests: each bug in tests/mutations.toml must make a test fail";
@@ -106,7 +113,7 @@ const MUTATIONS_ABOUT: &str = "mutation tests: each bug in tests/mutations.toml 
 pub struct Options {
     /// The test to run; omit it to list the tests and their default lengths
     name: Option<String>,
-    /// Duration, for linearizability, soak, deploy, feed and upgrade
+    /// Duration, for simulation, linearizability, soak, deploy, feed and upgrade
     #[arg(long)]
     minutes: Option<u64>,
     /// Number of cuts (power-cut), kills (crash-loop), rounds (bit-rot) or requests (schedule, etcd)
@@ -115,7 +122,7 @@ pub struct Options {
     /// Random seed, to reproduce a run
     #[arg(long)]
     seed: Option<u64>,
-    /// Test the release build (not for failpoints and mutations)
+    /// Test the release build (not for simulation, failpoints and mutations)
     #[arg(long)]
     release: bool,
     /// Run only this failpoint, or these mutations
@@ -145,13 +152,14 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     let test = test.with_context(|| format!("unknown test {name}; `cargo xtask stress` lists them"))?;
     let mut variables = variables(test, options)?;
     let started = Instant::now();
-    let binary = binary(sh, options.release)?;
-    guests::build_for_tests(sh, None)?;
+    if name != SIMULATION {
+        variables.push(("RAFTLET_BIN", binary(sh, options.release)?.display().to_string()));
+        guests::build_for_tests(sh, None)?;
+    }
     if let Some(commit) = &options.from {
         let old = earlier::build(sh, commit, options.release)?;
         variables.push(("RAFTLET_OLD_BIN", old.display().to_string()));
     }
-    println!("{} on {}", test.name, binary.display());
     // Those with this in their names need what only dev builds have.
     let skipped: &[&str] = if options.release { &["--skip", "failpoint"] } else { &[] };
     let mut command = sh
@@ -159,7 +167,7 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
         .args(filter_args(test.filter))
         .args(["--nocapture", "--test-threads=2"])
         .args(skipped);
-    command = command.env("RAFTLET_BIN", binary).envs(environment(sh));
+    command = command.envs(environment(sh));
     for (name, value) in variables {
         println!("{name}={value}");
         command = command.env(name, value);
@@ -193,6 +201,7 @@ fn variables(test: &StressTest, options: &Options) -> Result<Vec<(&'static str, 
     };
     match test.length {
         Length::All(..) => options.only_these(&["seed", "only"])?,
+        _ if test.name == SIMULATION => options.only_these(&[allowed, "seed"])?,
         _ if test.name == UPGRADE => options.only_these(&[allowed, "seed", "release", "from"])?,
         _ => options.only_these(&[allowed, "seed", "release"])?,
     }
@@ -218,7 +227,7 @@ fn binary(sh: &Shell, release: bool) -> Result<PathBuf> {
 /// Builds the binary of the system tests whose names begin with `prefix`, such as `faults::soak::`.
 pub fn system_test(sh: &Shell, prefix: &str) -> Result<PathBuf> {
     let mut targets = build::test_targets(sh)?;
-    targets.retain(|target| target.is_system_test() && prefix.split("::").next() == Some(&target.suite));
+    targets.retain(|target| prefix.split("::").next() == Some(&target.suite));
     let built = build::tests_command(sh, &targets).stderr(Stdio::inherit()).output()?;
     let executable = build::executables(&targets, &String::from_utf8(built.stdout)?)?.pop();
     Ok(executable.with_context(|| format!("there are no system tests {prefix}"))?.1)

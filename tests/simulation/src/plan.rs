@@ -23,6 +23,9 @@ pub struct Plan {
     pub changes: Mix<operators::Kind>,
     pub member_changes: Mix<members::Kind>,
     pub faults: Mix<faults::Kind>,
+    pub faults_at_once: usize,
+    /// How much the log grows between two snapshots.
+    pub snapshot_bytes: usize,
     /// The longest delays without a fault.
     pub network_ms: u64,
     pub disk_ms: u64,
@@ -30,7 +33,6 @@ pub struct Plan {
     /// A connection with this many packets in flight blocks its writer.
     pub packets_max: usize,
     pub idempotency_window_ms: u64,
-    pub idempotency_keys_max: u64,
 }
 
 /// The kinds of some activity, and the mean time between two of them.
@@ -59,22 +61,27 @@ impl Plan {
             nodes: pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]),
             uses_seeds: fastrand::bool(),
             has_faults_during_bootstrap: one_in(3),
-            duration_ms: pick(&[10_000, 20_000, 30_000]),
-            heartbeat_ms: pick(&[50, 100, 200]),
-            requests: Mix::choose(&clients::KINDS[..2], &clients::KINDS, &[40, 80, 300]),
-            changes: Mix::choose(&operators::KINDS[..1], &operators::KINDS, &[100, 400, 2_000]),
-            member_changes: Mix::choose(&[], if one_in(3) { &[] } else { &members::KINDS }, &[100, 1_500]),
-            faults: Mix::choose(&[], &faults::KINDS, &[300, 800, 2_000]),
+            duration_ms: pick(&[8_000, 12_000, 20_000]),
+            heartbeat_ms: pick(&[50, 100, 100, 200]),
+            requests: Mix::choose(&clients::KINDS[..2], &clients::KINDS, &[60, 120, 250]),
+            changes: Mix::choose(&operators::KINDS[..2], &operators::KINDS, &[200, 400, 1_500]),
+            member_changes: if one_in(4) {
+                Mix::choose(&[], &[], &[0])
+            } else {
+                Mix::choose(&[pick(&members::KINDS); 2], &members::KINDS, &[100, 800])
+            },
+            faults: Mix::choose(&faults::main_kinds(), &faults::KINDS, &[200, 600, 1_500]),
+            faults_at_once: pick(&[1, 2, 2, 3]),
+            snapshot_bytes: pick(&[1, 1, 1, 8 << 10, 1 << 20]),
             network_ms: pick(&[0, 2, 8]),
             disk_ms: pick(&[0, 2, 8]),
             thread_ms: pick(&[0, 2, 10]),
             packets_max: pick(&[3, 1_000]),
             idempotency_window_ms: pick(&[2_000, 600_000]),
-            idempotency_keys_max: pick(&[8, 1_000]),
         }
     }
 
-    /// Each node has settings of its own, except for Raft's timing. Some are below what the flags allow.
+    /// Each node has settings of its own, except for Raft's timing and the log's size. Some are below what the flags allow.
     pub fn adjust(&self, settings: &mut Settings) {
         let millis = |choices: &[u64]| Duration::from_millis(pick(choices));
         let heartbeat = Duration::from_millis(self.heartbeat_ms);
@@ -82,7 +89,7 @@ impl Plan {
         settings.batching.mode = pick(&[Batching::Adaptive, Batching::Adaptive, Batching::Fixed, Batching::Off]);
         settings.batching.max_ops = pick(&[2, 1_024]);
         settings.limits.request_timeout = millis(&[1_000, 3_000, 10_000]);
-        settings.snapshots.log_bytes = pick(&[1, 1, 1, 8 << 10, 1 << 20]);
+        settings.snapshots.log_bytes = self.snapshot_bytes;
         settings.snapshots.bandwidth = pick(&[0, 64 << 10]);
         settings.checks.audit_interval = millis(&[300, 1_000]);
         settings.checks.checkpoint_interval = millis(&[0, 2_000]);

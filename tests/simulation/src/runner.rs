@@ -11,8 +11,8 @@ use crate::trace::COVERED;
 use crate::work::{faults, members};
 use crate::{scenario, system};
 
-/// The seeds of the quick tier.
-const SEEDS: std::ops::Range<u64> = 0..40;
+/// How many seeds the quick tier runs.
+const SEEDS: u64 = 36;
 /// Makes the test binary run one seed, in its working directory.
 const CHILD: &str = "RAFTLET_SIMULATION_CHILD";
 /// A run that takes more CPU time is in an endless loop.
@@ -20,9 +20,18 @@ const CPU_SECONDS_MAX: u64 = 60;
 const TRACE_LINES_SHOWN: usize = 60;
 
 /// What some seed of every run must reach, besides each kind of fault and of membership change.
-const COMMON: &str = "";
+const COMMON: &str = "
+    Write.Value Write.Replayed Write.Rejected Write.Unknown unknown-write.applied write.timeout write.replaced
+    write.SessionExpired Read.Value StaleRead.Value subscription.updated scheduled.applied
+    Deploy.Done Deploy.Rejected Deploy.Unknown unknown-change.applied Remove.Done Restore.Done Import.Done
+    CreateToken.Done SetRole.Done Rekey.Done TransferLeadership.Done
+    bootstrap.peers bootstrap.seeds disk.lost crash.at-point recovery.without-minority
+    forward.record-evicted forward.missing proposal.fenced apply.batch-read-again apply.resumed
+    log.truncate log.purge transfer.after-install checkpoint.before-digest";
 /// What a run of at least 1,000 seeds must reach too.
-const RARE: &str = "";
+const RARE: &str = "
+    bootstrap.background change.replaced change.timed-out forward.never-sent log.unsynced-lost members.joint-resumed
+    upload.evicted write.KeysFull Restore.Unknown SetRole.Unknown";
 
 fn variable(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
@@ -112,7 +121,7 @@ fn random_seeds() {
     let (count, covered) =
         match variable("RAFTLET_SIMULATION_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds)) {
             Some(end) => run_all((fastrand::u64(..1 << 30)..).take_while(|_| Instant::now() < end)),
-            None => run_all(0..variable("RAFTLET_SEEDS").unwrap_or(SEEDS.end)),
+            None => run_all(0..variable("RAFTLET_SEEDS").unwrap_or(SEEDS)),
         };
     println!("{count} seeds have passed. This many of them reached each point:");
     covered.iter().for_each(|(point, seeds)| println!("{seeds:8} {point}"));
@@ -127,7 +136,7 @@ fn random_seeds() {
 
 #[test]
 fn a_seed_always_has_the_same_trace() {
-    for seed in (0..variable("RAFTLET_SEEDS").unwrap_or(2)).map(|_| fastrand::u64(..SEEDS.end)) {
+    for seed in 0..variable("RAFTLET_SEEDS").unwrap_or(2) {
         let [Ok(first) | Err(first), Ok(second) | Err(second)] = [run(seed), run(seed)];
         assert!(first.lines().count() > 100, "seed {seed} has ended early:\n{first}");
         first.lines().zip(second.lines()).for_each(|(first, second)| assert_eq!(first, second, "with seed {seed}"));

@@ -8,7 +8,7 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use crate::check::committed;
-use crate::check::history::{self, Outcome};
+use crate::check::history::{self, Outcome, Retries};
 use crate::check::model::{Model, data_of};
 use crate::module;
 use crate::plan::{PLAN, one_in, sleep_ms};
@@ -29,7 +29,7 @@ pub async fn run() {
     let (clients, operators, members) =
         (spawn_local(clients::run()), spawn_local(operators::run()), spawn_local(members::run()));
     if !PLAN.has_faults_during_bootstrap {
-        within(RECOVERY, "the bootstrap ends", until(members::is_bootstrapped)).await;
+        within(RECOVERY, "the bootstrap ends", watch_bootstrap()).await;
     }
     faults::run().await;
 
@@ -79,6 +79,24 @@ fn start_nodes() {
     }
 }
 
+/// No node may be ready while the first one leads and holds writes back.
+async fn watch_bootstrap() {
+    let blocks_writes = || {
+        node::active()[0].services().is_some_and(|first| {
+            first.group.consensus.proposals.is_bootstrapping() && first.group.consensus.leader() == (Some(1), 1)
+        })
+    };
+    while !members::is_bootstrapped() {
+        sleep_ms(50).await;
+        for node in node::active() {
+            assert!(
+                !(readiness(node).await == Some(Ok(())) && blocks_writes()),
+                "{node} is ready during the bootstrap"
+            );
+        }
+    }
+}
+
 async fn serve_without_a_minority() {
     let mut nodes = node::active();
     fastrand::shuffle(&mut nodes);
@@ -99,6 +117,14 @@ async fn serve(nodes: &[&'static Node]) {
         within(RECOVERY, &format!("{node} serves clients"), serve_clients(node)).await;
     }
     let node = *fastrand::choice(nodes).unwrap();
+    for retries in [Retries::Key, Retries::Session] {
+        within(
+            RECOVERY,
+            &format!("{node} serves a write with a {retries:?}"),
+            succeed(|| clients::write_twice(node, retries)),
+        )
+        .await;
+    }
     within(RECOVERY, &format!("{node} deploys a module"), succeed(|| operators::deploy(node, "/a"))).await;
 }
 

@@ -16,6 +16,8 @@ use crate::stress;
 /// A test that hangs also counts as having caught the bug.
 const UNIT_SECONDS_MAX: u64 = 120;
 const SYSTEM_SECONDS_MAX: u64 = 600;
+const SIMULATION_SECONDS_MAX: u64 = 3_600;
+const SIMULATION_SEEDS: &str = "600";
 /// The exit status of `timeout` when the time limit is reached.
 const TIMED_OUT: i32 = 124;
 
@@ -121,14 +123,10 @@ impl<'a> Sandbox<'a> {
     pub(super) fn check(&self, check: &Check, log: &Path) -> Result<CheckResult> {
         let started = Instant::now();
         let mut command = match check {
-            Check::Unit { krate, filter } => {
-                let mut targets = build::test_targets(&self.copy)?;
-                targets.retain(|target| target.package == format!("raftlet-{krate}"));
-                let messages = run_build(self.in_copy(build::tests_command(&self.copy, &targets)), log)?;
-                let executables = build::executables(&targets, &messages)?;
-                let mut command = self.tests(UNIT_SECONDS_MAX);
-                command.args(["sh", "-c", r#"for test; do "$test" "$0" || exit; done"#, filter]);
-                command.args(executables.iter().map(|(_, file)| file)).current_dir(&targets[0].directory);
+            Check::Unit { krate, filter } => self.unit_tests(krate, filter, UNIT_SECONDS_MAX, log)?,
+            Check::Simulation => {
+                let mut command = self.unit_tests("simulation", "random_seeds", SIMULATION_SECONDS_MAX, log)?;
+                command.env("RAFTLET_SEEDS", SIMULATION_SEEDS);
                 command
             }
             Check::System { test, filter, variables } => {
@@ -168,6 +166,18 @@ impl<'a> Sandbox<'a> {
         };
         println!("{check} {result} ({} s, {build_seconds} of them for building)", started.elapsed().as_secs());
         Ok(result)
+    }
+
+    /// Builds a crate's tests, and returns the command that runs some of them.
+    fn unit_tests(&self, krate: &str, filter: &str, seconds_max: u64, log: &Path) -> Result<Command> {
+        let mut targets = build::test_targets(&self.copy)?;
+        targets.retain(|target| target.package == format!("raftlet-{krate}"));
+        let messages = run_build(self.in_copy(build::tests_command(&self.copy, &targets)), log)?;
+        let executables = build::executables(&targets, &messages)?;
+        let mut command = self.tests(seconds_max);
+        command.args(["sh", "-c", r#"for test; do "$test" "$0" || exit; done"#, filter]);
+        command.args(executables.iter().map(|(_, file)| file)).current_dir(&targets[0].directory);
+        Ok(command)
     }
 
     /// Makes a build use the copy's target directory, and no lints: many bugs leave something unused.

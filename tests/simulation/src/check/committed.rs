@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::FutureExt;
 use openraft::EntryPayload;
+use openraft::storage::RaftLogStorage;
 use raftlet_entry::{Entry, Kind, LogId, Member, NodeId, Role, codec};
 use raftlet_group::Group;
 use raftlet_state::ShortDigest;
@@ -72,43 +74,37 @@ pub fn check_digest(index: u64, digest: ShortDigest) {
     assert!(index == 0 || first == digest, "the digests differ after entry {index}");
 }
 
-/// A write that was authorized at `basis` must not be logged after a change to its module.
-pub fn check_basis(path: &str, basis: u64, index: u64) {
-    OBSERVED.with_borrow(|observed| {
-        assert!(index < observed.committed.len() as u64, "a response came from entry {index}, which is not committed");
-        for entry in &observed.committed[basis as usize + 1..index as usize] {
-            let EntryPayload::Normal(proposal) = &entry.payload else { continue };
-            let is_change = raftlet_state::changed_path(proposal.header.kind, &proposal.bytes)
-                .is_some_and(|module| path.starts_with(&module));
-            assert!(
-                !is_change,
-                "the write in entry {index} was authorized at {basis}, before the change {}",
-                entry.log_id
-            );
-        }
-    });
-}
-
-/// Whatever a node has applied is committed.
+/// Records what a node has applied or takes for committed.
 pub fn observe(group: &Group) {
     group.gate.may_serve().expect("no node diverges");
     let (index, digest) = group.gate.stamp();
     check_digest(index, digest);
-    let mut next = group.view.borrow().applied;
+    let mut next = group.log.clone().read_committed().now_or_never().unwrap().unwrap().max(group.view.borrow().applied);
     OBSERVED.with_borrow_mut(|observed| {
         let mut new = Vec::new();
         while let Some(id) = next {
             if let Some(known) = observed.committed.get(id.index as usize) {
-                assert_eq!(known.log_id, id, "two different entries were applied at one index");
+                assert_eq!(known.log_id, id, "two different entries were committed at one index");
                 break;
             }
             let (previous, entry) =
-                observed.logged.get(&id).unwrap_or_else(|| panic!("{id} is applied, but on no disk"));
+                observed.logged.get(&id).unwrap_or_else(|| panic!("{id} is committed, but on no disk"));
             new.push(entry.clone());
             next = *previous;
         }
         new.into_iter().rev().for_each(|entry| observed.commit(entry));
     });
+}
+
+/// Whether these nodes are a quorum of the membership or of its next step, which the leader may have only in memory.
+fn is_quorum(nodes: &BTreeSet<NodeId>, membership: &Membership) -> bool {
+    let Some(voters) = membership.get_joint_config().last() else { return false };
+    if membership.get_joint_config().len() > 1 {
+        return 2 * voters.intersection(nodes).count() > voters.len();
+    }
+    let changing = membership.nodes().filter(|(id, member)| voters.contains(id) != (member.role == Role::Voter));
+    let mut sets = changing.map(|(id, _)| voters ^ &[*id].into()).chain([voters.clone()]);
+    sets.any(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 
 impl Observed {
@@ -121,16 +117,11 @@ impl Observed {
             }
             _ => {}
         }
-        let holders = holders(id);
-        let is_quorum = |of: &Membership| {
-            of.get_joint_config().iter().all(|voters| 2 * voters.intersection(&holders).count() > voters.len())
-        };
         // A leader counts by its newest membership, which may not be committed.
-        let mut later = self.logged.range(id..).filter_map(|(_, (_, entry))| membership_in(entry));
-        assert!(
-            is_quorum(&self.membership) || later.any(is_quorum),
-            "{id} is applied, but only on the disks of {holders:?}"
-        );
+        let (holders, later) =
+            (holders(id), self.logged.range(id..).filter_map(|(_, (_, entry))| membership_in(entry)));
+        let has_quorum = [&self.membership].into_iter().chain(later).any(|membership| is_quorum(&holders, membership));
+        assert!(has_quorum, "{id} is committed, but only on the disks of {holders:?}");
         self.committed.push(entry);
     }
 

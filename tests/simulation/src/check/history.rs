@@ -19,6 +19,8 @@ pub enum Request {
         id: u64,
         retries: Retries,
         repeat_ms: Option<u64>,
+        /// The index of the state on which it was authorized.
+        basis: u64,
     },
     Read,
     StaleRead,
@@ -35,6 +37,9 @@ pub enum Request {
     /// Sets the register at the operation's path.
     Import {
         value: u64,
+    },
+    CreateToken {
+        name: u64,
     },
     SetRole {
         member: NodeId,
@@ -103,11 +108,15 @@ pub fn begin(node: &Node, path: &'static str, request: Request) -> impl FnOnce(O
             tracing::info!("op {number}: {outcome:?}");
             let name = |text: String| String::from_iter(text.chars().take_while(char::is_ascii_alphabetic));
             cover(&format!("{}.{}", name(format!("{request:?}")), name(format!("{outcome:?}"))));
-            // No operator reduces a cluster to one voter, so that is a quorum only during the bootstrap.
+            // The bootstrap node alone is a quorum, but must not acknowledge anything.
             if let (Request::Write { .. }, Outcome::Value { index, .. })
             | (Request::Deploy { .. }, Outcome::Done { index: Some(index) }) = (request, &outcome)
             {
-                assert!(committed::copies(*index) >= PLAN.nodes.min(2), "op {number} was acknowledged with one copy");
+                assert!(
+                    committed::copies(*index) >= PLAN.nodes.min(2)
+                        || all.iter().any(|earlier| matches!(earlier.request, Request::SetRole { .. })),
+                    "op {number} was acknowledged with one copy"
+                );
             }
             (all[number].outcome, all[number].committed.1, all[number].ended) =
                 (outcome.clone(), committed::last_index(), all.len());
@@ -132,20 +141,25 @@ pub fn check(model: &Model) {
 /// Returns the index of the entry whose effect the operation has seen.
 fn check_operation(model: &Model, operation @ Operation { path, .. }: &Operation, floor: u64) -> Option<u64> {
     match (operation.request, &operation.outcome) {
-        (_, Outcome::Rejected(_) | Outcome::Unknown(_)) | (Request::SetRole { .. }, _) => None,
+        (_, Outcome::Rejected(_) | Outcome::Unknown(_)) => None,
+        (Request::SetRole { member, role }, _) => {
+            let is_done = (floor..=operation.committed.1).any(|at| model.has_role(at, member, role));
+            assert!(is_done, "a change of members was acknowledged before it was committed: {operation:?}");
+            None
+        }
         (Request::Read | Request::StaleRead, &Outcome::Value { index, value }) => {
-            assert_eq!(value, model.value(index, path), "a read has the wrong value: {operation:?}");
-            let is_current = (floor..=floor.max(index)).any(|at| model.value(at, path) == value);
-            assert!(
-                is_current || operation.request == Request::StaleRead,
-                "a read is older than entry {floor}: {operation:?}"
-            );
-            (0..=index).rev().take_while(|at| model.value(*at, path) == value).last()
+            // Reads that run together all have the index of the oldest module among them.
+            let oldest = if operation.request == Request::Read { index.max(floor) } else { index };
+            let seen = (oldest..=operation.committed.1).find(|at| model.value(*at, path) == value);
+            Some(seen.unwrap_or_else(|| {
+                panic!("a read has a wrong value, or one from before entry {oldest}: {operation:?}")
+            }))
         }
         (Request::Backup, &Outcome::Done { index: Some(index) }) => {
             assert!(
-                model.module(index, path) == model.module(floor.max(index), path),
-                "a backup is older than entry {floor}: {operation:?}"
+                model.module(index, path).is_some()
+                    && model.module(index, path) == model.module(floor.max(index), path),
+                "a backup is of no module, or older than entry {floor}: {operation:?}"
             );
             None
         }

@@ -1,12 +1,12 @@
 //! Applies the committed log once more, sequentially, and requires a cause for each effect: an operation that had begun, that wasn't
 //! rejected, and that has had no other effect. After each entry, the data must equal plain maps that only those operations change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
-use raftlet_entry::{Entry, Kind, Role};
+use raftlet_entry::{Entry, Kind, NodeId, Role};
 use raftlet_group::SealingCompiler;
 use raftlet_state::{Mount, ROOT, Replica, State};
 
@@ -31,6 +31,10 @@ pub struct Model {
     /// The data after each entry.
     states: Vec<Modules>,
     current: Modules,
+    /// The membership after each entry.
+    memberships: Vec<Membership>,
+    /// When each module was last deployed, removed or restored.
+    changed: BTreeMap<&'static str, u64>,
     /// By the write's id.
     executions: BTreeMap<u64, Vec<Execution>>,
     /// The index at which each operation took effect, by its number.
@@ -68,14 +72,19 @@ impl Model {
     pub fn replay(keys: &Path) -> Model {
         let compiler = SealingCompiler { compiler: Arc::new(module::Engine), dir: keys.into() };
         let (mut replica, mut model) = (Replica::new(Arc::new(compiler), Arc::default()), Model::default());
-        let operations = history::operations();
+        let (operations, mut tokens) = (history::operations(), BTreeSet::new());
         for entry in committed::entries() {
             let (index, members) = (entry.log_id.index, replica.state.membership.clone());
             tracing::dispatcher::with_default(&tracing::Dispatch::none(), || replica.apply(&entry)).unwrap();
             committed::check_digest(index, *replica.digest.first_chunk().unwrap());
-            check_roles(&operations, members.membership(), replica.state.membership.membership());
+            model.memberships.push(replica.state.membership.membership().clone());
+            check_roles(&operations, index, members.membership(), replica.state.membership.membership());
             for (id, previous) in EXECUTED.take() {
                 model.write(&operations, id, Execution { index, previous, time_ms: replica.state.time_ms });
+            }
+            for token in replica.state.tokens.values().filter(|token| tokens.insert(token.caller.name.clone())) {
+                let request = Request::CreateToken { name: module::number(token.caller.name.as_bytes()) };
+                model.attribute(index, operations.iter().filter(|operation| operation.request == request).collect());
             }
             let data = data_of(&replica.state);
             if replica.change.as_ref().is_some_and(|change| change.result.is_ok()) {
@@ -99,6 +108,12 @@ impl Model {
     pub fn value(&self, index: u64, path: &str) -> u64 {
         let (module, register) = route(self.data(index), path);
         self.module(index, module).and_then(|registers| registers.get(register)).copied().unwrap_or(0)
+    }
+
+    pub fn has_role(&self, index: u64, member: NodeId, role: Role) -> bool {
+        let members = &self.memberships[index as usize];
+        members.get_node(&member).map(|member| member.role) == Some(role).filter(|role| *role != Role::Gone)
+            && members.voter_ids().any(|voter| voter == member) == (role == Role::Voter)
     }
 
     pub fn executions(&self, id: u64) -> &[Execution] {
@@ -156,7 +171,13 @@ impl Model {
                 .iter()
                 .filter(|operation| matches!(operation.request, Request::Write { id: own, .. } if own == id));
             let cause @ Operation { path, request, outcome, .. } = self.attribute(index, attempts.collect());
-            let Request::Write { retries, repeat_ms, .. } = *request else { unreachable!() };
+            let Request::Write { retries, repeat_ms, basis, .. } = *request else { unreachable!() };
+            let is_outdated = self.changed.iter().any(|(module, at)| path.starts_with(module) && *at > basis);
+            // Of several attempts with an unknown outcome, another one may be the cause.
+            assert!(
+                !is_outdated || retries != Retries::None,
+                "entry {index} has a write from before a change to its module: {cause:?}"
+            );
             assert!(
                 !matches!(outcome, Outcome::Value { value, .. } if *value != previous),
                 "the response should be {previous}: {cause:?}"
@@ -197,6 +218,7 @@ impl Model {
             if matches!(cause.request, Request::Restore { .. }) || self.current.len() != data.len() {
                 self.replaced.insert(cause.path, index);
             }
+            self.changed.extend((kind != ChangeData).then_some((cause.path, index)));
             self.current.clone_from(data);
         }
     }
@@ -224,17 +246,23 @@ impl Model {
     }
 }
 
-/// A member's role changes only if an operator has asked for that and wasn't rejected, or in a replacement.
-fn check_roles(operations: &[Operation], before: &Membership, after: &Membership) {
+/// A member's role changes only through a request that is pending or whose outcome is unknown, or in a replacement.
+fn check_roles(operations: &[Operation], index: u64, before: &Membership, after: &Membership) {
     for (&member, old) in before.nodes() {
         let role = after.get_node(&member).map_or(Role::Gone, |new| new.role);
         let is_requested = |operation: &Operation| {
-            operation.request == Request::SetRole { member, role } && !matches!(operation.outcome, Outcome::Rejected(_))
+            operation.request == Request::SetRole { member, role }
+                && operation.committed.0 < index
+                && match operation.outcome {
+                    Outcome::Rejected(_) => false,
+                    Outcome::Unknown(_) => true,
+                    _ => index <= operation.committed.1,
+                }
         };
         let is_replaced = || old.replaces.is_some() || before.nodes().any(|(_, other)| other.replaces == Some(member));
         assert!(
             role == old.role || role == Role::Gone && is_replaced() || operations.iter().any(is_requested),
-            "node {member} became {role:?} without a request"
+            "node {member} became {role:?} in entry {index} without a request"
         );
     }
 }

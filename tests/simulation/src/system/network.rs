@@ -18,6 +18,7 @@ use super::{node, now_ms};
 use crate::plan::PLAN;
 
 pub const HOSTS: usize = 8;
+const PORT: u16 = 9080;
 /// An attempt to connect fails after this time.
 const CONNECT_TIMEOUT_MS: u64 = 2_000;
 
@@ -28,6 +29,8 @@ type Flow = (SocketAddr, SocketAddr);
 #[derive(Clone, Copy, Default)]
 pub struct Link {
     pub blocked_until_ms: u64,
+    /// Blocks both directions of the connections that the first host opens, as a firewall does.
+    pub filtered_until_ms: u64,
     pub slow_until_ms: u64,
     pub slow_ms: u64,
 }
@@ -52,7 +55,7 @@ fn with<T>(action: impl FnOnce(&mut Network) -> T) -> T {
 }
 
 pub fn address(host: usize) -> SocketAddr {
-    ([10, 0, 0, host as u8 + 1], 9080).into()
+    ([10, 0, 0, host as u8 + 1], PORT).into()
 }
 
 fn host_of(address: SocketAddr) -> usize {
@@ -106,7 +109,10 @@ pub fn deliver() -> u64 {
         }
         in_flight.retain(|&flow @ (from, to), packets| {
             let is_connecting = |packet: &Packet| segment(packet).flags.syn && !segment(packet).flags.ack;
-            let blocked_until = links[host_of(from)][host_of(to)].blocked_until_ms;
+            let (client, server) = if to.port() == PORT { (from, to) } else { (to, from) };
+            let blocked_until = links[host_of(from)][host_of(to)]
+                .blocked_until_ms
+                .max(links[host_of(client)][host_of(server)].filtered_until_ms);
             if packets.pop_front_if(|(due, packet)| is_connecting(packet) && *due + CONNECT_TIMEOUT_MS < now).is_some()
             {
                 net.deliver(reset_of(flow));
@@ -133,10 +139,10 @@ pub fn heal() {
     });
 }
 
-/// Resets some connections at this host. Their peers notice only when they send, and may still get what is in flight.
-pub fn reset(host: usize, mut is_reset: impl FnMut() -> bool) {
+/// Resets connections at one end, chosen by that end's host and the other's. Their peers notice only when they send, and may still get what is in flight.
+pub fn reset(is_reset: impl Fn(usize, usize) -> bool) {
     with(|network| {
-        for flow in network.sockets.keys().filter(|flow| host_of(flow.0) == host && is_reset()) {
+        for flow in network.sockets.keys().filter(|flow| is_reset(host_of(flow.0), host_of(flow.1))) {
             network.net.deliver(reset_of(*flow));
             network.blocked_writers.remove(flow).into_iter().for_each(Waker::wake);
             if let Some(packets) = network.in_flight.get_mut(flow) {

@@ -161,8 +161,9 @@ impl Node {
         self.is_retired.set(true);
     }
 
-    pub fn reached(&self, point: &'static str) {
+    pub fn reached(&'static self, point: &'static str) {
         cover(point);
+        crate::work::faults::reached(self, point);
         let is_due = |crash: &mut PlannedCrash| one_in(if crash.survived.insert(point) { 12 } else { 200 });
         if let Some(PlannedCrash { loss, down_ms, .. }) = self.planned_crash.borrow_mut().take_if(is_due) {
             tracing::info!("crashes at {point}");
@@ -194,7 +195,7 @@ impl Node {
         }
         if let Some((image, loss)) = self.crashed.take() {
             if loss != Loss::Nothing {
-                network::reset(self.host.get(), || true);
+                network::reset(|local, _| local == self.host.get());
             }
             drop((self.runtime.take(), self.services.take()));
             network::close_all();

@@ -125,16 +125,26 @@ async fn attempt(
 ) -> Outcome {
     let mut request = module::write(path, id, repeat_ms);
     request.headers.extend(key.map(|key| Header { name: IDEMPOTENCY_KEY.into(), value: key.into() }));
-    let end = history::begin(node, path, Request::Write { id, retries, repeat_ms });
-    let response = node.call(async move |services| {
-        let basis = services.api().basis(path);
-        let response = services.api().command(&Client::HOST, request, basis).await;
-        (basis, response)
-    });
-    let checked = |(basis, response): (u64, Result<ModuleResponse, _>)| {
-        response.inspect(|response| committed::check_basis(path, basis, response.index))
-    };
-    end(response.await.map(checked).map(outcome_of_one))
+    let basis = node.services().map_or(0, |services| services.api().basis(path));
+    let end = history::begin(node, path, Request::Write { id, retries, repeat_ms, basis });
+    end(node
+        .call(async move |services| services.api().command(&Client::HOST, request, basis).await)
+        .await
+        .map(outcome_of_one))
+}
+
+/// Sends a new write twice with the same key, and returns the second outcome.
+pub async fn write_twice(node: &'static Node, retries: Retries) -> Outcome {
+    let (id, path) = (unique_id(), pick(&REGISTERS));
+    let key = if retries == Retries::Session { format!("{}.1.1", new_session(node)) } else { format!("key-{id}") };
+    attempt(node, path, id, (retries, Some(key.clone())), None).await;
+    attempt(node, path, id, (retries, Some(key)), None).await
+}
+
+/// The beginning of the session's keys.
+fn new_session(node: &Node) -> String {
+    let state = node.services().map(|services| services.group.view.borrow().clone()).unwrap_or_default();
+    format!("rlseq.{:x}.{}.{:x}", state.cluster_id, state.applied_index(), unique_id())
 }
 
 /// Retries at any node, sometimes early, and sometimes although the write has succeeded.
@@ -152,8 +162,7 @@ async fn write_with_retries(path: &'static str, retries: Retries, key: impl Fn(u
 
 /// A client session with a few overlapping writes.
 async fn session(node: &Node, path: &'static str) {
-    let Some(state) = node.services().map(|services| services.group.view.borrow().clone()) else { return };
-    let prefix = format!("rlseq.{:x}.{}.{:x}", state.cluster_id, state.applied_index(), unique_id());
+    let prefix = new_session(node);
     let waiting = RefCell::new(BTreeSet::from_iter(1..=3));
     let write = async |sequence: u64| {
         sleep_ms(sequence * pick(&[0, 200])).await;
@@ -168,18 +177,22 @@ async fn session(node: &Node, path: &'static str) {
 
 /// A client's own batch, which may span modules.
 async fn batch(node: &'static Node, writes: bool) {
-    let begin = |_| match (pick(&REGISTERS), unique_id()) {
-        (path, id) if writes => (
-            module::write(path, id, None),
-            history::begin(node, path, Request::Write { id, retries: Retries::None, repeat_ms: None }),
-        ),
-        (path, _) => (module::read(path), history::begin(node, path, Request::Read)),
+    let paths = Vec::from_iter((0..fastrand::usize(1..4)).map(|_| pick(&REGISTERS)));
+    let Some(basis) = node.services().and_then(|services| paths.iter().map(|path| services.api().basis(path)).min())
+    else {
+        return;
     };
-    // The response to several reads has only the index of the oldest module.
-    let (commands, ends): (Vec<_>, Vec<_>) = (0..if writes { fastrand::usize(1..4) } else { 1 }).map(begin).unzip();
+    let begin = |path| match unique_id() {
+        id if writes => (
+            module::write(path, id, None),
+            history::begin(node, path, Request::Write { id, retries: Retries::None, repeat_ms: None, basis }),
+        ),
+        _ => (module::read(path), history::begin(node, path, Request::Read)),
+    };
+    let (commands, ends): (Vec<_>, Vec<_>) = paths.into_iter().map(begin).unzip();
     let (count, archive) = (ends.len(), bytes::Bytes::from(Batch { commands }.to_bytes()));
     let response = node.call(async move |services| match services.api() {
-        api if writes => api.command_batch(&Client::HOST, archive.clone(), count, api.basis_of_batch(&archive)).await,
+        api if writes => api.command_batch(&Client::HOST, archive, count, basis).await,
         api => api.query_batch(archive, count, Consistency::Linearizable).await,
     });
     let response = response.await;

@@ -1,4 +1,4 @@
-//! The operator who changes the members, as the manual says: one procedure at a time, repeated while its outcome is unknown. Disks
+//! The operator who changes the members, as the manual says: mostly one procedure at a time, repeated while its outcome is unknown. Disks
 //! are lost here too, because that is safe only while the other voters are a quorum.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use raftlet_entry::{Member, NodeId, Role};
 use raftlet_http::NodeChange;
 use raftlet_raft::{Bootstrap, joining, reload};
 
-use super::{any_node, operators, until};
+use super::{any_node, clients, operators, until};
 use crate::check::committed::membership;
 use crate::check::history::{self, Outcome, Request};
 use crate::plan::{PLAN, one_in, pick, sleep_ms};
@@ -44,26 +44,57 @@ pub fn is_bootstrapped() -> bool {
 /// Returns when the faults have ended, and the nodes are exactly the members.
 pub async fn run() {
     until(is_bootstrapped).await;
+    // From now on, a node needs no flags.
+    node::all()
+        .filter(|node| one_in(3) && !joining::members(&node.dir).unwrap().is_empty())
+        .for_each(|node| drop(node.flags.take()));
     while let Some(kind) = PLAN.member_changes.next().await {
         let (nodes, voters) = (node::active(), Vec::from_iter(membership().voter_ids()));
         let node = pick(&nodes);
         let (id, is_voter) = (node.id.get(), voters.contains(&node.id.get()));
         let is_dispensable = !is_voter || voters.len() > 2;
+        let is_possible = match kind {
+            Join => nodes.len() < NODES_MAX,
+            Remove | ChangeRole => is_dispensable || one_in(5),
+            Rejoin => is_dispensable,
+            Replace => is_voter,
+            Move => node.is_alive(),
+        };
+        if !is_possible {
+            continue;
+        }
         tracing::info!("members: {kind:?} {node}");
         match kind {
-            Join if nodes.len() < NODES_MAX => {
+            Join => {
                 let hosts = free_hosts().into_iter().take(pick(&[1, 2]).min(NODES_MAX - nodes.len()));
                 join_all(hosts.map(|host| join(host, None))).await;
             }
-            Remove if is_dispensable => set_role(id, Role::Gone).await,
-            ChangeRole if is_dispensable => set_role(id, if is_voter { Role::Learner } else { Role::Voter }).await,
-            Replace if is_voter => replace(node, is_dispensable && !one_in(4)).await,
+            Remove | ChangeRole => {
+                let role = if matches!(kind, Remove) {
+                    Role::Gone
+                } else if is_voter {
+                    Role::Learner
+                } else {
+                    Role::Voter
+                };
+                let other_operator = async {
+                    if one_in(3) {
+                        sleep_ms(fastrand::u64(..pick(&[30, 1_000]))).await;
+                        set_role(pick(&[id, pick(&voters)]), pick(&[Role::Voter, Role::Learner, Role::Gone])).await;
+                    }
+                };
+                tokio::join!(set_role(id, role), other_operator);
+                // This decides the attempts whose outcome is unknown.
+                while !matches!(clients::write(any_node().await, clients::REGISTERS[0]).await, Outcome::Value { .. }) {
+                    sleep_ms(100).await;
+                }
+            }
+            Replace => replace(node, is_dispensable && !one_in(4)).await,
             Move => move_node(node).await,
-            Rejoin if is_dispensable => {
+            Rejoin => {
                 while_stopped(node, || reload::mark(&node.dir).unwrap()).await;
                 until(|| node.services().is_some()).await;
             }
-            _ => continue,
         }
         settle().await;
         cover(&format!("members.{kind:?}"));
@@ -114,22 +145,14 @@ async fn set_role(member: NodeId, role: Role) {
         Role::Learner => NodeChange::Demote(member),
         Role::Gone => NodeChange::Remove(member),
     };
-    for attempt in 0.. {
+    loop {
         let node = any_node().await;
         let end = history::begin(node, "", Request::SetRole { member, role });
-        match end(operators::change_nodes(node, change.clone()).await) {
-            Outcome::Done { .. } => break,
-            Outcome::Rejected(_) if attempt == 0 => return,
-            _ => sleep_ms(200).await,
+        if !matches!(end(operators::change_nodes(node, change.clone()).await), Outcome::Unknown(_)) {
+            return;
         }
+        sleep_ms(200).await;
     }
-    let members = membership();
-    let found = (members.get_node(&member).map(|member| member.role), members.voter_ids().any(|voter| voter == member));
-    assert_eq!(
-        found,
-        (Some(role).filter(|role| *role != Role::Gone), role == Role::Voter),
-        "the change of node {member} is not committed"
-    );
 }
 
 /// Starts a new node, again if its invitation is rejected.
@@ -138,7 +161,10 @@ async fn join(host: usize, replaces: Option<NodeId>) {
         let is_learner = replaces.is_none() && one_in(4);
         let invite = NodeChange::Invite { expires_in: Duration::from_hours(1), is_learner, replaces };
         let invited = any_node().await.call(async |services| services.admin.change_nodes(invite).await).await;
-        if let Some(Ok(json)) = invited {
+        if matches!(invited, Some(Err(_))) && membership().voter_ids().count() == 1 {
+            // The only voter can't be replaced.
+            return;
+        } else if let Some(Ok(json)) = invited {
             let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
             let node = Node::create(host, format!("--join {}", json["invitation"].as_str().unwrap()));
             // After a key rotation, it can't tell the members from impostors, and keeps trying.

@@ -1,14 +1,17 @@
 //! Operators' changes to modules and their data, and those to the cluster that keep its members. They may all overlap.
 
 use std::cell::RefCell;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
-use raftlet_http::{DataError, DataRequest, ModuleChange, ModuleSpec, NodeChange};
-use raftlet_program::{ChangeError, RestoreProgress};
+use raftlet_http::{DataError, DataRequest, ModuleChange, ModuleSpec, NodeChange, TokenRequest};
+use raftlet_program::{Access, Caller, ChangeError, RestoreProgress};
+use raftlet_raft::secret;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{any_node, clients, unique_id};
+use super::{any_node, clients, unique_id, until};
+use crate::check::committed;
 use crate::check::history::{self, Outcome, Request};
 use crate::module;
 use crate::plan::{PLAN, one_in, pick};
@@ -21,19 +24,25 @@ pub enum Kind {
     Remove,
     Restore,
     Import,
+    CreateToken,
     TransferLeadership,
     Rekey,
 }
 
 use Kind::*;
-pub const KINDS: [Kind; 6] = [Deploy, Remove, Restore, Import, TransferLeadership, Rekey];
+pub const KINDS: [Kind; 7] = [Deploy, CreateToken, Import, Remove, Restore, TransferLeadership, Rekey];
 /// The first is never removed or restored.
 const MODULES: [&str; 3] = ["/", "/a", "/b"];
+
+static FIRST_KEY: OnceLock<secret::Key> = OnceLock::new();
 
 thread_local!(static BACKUPS: RefCell<Vec<(Request, Bytes)>> = RefCell::default());
 
 /// Returns when the faults have ended and all requests have a response.
 pub async fn run() {
+    let first_keys = || secret::read(&node::all().next().unwrap().dir).unwrap();
+    until(|| node::all().next().unwrap().services().is_some()).await;
+    FIRST_KEY.get_or_init(|| *first_keys().unwrap().in_use());
     let mut operators = JoinSet::new();
     while let Some(kind) = PLAN.changes.next().await {
         operators.spawn_local(request(any_node().await, kind));
@@ -60,6 +69,7 @@ async fn request(node: &'static Node, kind: Kind) {
             }
         },
         Import => import(node, fastrand::usize(..MODULES.len())).await,
+        CreateToken => create_token(node).await,
         // These two interrupt all other work.
         TransferLeadership | Rekey if !one_in(3) => {}
         TransferLeadership | Rekey => {
@@ -68,11 +78,25 @@ async fn request(node: &'static Node, kind: Kind) {
                 if matches!(kind, Rekey) { NodeChange::Rekey } else { NodeChange::TransferLeadership(successor) };
             tracing::info!("at {node}: {change:?}");
             let outcome = change_nodes(node, change).await;
+            if matches!((kind, &outcome), (Rekey, Some(Outcome::Done { .. }))) {
+                check_rotation();
+            }
             tracing::info!("at {node}: {kind:?}: {outcome:?}");
             if let Some(Outcome::Done { .. }) = outcome {
                 cover(&format!("{kind:?}.Done"));
             }
         }
+    }
+}
+
+/// No member accepts the cluster's first key any more. Later keys may be back, through a rotation that overlaps.
+fn check_rotation() {
+    let have_joined = node::all().take(PLAN.nodes).all(|node| node.identity().is_some());
+    assert!(have_joined || PLAN.uses_seeds, "the key was rotated while the bootstrap was distributing it");
+    let is_member = |node: &&Node| node.is_alive() && committed::membership().get_node(&node.id.get()).is_some();
+    for node in node::active().into_iter().filter(is_member) {
+        let keys = secret::read(&node.dir).unwrap();
+        assert!(keys.is_none_or(|keys| !keys.valid.contains(FIRST_KEY.get().unwrap())), "{node} accepts a retired key");
     }
 }
 
@@ -102,12 +126,25 @@ pub async fn deploy(node: &'static Node, path: &'static str) -> Outcome {
     let version = unique_id();
     let limits = vec![
         ("idempotency_window_ms".into(), PLAN.idempotency_window_ms),
-        ("idempotency_keys_max".into(), PLAN.idempotency_keys_max),
+        (
+            "idempotency_keys_max".into(),
+            if PLAN.idempotency_window_ms < 10_000 { pick(&[8, 100_000]) } else { 100_000 },
+        ),
     ];
     // Settings are encrypted with the cluster key.
     let settings = one_in(3).then(|| ("VERSION".into(), version.to_string())).into_iter().collect();
     let spec = ModuleSpec { module: module::build(version).into(), limits, settings, ..ModuleSpec::default() };
     change(node, path, Request::Deploy { version }, ModuleChange::Deploy(spec)).await
+}
+
+async fn create_token(node: &'static Node) {
+    let name = unique_id();
+    let caller = Caller { name: name.to_string(), access: Access::Read, path: "/".into(), groups: Default::default() };
+    let end = history::begin(node, "", Request::CreateToken { name });
+    end(node
+        .call(async |services| services.admin.change_tokens(TokenRequest::Create { caller, certificate: None }).await)
+        .await
+        .map(outcome));
 }
 
 async fn back_up(node: &'static Node, from: &'static str) {
