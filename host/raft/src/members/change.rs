@@ -242,12 +242,6 @@ impl Members {
         Ok((id, expires_ms))
     }
 
-    /// All members, and whether each is reachable. Meaningful only on the leader.
-    fn reachability(&self) -> BTreeMap<NodeId, bool> {
-        let current = self.current();
-        current.nodes.keys().map(|id| (*id, current.alive.contains(id))).collect()
-    }
-
     fn key(&self) -> Result<secret::Key, String> {
         secret::of_member(&self.dir).map(|keys| *keys.in_use()).map_err(|e| e.to_string())
     }
@@ -442,9 +436,8 @@ impl Members {
                 "the key can't be rotated until all nodes in --peers or --seeds have joined".into(),
             ));
         }
-        let leader = self.rekeying.run(key, || self.reachability()).await?;
-        // A node that has joined meanwhile may still accept the old key.
-        self.confirm(current, leader).await
+        let targets = current.nodes.keys().map(|id| (*id, current.alive.contains(id))).collect();
+        self.rekeying.run(key, targets, || self.confirm(current, *self.raft.node_id())).await
     }
 
     async fn move_to(&self, current: &MembershipView, id: NodeId, address: &str) -> Result<NodeId, MemberChangeError> {

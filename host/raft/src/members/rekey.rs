@@ -65,17 +65,17 @@ pub(crate) struct Rekeying {
 }
 
 impl Rekeying {
-    /// Rotates the cluster key to `new`. Idempotent. `members` returns the current members and whether each is
-    /// reachable.
-    pub async fn run(
+    /// Rotates the cluster key to `new`. Idempotent. `targets` are the members, and whether each is reachable. `confirm` checks that
+    /// they are still all members: a node that joins must get the keys of the last completed step, or it would be locked out.
+    pub async fn run<F: Future<Output = Result<NodeId, MemberChangeError>>>(
         &self,
         new: Key,
-        members: impl Fn() -> BTreeMap<NodeId, bool>,
+        targets: BTreeMap<NodeId, bool>,
+        confirm: impl Fn() -> F,
     ) -> Result<NodeId, MemberChangeError> {
         let Ok(_guard) = self.lock.try_lock() else {
             return Err(MemberChangeError::Transient("another key rotation is in progress".into()));
         };
-        let targets = members();
         let rejection = |id: NodeId, reason: &str| {
             format!(
                 "node {id} did not accept the new key: {reason}. The old key is still valid. Start the node or remove it, then retry"
@@ -85,9 +85,7 @@ impl Rekeying {
             return Err(MemberChangeError::Permanent(rejection(*id, "it can't be reached")));
         }
         for step in [Rekey::Accept(new), Rekey::Use(new), Rekey::Forget(new)] {
-            if !targets.keys().eq(members().keys()) {
-                return Err(MemberChangeError::Transient("the membership changed during the key rotation".into()));
-            }
+            confirm().await?;
             for &id in targets.keys() {
                 // Other nodes may use the new key already.
                 self.send_step(id, &step)
@@ -95,8 +93,7 @@ impl Rekeying {
                     .map_err(|reason| MemberChangeError::Transient(rejection(id, &reason)))?;
             }
         }
-        tracing::info!("rotated the cluster key");
-        Ok(self.peers.identity().node)
+        confirm().await.inspect(|_| tracing::info!("rotated the cluster key"))
     }
 
     async fn send_step(&self, id: NodeId, step: &Rekey) -> Result<(), String> {
