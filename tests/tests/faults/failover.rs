@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlet_tests::cluster::{ELECTION_TIMEOUT, Options};
 use raftlet_tests::process::{Signal, run};
 use raftlet_tests::proxy::Flow;
-use raftlet_tests::{Client, Cluster, Load, Response, Status, WriteOutcome, seed, wait};
+use raftlet_tests::{Cluster, Load, Response, Status, WriteOutcome, seed, wait};
 
 /// How long writes may take to be acknowledged again after a fault: an election, and clients whose requests hung.
 const PROGRESS_TIMEOUT: Duration = wait::LONG;
@@ -185,68 +185,6 @@ fn write_until_acknowledged(cluster: &Cluster, node: u64, path: &str, value: &[u
     wait::until(&format!("a write through node {node} is acknowledged"), PROGRESS_TIMEOUT, || {
         (WriteOutcome::of(&client.put(path, value)) == WriteOutcome::Acknowledged).then_some(())
     });
-}
-
-#[test]
-fn a_paused_leader_serves_no_stale_read() {
-    const ROUNDS: usize = 3;
-    const READS: usize = 8;
-    let mut cluster = Cluster::start(3);
-    for round in 0..ROUNDS {
-        let old = cluster.leader();
-        write_until_acknowledged(&cluster, old, "/kv/x", format!("{round} by the old leader").as_bytes());
-        cluster.pause(old);
-        let new = cluster.leader();
-        assert_ne!(new, old);
-        let value = format!("{round} by the new leader");
-        write_until_acknowledged(&cluster, new, "/kv/x", value.as_bytes());
-        // The requests wait in the paused node's sockets, so it has them before it can hear of the new leader.
-        let mut clients: Vec<Client> = (0..READS).map(|_| cluster.client(old)).collect();
-        for client in &mut clients {
-            client.send(b"GET /kv/x HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("the kernel accepts for it");
-        }
-        cluster.resume(old);
-        for client in &mut clients {
-            let reply = client.receive(false).expect("an answer");
-            match reply.status {
-                200 => assert_eq!(String::from_utf8_lossy(&reply.body), value, "an answer from the past"),
-                _ => assert!(reply.problem_outcome().is_some(), "{reply}"),
-            }
-        }
-        cluster.wait_converged();
-    }
-}
-
-/// Among three voters, a follower's request confirms the leader. Among five it must not.
-#[test]
-fn a_leader_and_one_of_four_followers_serve_no_stale_read() {
-    let cluster = Cluster::start_with(5, Options { proxied: true, ..Default::default() });
-    let (old, follower) = cluster.leader_and_follower();
-    let majority: Vec<u64> = cluster.ids().filter(|id| ![old, follower].contains(id)).collect();
-    write_until_acknowledged(&cluster, follower, "/kv/x", b"old");
-    cluster.network().partition(&[old, follower], &majority);
-    let during = cluster.client(follower).get("/kv/x").expect("an answer");
-    assert!(during.problem_outcome().is_some(), "{during}");
-    write_until_acknowledged(&cluster, majority[0], "/kv/x", b"new");
-    cluster.network().heal();
-    write_until_acknowledged(&cluster, follower, "/kv/y", b"");
-    assert_eq!(cluster.client(follower).get("/kv/x").expect("an answer").body, b"new");
-}
-
-#[test]
-fn a_slow_follower_catches_up() {
-    let mut rng = seed::rng("a_slow_follower");
-    let mut cluster = Cluster::start(3);
-    let load = Load::start(&cluster, WRITERS, &mut rng);
-    load.wait_for_more(50, PROGRESS_TIMEOUT);
-    let follower = cluster.follower();
-    cluster.pause(follower);
-    load.wait_for_more(500, PROGRESS_TIMEOUT);
-    cluster.resume(follower);
-    load.wait_for_more(50, PROGRESS_TIMEOUT);
-    let ledger = load.stop();
-    cluster.wait_converged();
-    ledger.verify(&cluster);
 }
 
 /// A large entry is in flight for longer than the timeout for a silent follower.

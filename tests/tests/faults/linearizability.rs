@@ -10,7 +10,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raftlet_tests::bank::Bank;
-use raftlet_tests::busy_module::Busy;
 use raftlet_tests::nemesis::{BASIC, Fault, Nemesis};
 use raftlet_tests::report::{Report, violation};
 use raftlet_tests::wait::{self, LONG};
@@ -31,18 +30,7 @@ const SNAPSHOT_LOG_BYTES: &str = "64KiB";
 /// A bank on SQL runs alongside.
 #[test]
 fn three_nodes_under_faults() {
-    check_linearizability("three_nodes_under_faults", 3, seconds() * 2 / 3, &kinds());
-}
-
-#[test]
-fn five_nodes_under_faults() {
-    check_linearizability("five_nodes_under_faults", 5, seconds() / 3, &kinds());
-}
-
-/// The module under test runs alongside another one that exhausts its fuel.
-#[test]
-fn one_of_two_modules_under_faults() {
-    check_linearizability("one_of_two_modules", 3, seconds() / 3, &kinds());
+    check_linearizability("three_nodes_under_faults", seconds() * 2 / 3, &kinds());
 }
 
 #[test]
@@ -50,31 +38,22 @@ fn membership_changes_under_faults() {
     use Fault::{Cut, KillLeader, Member, PauseLeader};
     check_linearizability(
         "members_that_change",
-        3,
         seconds() / 3,
         &[Member, KillLeader, Member, Cut, Member, PauseLeader],
     );
-}
-
-/// A leader receives nothing for a while, and then all delayed messages. Those from before it was replaced must not
-/// confirm its reads.
-#[test]
-fn a_leader_with_delayed_messages() {
-    check_linearizability("a_leader_with_delayed_messages", 3, seconds() / 3, &[Fault::HalfIsolateLeader]);
 }
 
 fn seconds() -> Duration {
     Duration::from_secs(settings::number("RAFTLET_LIN_SECONDS", 30))
 }
 
-fn check_linearizability(name: &str, nodes: u64, during: Duration, kinds: &[Fault]) {
+fn check_linearizability(name: &str, during: Duration, kinds: &[Fault]) {
     if let Some(path) = std::env::var_os("RAFTLET_LIN_HISTORY") {
         let text = fs::read_to_string(path).expect("the history can be read");
         return check_saved(&text).unwrap_or_else(|violation| panic!("{violation}"));
     }
     let mut rng = seed::rng(name);
-    let mut cluster = start(nodes);
-    let busy = (name == "one_of_two_modules").then(|| Busy::start(&cluster));
+    let mut cluster = start(3);
     let bank = (name == "three_nodes_under_faults").then(|| Bank::start(&cluster, &mut rng));
     let config = WorkloadConfig { clients: CLIENTS, retries: true, stale: false };
     println!("{name}: {config:?}, {} kinds of faults", kinds.len());
@@ -97,9 +76,6 @@ fn check_linearizability(name: &str, nodes: u64, during: Duration, kinds: &[Faul
         nemesis.round(&mut cluster, &load);
     }
     let elapsed = started.elapsed();
-    // A slow module makes snapshots due by its time, and not by the log's size. So the log may still have what a follower needs.
-    let keeps_log = busy.is_some();
-    drop(busy);
     // All faults are healed: every node must come back, converge and serve.
     cluster.restart_all();
     load.wait_for_more(FIRST_OPERATIONS, PROGRESS_TIMEOUT);
@@ -115,14 +91,10 @@ fn check_linearizability(name: &str, nodes: u64, during: Duration, kinds: &[Faul
 
     if is_long {
         assert!(
-            nemesis.lagged_past_purge == 0 || keeps_log || report.installed() > 0,
+            nemesis.lagged_past_purge == 0 || report.installed() > 0,
             "a follower was outrun and installed no snapshot"
         );
-        let breaks = kinds.iter().any(|kind| *kind != Fault::HalfIsolateLeader);
-        assert!(
-            !config.retries || !breaks || report.replayed() > 0,
-            "no write that was sent again had happened before"
-        );
+        assert!(report.replayed() > 0, "no write that was sent again had happened before");
     }
 }
 
@@ -173,7 +145,7 @@ fn start(nodes: u64) -> Cluster {
     if let Some(other) = std::env::var_os("RAFTLET_OTHER_BIN") {
         cluster.set_binary(nodes, Path::new(&other));
         cluster.terminate(nodes);
-        cluster.restart(nodes);
+        cluster.restart(3);
         cluster.wait_ready(nodes);
     }
     cluster

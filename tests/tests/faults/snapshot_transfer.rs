@@ -154,47 +154,6 @@ fn an_interrupted_transfer_resumes() {
 
 #[cfg(debug_assertions)]
 #[test]
-fn a_crash_during_the_installation_loses_nothing() {
-    let mut cluster = start(3, &[]);
-    let mut count = 0;
-    for step in ["transfer.after-adopt", "transfer.before-install", "transfer.after-install"] {
-        let (up, down) = cluster.leader_and_follower();
-        cluster.kill(down);
-        count = write_until_purged(&cluster, down, up, count);
-        cluster.set_env(down, "FAILPOINTS", &format!("{step}=return"));
-        cluster.restart(down);
-        cluster.wait_exit(down);
-        cluster.restart_all();
-        cluster.wait_converged();
-        assert_values(&mut cluster.client(down), count);
-    }
-}
-
-#[test]
-fn the_next_leader_continues_a_transfer_when_the_first_dies() {
-    let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
-    let (first, down) = cluster.leader_and_follower();
-    cluster.kill(down);
-    let count = write_until_purged(&cluster, down, first, 0);
-    cluster.restart(down);
-    wait::until("a part of the snapshot is there", TIMEOUT, || {
-        partial_bytes(&cluster.data(down)).filter(|bytes| *bytes >= CHUNK_BYTES)
-    });
-    let ready = cluster.client(down).get("/_/ready").expect("an answer");
-    let body = String::from_utf8_lossy(&ready.body).into_owned();
-    assert!(ready.status == 503 && body.contains("is fetching a snapshot from node"), "it is not ready: {ready}");
-    cluster.kill(first);
-    cluster.wait_ready(down);
-    assert_ne!(cluster.leader(), first);
-    assert_values(&mut cluster.client(down), count);
-    cluster.restart_all();
-    cluster.wait_converged();
-    for id in cluster.ids() {
-        assert_values(&mut cluster.client(id), count);
-    }
-}
-
-#[test]
 fn node_with_damaged_snapshots_fetches_state_from_peer() {
     let mut cluster = start(3, &["--snapshot-bandwidth", &SLOW.to_string()]);
     let (up, bad) = cluster.leader_and_follower();

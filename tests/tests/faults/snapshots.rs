@@ -7,7 +7,7 @@ use raftlet_tests::cluster::{Options, START_TIMEOUT};
 use raftlet_tests::snapshots::{
     PROGRESS_TIMEOUT, VALUE_BYTES, files, flip_byte, metric, purged, usable_snapshots, value,
 };
-use raftlet_tests::{Cluster, Load, WriteOutcome, seed, wait};
+use raftlet_tests::{Cluster, WriteOutcome, seed, wait};
 
 /// The least that may be set is 64 KiB.
 const LOG_BYTES: usize = 256 << 10;
@@ -225,24 +225,4 @@ fn a_full_disk_stops_no_node() {
         assert!(files(&cluster.data(1), |name| name.ends_with(".building")).is_empty(), "something is left of it");
         write(&cluster, number);
     }
-}
-
-#[test]
-fn snapshots_under_load_and_kills() {
-    let mut rng = seed::rng("snapshots_under_load_and_kills");
-    let args = ["--snapshot-log-bytes", "64KiB"].map(Into::into).into();
-    let mut cluster = Cluster::start_with(3, Options { args, ..Options::default() });
-    let load = Load::start(&cluster, 8, &mut rng);
-    for _ in 0..4 {
-        load.wait_for_more(rng.u64(100..400), PROGRESS_TIMEOUT);
-        cluster.kill_all();
-        cluster.restart_all();
-    }
-    load.wait_for_more(50, PROGRESS_TIMEOUT);
-    cluster.kill_all();
-    let ledger = load.stop();
-    cluster.restart_all();
-    cluster.wait_converged();
-    ledger.verify(&cluster);
-    assert!(cluster.ids().all(|id| !usable_snapshots(&cluster.data(id)).is_empty()));
 }

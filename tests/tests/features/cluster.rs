@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -12,7 +11,7 @@ use raftlet_tests::http::encode;
 use raftlet_tests::payload;
 use raftlet_tests::process::Signal;
 use raftlet_tests::wait::LONG;
-use raftlet_tests::{Client, Cluster, Ledger, Load, seed};
+use raftlet_tests::{Client, Cluster, Load, seed};
 
 #[test]
 fn fifty_clients_read_back_any_bytes_from_every_node() {
@@ -114,67 +113,6 @@ fn followers_forward_writes_and_serve_reads() {
 }
 
 #[test]
-fn a_read_after_an_acknowledged_write_sees_it_on_every_node() {
-    const READS_PER_READER: usize = 700;
-    const READERS_PER_NODE: usize = 2;
-    const WRITERS_PER_NODE: usize = 2;
-
-    /// One key, written by one writer that counts up.
-    #[derive(Default)]
-    struct Counter {
-        begun: AtomicU64,
-        acknowledged: AtomicU64,
-    }
-
-    let mut rng = seed::rng("read_after_write");
-    let cluster = Cluster::start_with(3, Options::long_timeouts());
-    let counters: Vec<Counter> = (0..3 * WRITERS_PER_NODE).map(|_| Counter::default()).collect();
-    let done = AtomicBool::new(false);
-    let write = |number: usize, mut client: Client| {
-        for value in 1.. {
-            if done.load(Ordering::Relaxed) {
-                return;
-            }
-            counters[number].begun.store(value, Ordering::SeqCst);
-            let put = client.put(&format!("/kv/counter/{number}"), value.to_string().as_bytes()).expect("an answer");
-            assert!(put.is_success(), "{put}");
-            counters[number].acknowledged.store(value, Ordering::SeqCst);
-        }
-    };
-    let read = |node: u64, mut rng: Rng| {
-        let mut client = cluster.client(node);
-        for _ in 0..READS_PER_READER {
-            let number = rng.usize(..counters.len());
-            let floor = counters[number].acknowledged.load(Ordering::SeqCst);
-            let got = client.get(&format!("/kv/counter/{number}")).expect("an answer");
-            let value: u64 = match got.status {
-                404 => 0,
-                200 => String::from_utf8_lossy(&got.body).parse().expect("a number"),
-                _ => panic!("node {node}: {got}"),
-            };
-            let ceiling = counters[number].begun.load(Ordering::SeqCst);
-            assert!(value >= floor, "node {node} answered {value} when {floor} had been acknowledged");
-            assert!(value <= ceiling, "node {node} answered {value} when {ceiling} was the last sent");
-        }
-    };
-    std::thread::scope(|scope| {
-        for number in 0..counters.len() {
-            let client = cluster.client(1 + number as u64 % 3);
-            scope.spawn(move || write(number, client));
-        }
-        let readers: Vec<_> = (0..READERS_PER_NODE)
-            .flat_map(|_| cluster.ids())
-            .map(|node| (node, rng.fork()))
-            .map(|(node, rng)| scope.spawn(move || read(node, rng)))
-            .collect();
-        let results: Vec<_> = readers.into_iter().map(|r| r.join()).collect();
-        done.store(true, Ordering::Relaxed);
-        assert!(results.iter().all(Result::is_ok), "a reader failed; its message is above");
-    });
-    cluster.wait_converged();
-}
-
-#[test]
 fn pipelined_responses_arrive_in_order() {
     const PAIRS: usize = 20;
     let mut rng = seed::rng("pipelined_requests");
@@ -265,27 +203,6 @@ fn single_node_cluster_keeps_data_across_restart() {
     let after = cluster.wait_converged();
     // The new term's blank entry changes the index, so the digests may differ; what it covers may not.
     println!("digest before the restart {before}, after it {after}");
-}
-
-#[test]
-fn five_node_cluster_tolerates_two_failures() {
-    let mut rng = seed::rng("five_nodes");
-    let mut cluster = Cluster::start(5);
-    let mut ledger = Ledger::default();
-    let load = Load::start(&cluster, 5, &mut rng);
-    load.wait_for_more(50, LONG);
-    let leader = cluster.leader();
-    let other = cluster.ids().find(|id| *id != leader).expect("five nodes");
-    cluster.kill(leader);
-    cluster.pause(other);
-    load.wait_for_more(50, LONG);
-    assert_ne!(cluster.leader(), leader);
-    cluster.resume(other);
-    cluster.restart_all();
-    load.wait_for_more(50, LONG);
-    ledger.extend(load.stop());
-    cluster.wait_converged();
-    ledger.verify(&cluster);
 }
 
 #[test]

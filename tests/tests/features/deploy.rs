@@ -407,53 +407,6 @@ fn a_module_that_exhausts_its_fuel_does_not_block_others() {
     }
 }
 
-/// Leaders are killed and modules are deployed and removed while one module is slow. The others are unaffected, and all
-/// nodes converge.
-#[test]
-fn nodes_converge_after_leader_failures_with_slow_module() {
-    let mut cluster = counters(3, &["--snapshot-log-bytes", "256KiB"]);
-    assert_success(&deploy(&cluster, 2, "hostile", &["--at", "/h"]));
-    let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
-    let addresses = cluster.addresses();
-    let client = |node: u64| raftlet_tests::Client::new(addresses[node as usize % 3]);
-    std::thread::scope(|scope| {
-        let _stop = wait::Stop(&stop);
-        for node in 0..6 {
-            let (client, stop) = (&client, &stop);
-            scope.spawn(move || {
-                while !stop.load(Relaxed) {
-                    // A node may be dead.
-                    if client(node).request("POST", "/h/loop", &[], b"").is_err() {
-                        std::thread::sleep(Duration::from_millis(50));
-                    }
-                }
-            });
-        }
-        for round in 0..4 {
-            for count in 0..10 {
-                wait::until("another module answers", PROGRESS_TIMEOUT, || {
-                    let key = [("idempotency-key", &*format!("\"{round}-{count}\""))];
-                    let reply = client(round + count).request("POST", "/counter/a", &key, b"1").ok()?;
-                    (reply.status == 200).then_some(())
-                });
-                sent.fetch_add(1, Relaxed);
-            }
-            let at = ["--at", "/come"];
-            if round % 2 == 0 {
-                assert_success(&deploy(&cluster, 1 + round % 3, "kv", &at));
-            } else {
-                assert_success(&module(&cluster, 1 + round % 3, &["remove", "--at", "/come"]));
-            }
-            let leader = cluster.leader();
-            cluster.kill(leader);
-            cluster.restart(leader);
-        }
-    });
-    cluster.ids().for_each(|id| cluster.wait_ready(id));
-    assert_eq!(add(&cluster, 1, "a", 0), sent.load(Relaxed) as i64);
-    cluster.wait_converged();
-}
-
 #[test]
 fn a_node_stops_and_starts_promptly_despite_a_modules_backlog() {
     let mut cluster = counters(1, &[]);

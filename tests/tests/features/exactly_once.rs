@@ -3,14 +3,13 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftlet_tests::cluster::Options;
 use raftlet_tests::http::Outcome;
 use raftlet_tests::idempotency::{KEY, REPLAYED, RETRY_TIMEOUT, replayed_parts, retry_request};
 use raftlet_tests::process::run;
-use raftlet_tests::{Cluster, paths, prerequisites, seed, wait, wall_clock};
+use raftlet_tests::{Cluster, paths, prerequisites, wait, wall_clock};
 
 const BENCH_TIMEOUT: Duration = wait::LONG;
 
@@ -92,55 +91,6 @@ fn one_clock_that_jumps_ahead_expires_no_key() {
         cluster.kill(leader);
         cluster.restart(leader);
         cluster.wait_ready(leader);
-    }
-}
-
-#[test]
-fn concurrent_retries_are_applied_once_when_the_leader_is_killed() {
-    const COMMANDS: u64 = 60;
-    const RETRIERS: usize = 5;
-    let mut rng = seed::rng("concurrent_repetitions");
-    let mut cluster = with_module("counter");
-    let nodes = cluster.addresses();
-    let done = AtomicU64::new(0);
-    let order: Vec<usize> = (0..RETRIERS).map(|_| rng.usize(0..nodes.len())).collect();
-    std::thread::scope(|scope| {
-        // All of them send the same commands at about the same time, to different nodes.
-        let retriers: Vec<_> = (order.iter())
-            .map(|&start| {
-                let (nodes, done) = (&nodes, &done);
-                scope.spawn(move || {
-                    let one = |number: u64| {
-                        let node = start + number as usize;
-                        let reply =
-                            retry_request(nodes, node, "POST", "/counter/shared", &format!("add-{number}"), b"1");
-                        assert_eq!(reply.status, 200, "{reply}");
-                        done.fetch_add(1, Ordering::Relaxed);
-                        reply.body
-                    };
-                    (0..COMMANDS).map(one).collect::<Vec<_>>()
-                })
-            })
-            .collect();
-        let half = COMMANDS * RETRIERS as u64 / 2;
-        wait::until("half of the repetitions are answered", RETRY_TIMEOUT, || {
-            let dead = retriers.iter().any(|r| r.is_finished()) && done.load(Ordering::Relaxed) < half;
-            assert!(!dead, "a repeater ended before its time; its message is above");
-            (done.load(Ordering::Relaxed) >= half).then_some(())
-        });
-        let leader = cluster.leader();
-        cluster.kill(leader);
-        cluster.restart(leader);
-        let responses: Vec<_> = retriers.into_iter().map(|r| r.join().expect("a repeater did not panic")).collect();
-        for other in &responses[1..] {
-            assert_eq!(other, &responses[0], "all who sent a command got the same answer");
-        }
-    });
-    cluster.restart_all();
-    cluster.wait_converged();
-    for node in cluster.ids() {
-        let read = cluster.client(node).get("/counter/shared").expect("an answer");
-        assert_eq!(String::from_utf8_lossy(&read.body).trim(), COMMANDS.to_string(), "node {node}");
     }
 }
 

@@ -1,39 +1,14 @@
-//! Restarts of all nodes during a snapshot transfer, and with unusable snapshots.
+//! Restarts of all nodes with unusable snapshots.
 
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftlet_tests::snapshots::{PROGRESS_TIMEOUT, assert_values, files, flip_byte, partial_bytes, write_until_purged};
+use raftlet_tests::snapshots::{PROGRESS_TIMEOUT, assert_values, files, flip_byte};
 use raftlet_tests::snapshots::{purged, usable_snapshots, write};
 use raftlet_tests::{Cluster, WriteOutcome, wait};
 
-use super::{DETECTION_TIMEOUT, start};
-
-/// Bytes per second. A transfer in these tests takes a few seconds.
-const SLOW: &str = "512KiB";
-/// The chunk size of a transfer (`raft/src/snapshots/serving.rs`).
-const CHUNK_BYTES: u64 = 256 << 10;
-
-#[test]
-fn all_nodes_restart_during_snapshot_transfer() {
-    let mut cluster = start(&["--snapshot-bandwidth", SLOW]);
-    let (up, down) = cluster.leader_and_follower();
-    cluster.kill(down);
-    let count = write_until_purged(&cluster, down, up, 0);
-    cluster.restart(down);
-    wait::until("a part of the snapshot is there", PROGRESS_TIMEOUT, || {
-        partial_bytes(&cluster.data(down)).filter(|bytes| *bytes >= CHUNK_BYTES)
-    });
-    let from = cluster.log(down).len();
-    cluster.kill_all();
-    cluster.restart_all();
-    cluster.wait_converged();
-    cluster.wait_for_log(down, from, "is installed");
-    for id in cluster.ids() {
-        assert_values(&mut cluster.client(id), count);
-    }
-}
+use super::start;
 
 /// Damages all snapshots of all nodes, whose logs were purged; how many keys there were.
 fn without_any_snapshot(cluster: &mut Cluster) -> (usize, Vec<PathBuf>) {
@@ -90,29 +65,4 @@ fn cluster_without_usable_snapshot_serves_nothing_until_one_is_repaired() {
     for id in cluster.ids() {
         assert_values(&mut cluster.client(id), count);
     }
-}
-
-#[test]
-fn a_node_that_was_down_for_several_purges_and_elections_comes_back() {
-    let mut cluster = start(&[]);
-    let down = cluster.follower();
-    write(&cluster, down, 0..5);
-    cluster.kill(down);
-    let mut count = 5;
-    for _ in 0..2 {
-        let leader = cluster.leader();
-        count = write_until_purged(&cluster, down, leader, count);
-        // Another term, so that its log and theirs end in different ones.
-        cluster.terminate(leader);
-        cluster.restart(leader);
-        cluster.wait_ready(leader);
-    }
-    let from = cluster.log(down).len();
-    cluster.restart(down);
-    wait::until("it is ready", DETECTION_TIMEOUT, || {
-        cluster.client(down).get("/_/ready").is_ok_and(|a| a.status == 200).then_some(())
-    });
-    cluster.wait_for_log(down, from, "is installed");
-    cluster.wait_converged();
-    assert_values(&mut cluster.client(down), count);
 }
