@@ -117,9 +117,9 @@ impl Feed {
 mod tests {
     use std::cell::RefCell;
     use std::ops::Range;
-    use std::sync::mpsc::{Sender, channel};
 
     use raftlet_entry::codec::log_id;
+    use raftlet_platform::mpsc::{Sender, channel};
 
     use super::*;
 

@@ -59,11 +59,11 @@ mod tests {
 
     #[test]
     fn a_snapshot_that_has_fallen_behind_stops_yielding_until_it_has_caught_up() {
-        let caller = thread::current().id();
+        let caller = std::thread::current().id();
         let has_yielded = |pace: &mut Pace| {
             let mut worker = caller;
             let slice = || {
-                worker = thread::current().id();
+                worker = std::thread::current().id();
                 Ok(0)
             };
             pace.run(slice).unwrap();
