@@ -215,6 +215,7 @@ mod tests {
             assert!(!mutation.caught_by.is_empty(), "{}", mutation.name);
             for check in mutation.caught_by {
                 let name = match &check {
+                    Check::Simulation => continue,
                     Check::Unit { krate, filter } => format!("raftlet-{krate}::{filter}"),
                     Check::System { test, filter, .. } => format!("{test}::{}", filter.as_deref().unwrap_or_default()),
                 };

@@ -200,7 +200,7 @@ impl Members {
     /// Creates an invitation for one new node, valid for the duration `ttl`.
     ///
     /// # Errors
-    /// `replaces` is not a voter or is the only one, or the cluster key can't be read.
+    /// `replaces` is not a voter or is the only one, this node knows no members yet, or the cluster key can't be read.
     pub fn invite(&self, ttl: Duration, is_learner: bool, replaces: Option<NodeId>) -> Result<String, String> {
         let current = self.current();
         if let Some(id) = replaces
@@ -215,10 +215,14 @@ impl Members {
                  and then run `raftlet node remove {id}`"
             ));
         }
+        // Not from the state, which is empty on a node that has just joined.
+        let cluster = self.rekeying.peers.identity().cluster.filter(|_| !current.nodes.is_empty());
+        let cluster =
+            cluster.ok_or("this node is still joining the cluster; try again shortly, or use another node")?;
         let key = self.key()?;
         let invitation = Invitation {
             id: crate::members::identity::random(),
-            cluster: self.view.borrow().cluster_id,
+            cluster,
             authority: authority_of(&key)?,
             members: current
                 .nodes
@@ -284,7 +288,7 @@ impl Members {
     pub async fn change_for_operator(&self, change: MemberChange) -> Result<NodeId, ChangeError> {
         let mut may_have_begun = false;
         self.retry(&change, &mut may_have_begun).await.map_err(|reason| match may_have_begun {
-            true => ChangeError::Unknown(format!("{reason}; the change may have begun, and may still take effect")),
+            true => ChangeError::Unknown(reason.to_string()),
             false => ChangeError::Rejected(reason.to_string()),
         })
     }
@@ -430,13 +434,15 @@ impl Members {
 
     async fn rotate_key(&self, current: &MembershipView, key: secret::Key) -> Result<NodeId, MemberChangeError> {
         // The bootstrap gives a node the key before it adds it, so a rotation could lock that node out.
-        let highest = current.nodes.keys().copied().fold(self.view.borrow().highest_node, NodeId::max);
-        if self.proposals.is_bootstrapping() || self.rekeying.peers.addresses.keys().any(|id| *id > highest) {
+        // A cluster that serves clients must be able to rotate its key anyway.
+        if self.proposals.is_bootstrapping() {
             return Err(MemberChangeError::Permanent(
                 "the key can't be rotated until all nodes in --peers or --seeds have joined".into(),
             ));
         }
-        let targets = current.nodes.keys().map(|id| (*id, current.alive.contains(id))).collect();
+        // A new leader has no heartbeat responses yet.
+        let probe = |id: NodeId| async move { (id, current.alive.contains(&id) || self.answers(id).await) };
+        let targets = join_all(current.nodes.keys().copied().map(probe)).await.into_iter().collect();
         self.rekeying.run(key, targets, || self.confirm(current, *self.raft.node_id())).await
     }
 
@@ -465,8 +471,24 @@ impl Members {
                 && let Err(reason) = self.change(MemberChange::Move(me, address.clone())).await
             {
                 tracing::warn!("can't announce this node's new address {address} to the cluster yet: {reason}");
+                self.contact_moved_members(&current).await;
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The leader may have moved or joined since `known`, so that neither node has the other's address. Other members
+    /// have the leader's, and the handshake gives the leader this node's.
+    async fn contact_moved_members(&self, known: &MembershipView) {
+        let me = *self.raft.node_id();
+        for &id in known.nodes.keys().filter(|id| **id != me) {
+            let Ok(PeerResponse::Members(members)) = self.rpc.call(id, Call::ListMembers).await else { continue };
+            for member in members {
+                if member.id != me && known.nodes.get(&member.id).is_none_or(|old| old.address != member.address) {
+                    self.rekeying.peers.learned.reported(member.id, &member.address, true);
+                    self.answers(member.id).await;
+                }
+            }
         }
     }
 

@@ -250,8 +250,15 @@ impl Node {
     pub fn shut_down(&'static self, down_ms: u64) {
         let Some(services) = self.services.take() else { return };
         self.spawn(async move {
-            services.group.consensus.transfer_leadership().await;
-            services.group.drain(Duration::from_secs(1)).await;
+            let mut drained = std::pin::pin!(async {
+                services.group.consensus.transfer_leadership().await;
+                services.group.drain(Duration::from_secs(1)).await;
+            });
+            // The node still commits entries meanwhile.
+            while tokio::time::timeout(Duration::from_millis(1), &mut drained).await.is_err() {
+                committed::observe(&services.group);
+            }
+            committed::observe(&services.group);
             let stopped = tokio::time::timeout(Duration::from_secs(30), services.group.stop()).await;
             assert!(stopped.is_ok(), "the shutdown hangs");
             self.crash(Loss::Nothing, down_ms);

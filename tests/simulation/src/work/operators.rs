@@ -72,6 +72,8 @@ async fn request(node: &'static Node, kind: Kind) {
         CreateToken => create_token(node).await,
         // These two interrupt all other work.
         TransferLeadership | Rekey if !one_in(3) => {}
+        // A node in `--peers` that has the key but isn't a member yet would need an empty data directory afterwards.
+        Rekey if !PLAN.uses_seeds && committed::membership().nodes().all(|(id, _)| *id < PLAN.nodes as u64) => {}
         TransferLeadership | Rekey => {
             let successor = fastrand::bool().then(|| pick(&node::active()).id.get());
             let change =
