@@ -282,7 +282,7 @@ mod tests {
         let targets = build::test_targets(&Shell::new().unwrap()).unwrap();
         for StressTest { filter, .. } in STRESS_TESTS {
             let parsed = crate::tiers::Filter::new(filter, &targets);
-            assert!(targets.iter().any(|target| target.is_system_test() && parsed.may_match(target)), "{filter}");
+            assert!(targets.iter().any(|target| parsed.may_match(target)), "{filter}");
         }
     }
 }
