@@ -108,6 +108,23 @@ fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
 }
 
 #[test]
+fn a_cluster_that_serves_clients_rotates_its_key_while_a_peer_has_never_joined() {
+    let mut cluster = Cluster::prepare(4, Options::with_admin());
+    for id in 1..=3 {
+        let mut args = cluster.arguments(id, id == 1);
+        args.retain(|arg| !LONG_TIMEOUTS.iter().any(|flag| arg == flag));
+        cluster.restart_with_args(id, &args);
+    }
+    cluster.wait_for_log(1, 0, "the voters are now nodes 1, 2, 3");
+    cluster.kill(1);
+    cluster.wait_ready(2);
+    cluster.restart(1);
+    wait::until("the key is rotated", wait::LONG, || {
+        cluster.try_cli(&["node", "rekey"]).status.success().then_some(())
+    });
+}
+
+#[test]
 fn the_bootstrap_node_accepts_writes_after_a_recovery() {
     let mut cluster = Cluster::prepare(3, options());
     let seeds = cluster.ids().map(|id| cluster.peer_address(id).to_string()).collect::<Vec<_>>().join(",");
@@ -168,6 +185,24 @@ fn a_follower_gets_the_snapshot_of_a_leader_that_has_moved() {
         cluster.wait_for_log(3, 0, "from node 2 is installed");
         assert_values(&mut cluster.client(3), count);
     }
+}
+
+#[test]
+fn a_node_that_has_moved_finds_a_leader_that_moved_in_its_absence() {
+    let mut cluster = Cluster::start_with(3, options());
+    cluster.kill(3);
+    cluster.kill(2);
+    cluster.move_peer_port(2);
+    cluster.restart_without_peers(2);
+    cluster.wait_ready(2);
+    cluster.transfer_leadership(2);
+    cluster.move_peer_port(3);
+    cluster.restart_without_peers(3);
+    // It asks the other members once its first announcement has timed out.
+    wait::until("the leader has its address", 3 * wait::LONG, || {
+        cluster.log(2).contains("the address of node 3 changed").then_some(())
+    });
+    cluster.wait_ready(3);
 }
 
 #[test]
