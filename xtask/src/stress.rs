@@ -146,6 +146,7 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
     }
     if name == compatibility::NAME || name == "programs" {
         options.only_these(&["release", "from"])?;
+        let _path = sh.push_env("PATH", prerequisites::search_path(&build::target_dir(sh)));
         return compatibility::run(sh, options.from.as_deref(), &binary(sh, options.release)?);
     }
     let test = STRESS_TESTS.iter().find(|p| p.name == name);
