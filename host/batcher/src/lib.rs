@@ -234,7 +234,8 @@ impl Batcher {
         self.budget.used.load(Relaxed)
     }
 
-    /// Stops accepting commands, seals the queued ones, and waits for all responses for at most `timeout`.
+    /// Stops accepting commands, seals the queued ones, and waits for all responses for at most `timeout`. The
+    /// remaining clients are told that their outcome is unknown.
     pub async fn drain(&self, timeout: Duration) {
         self.budget.is_closed.send_replace(true);
         let _ = tokio::time::timeout(timeout, async {
@@ -244,6 +245,7 @@ impl Batcher {
             self.pending.all_closed().await;
         })
         .await;
+        self.pending.time_out_all();
     }
 }
 

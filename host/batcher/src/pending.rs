@@ -175,6 +175,14 @@ impl PendingBatches {
         }
     }
 
+    pub(super) fn time_out_all(&self) {
+        let ages =
+            Vec::from_iter(self.lock().pending.iter().map(|(sequence, batch)| (*sequence, batch.sealed_at.elapsed())));
+        for (sequence, age) in ages {
+            self.reject(sequence, &RequestError::Timeout { waited_ms: age.as_millis() as u64 });
+        }
+    }
+
     /// Waits until no batch is pending.
     pub(super) async fn all_closed(&self) {
         loop {

@@ -22,6 +22,8 @@ use super::{PendingBatches, Propose, Submitted, Waiting, WaitingBatch};
 /// Delay before a lost batch is proposed again. A leader without a quorum rejects it immediately.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+const REJECTION_TIME: Duration = Duration::from_millis(50);
+
 /// The task that seals one queue's batches.
 pub(super) struct Sealer<P> {
     pub config: BatchingConfig,
@@ -243,7 +245,8 @@ async fn drive_to_completion<P: Propose>(
             Ok(Err(unknown)) => return unknown,
             Ok(Ok(())) => {}
         }
-        if Instant::now() + RETRY_PAUSE >= deadline {
+        // The rejection of the last attempt needs time too, or the outcome would be unknown.
+        if Instant::now() + RETRY_PAUSE + REJECTION_TIME >= deadline {
             return no_leader();
         }
         tokio::time::sleep(RETRY_PAUSE).await;

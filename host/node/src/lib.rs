@@ -227,7 +227,8 @@ impl Node {
         let is_drained = timeout(LAST_REQUEST_TIMEOUT, server.as_mut()).await.is_ok();
         // The remaining requests may complete only through the drain.
         let rest = async { if is_drained { 0 } else { server.await } };
-        tokio::join!(rest, group.drain(DRAIN_TIMEOUT));
+        // It ends early enough for the server to send the errors of those that don't.
+        tokio::join!(rest, group.drain(DRAIN_TIMEOUT - 2 * LAST_REQUEST_TIMEOUT));
         group.stop().await;
     }
 }

@@ -33,3 +33,25 @@ async fn a_batch_with_an_unknown_outcome_is_never_proposed_again() {
         assert_eq!(body(next.await.unwrap()), b"y");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_that_is_always_rejected_never_ends_as_unknown() {
+    for round_trip_ms in 1..40 {
+        let b = Fixture::new(|_| {});
+        let task = b.submit(b"x");
+        while !task.is_finished() {
+            tokio::time::sleep(Duration::from_millis(round_trip_ms)).await;
+            b.port.held.lock().drain().for_each(|(_, lose)| _ = lose.send(Ok(())));
+        }
+        assert!(matches!(task.await.unwrap(), Err(RequestError::NoLeader { .. })), "{round_trip_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_client_has_a_response_after_a_drain() {
+    let b = Fixture::new(|_| {});
+    let task = b.submit(b"x");
+    b.settle().await;
+    b.batcher.drain(Duration::from_secs(1)).await;
+    assert_eq!(task.await.unwrap().unwrap_err(), RequestError::Timeout { waited_ms: 1_000 });
+}
