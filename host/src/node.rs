@@ -10,7 +10,7 @@ use indicatif::HumanBytes;
 use raftlet_log::SledLog;
 use tracing::Level;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
 use super::config_sources::cores;
@@ -239,6 +239,9 @@ fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
     let filter: Targets = filter.parse().map_err(|e| {
         ConfigError(format!("invalid RAFTLET_LOG={filter:?}: {e}; use error, warn, info, debug or trace"))
     })?;
+    // It logs each failed attempt of a membership change as an error. Raftlet retries those, and reports the result.
+    let without_attempts = |filter: Targets| filter.with_target("openraft::raft::api::management", LevelFilter::OFF);
+    let filter = without_attempts(filter);
     // Drop lines rather than block the node when the pipe is full.
     let (stderr, guard) = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).finish(std::io::stderr());
     let dropped = stderr.error_counter();
@@ -259,8 +262,8 @@ fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
         layer.with_writer(move || lines.clone()).with_ansi(false).with_filter(filter)
     };
     let modules = buffer_layer(&logs.modules, Targets::new().with_target("module", Level::DEBUG));
-    let problems =
-        buffer_layer(&logs.problems, Targets::new().with_default(Level::WARN).with_target("openraft", Level::ERROR));
+    let problems = Targets::new().with_default(Level::WARN).with_target("openraft", Level::ERROR);
+    let problems = buffer_layer(&logs.problems, without_attempts(problems));
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(modules.and_then(problems)).init();
     Ok((guard, logs))
 }

@@ -57,7 +57,7 @@ impl Change {
         match self.check {
             Some(check) => anyhow::anyhow!(
                 "{reason}\nthe outcome is unknown: the change may have been applied, or may still be applied\n\
-                 when the cluster has a leader, {check}"
+                 {check}"
             ),
             None => anyhow::anyhow!("{reason}"),
         }

@@ -33,7 +33,7 @@ use audit::Audit;
 use entries::clock::Clocks;
 use entries::disk_space::Disks;
 use leadership::Leadership;
-use members::{change, probes};
+use members::{convergence, probes};
 use network::message::{Call, PeerResponse};
 use network::rpc::RpcClient;
 use network::{Links, Peers, ServerContext};
@@ -59,9 +59,10 @@ pub use entries::in_flight::{InFlightProposals, Proposed, Resolution};
 pub use entries::proposals::{Proposals, StateSummary, Stopped};
 pub use entries::rounds::was_never_logged;
 pub use members::bootstrap::Bootstrap;
-pub use members::change::{Listed, MemberChange, MemberChangeError, Members};
+pub use members::change::{MemberChange, MemberChangeError, Members};
 pub use members::identity::{self, Identity};
 pub use members::invitation::Invitation;
+pub use members::listing::Listed;
 pub use members::{joining, secret, seed};
 pub use network::{Build, REMOVED};
 pub use snapshots::compaction::reconcile;
@@ -284,7 +285,7 @@ impl Consensus {
             members_dir.clone(),
         );
         tasks.spawn(members.clone().converge());
-        tasks.spawn(change::save_members(raft.clone(), raft_changes.clone(), members_dir));
+        tasks.spawn(convergence::save_members(raft.clone(), raft_changes.clone(), members_dir));
         if let Some(address) = parts.advertised {
             tasks.spawn(members.clone().announce(address));
         }

@@ -18,8 +18,8 @@ thread_local!(static POINTS: RefCell<BTreeSet<String>> = RefCell::default());
 
 /// From now on, a panic anywhere fails the run, even if the node would catch it.
 pub fn start() {
-    let levels = std::env::var("RAFTLET_LOG").unwrap_or_else(|_| "raftlet=info,openraft=error".into());
-    let targets: Targets = levels.parse().expect("RAFTLET_LOG is valid");
+    let levels = std::env::var("RAFTLET_LOG").unwrap_or_else(|_| "raftlet=info".into());
+    let targets: Targets = format!("openraft=error,{levels}").parse().expect("RAFTLET_LOG is valid");
     // Without spans, because simulated threads would see each other's.
     let is_shown = move |event: &Metadata<'_>| event.is_event() && targets.would_enable(event.target(), event.level());
     let timer: fn(&mut Writer<'_>) -> fmt::Result = |line| write!(line, "{}", prefix());

@@ -108,7 +108,7 @@ fn a_cluster_that_has_served_clients_keeps_serving_while_a_seed_is_missing() {
 }
 
 #[test]
-fn a_cluster_that_serves_clients_rotates_its_key_while_a_peer_has_never_joined() {
+fn a_cluster_that_serves_clients_rotates_its_key_without_locking_out_a_peer_that_is_joining() {
     let mut cluster = Cluster::prepare(4, Options::with_admin());
     for id in 1..=3 {
         let mut args = cluster.arguments(id, id == 1);
@@ -119,9 +119,15 @@ fn a_cluster_that_serves_clients_rotates_its_key_while_a_peer_has_never_joined()
     cluster.kill(1);
     cluster.wait_ready(2);
     cluster.restart(1);
+    // It gets the key, but doesn't become a member.
+    cluster.set_env(4, "FAILPOINTS", "joining.joined=return");
+    cluster.restart(4);
+    cluster.wait_exit(4);
     wait::until("the key is rotated", wait::LONG, || {
         cluster.try_cli(&["node", "rekey"]).status.success().then_some(())
     });
+    cluster.restart(4);
+    cluster.wait_ready(4);
 }
 
 #[test]

@@ -154,11 +154,18 @@ fn a_stolen_directory_grants_no_access_after_a_key_rotation() {
 
     let load = Load::start(&cluster, 6, &mut rng);
     load.wait_for_more(100, PROGRESS_TIMEOUT);
-    for via in 1..=3 {
-        assert_success(node(&cluster, via, &["rekey"]));
-        load.wait_for_more(100, PROGRESS_TIMEOUT);
-    }
+    let outdated = invitation(&assert_success(node(&cluster, via, &["invite"])));
+    std::thread::scope(|scope| {
+        for (via, cluster) in cluster.ids().zip([&cluster; 3]) {
+            scope.spawn(move || assert_success(node(cluster, via, &["rekey"])));
+        }
+    });
+    load.wait_for_more(100, PROGRESS_TIMEOUT);
     load.stop().verify(&cluster);
+    let mut late = Node::join(&cluster, "late", &outdated);
+    wait::until("it gives up", PROGRESS_TIMEOUT, || {
+        late.process().stderr().contains("the key was rotated").then_some(())
+    });
 
     // The thief starts it in the node's place.
     cluster.kill(victim);

@@ -1,7 +1,7 @@
 //! Bootstraps a new cluster.
 //!
 //! One node starts alone, so that a node with an empty data directory never votes. It elects itself, logs the first
-//! module, and then asks each node in `--peers` to join, or invites each of `--seeds`. `change.rs` promotes them to voters
+//! module, and then asks each node in `--peers` to join, or invites each of `--seeds`. `convergence.rs` promotes them to voters
 //! like any other new member. Until all are, this node accepts no write (`entries/proposals.rs`).
 //!
 //! Only this node knows that. If another one becomes the leader, it serves clients, which is safe because no single disk is a
@@ -246,8 +246,9 @@ impl Bootstrap {
             if !membership(raft).0.contains_key(&id) {
                 let cluster = me.cluster.context("a bootstrapping node has a cluster")?;
                 let keys = secret::read(&self.dir)?.context("a bootstrapping node has its cluster's key")?;
-                let identity = call(peers, id, address, Call::Join { cluster, keys }).await?;
+                let identity = call(peers, id, address, Call::Join { cluster, keys: keys.clone() }).await?;
                 raftlet_disk::failpoint!("founding.joined");
+                anyhow::ensure!(secret::read(&self.dir)? == Some(keys), "the key was rotated while node {id} joined");
                 let member = Member { address: address.clone(), identity, ..Member::default() };
                 raft.add_learner(id, member, false).await.with_context(|| format!("adding node {id}"))?;
             }
@@ -305,16 +306,18 @@ fn membership(raft: &Raft) -> (BTreeMap<NodeId, Member>, BTreeSet<NodeId>) {
 
 /// Sends one request on a new connection, and returns the identity of the other node's data directory.
 async fn call(peers: &Peers, id: NodeId, address: &str, call: Call) -> anyhow::Result<u64> {
-    // A joining node has no certificate yet, unless it joined during an earlier attempt that was interrupted.
-    let is_new = matches!(call, Call::Join { .. });
-    let mut dialled =
-        if is_new { peers.dial_unauthenticated(id, address).await } else { peers.dial_at(id, address, None).await };
-    if is_new
-        && dialled.is_err()
-        && peers.cluster_of(id).is_some_and(|peer_cluster| Some(peer_cluster) == peers.identity().cluster)
-    {
-        dialled = peers.dial_at(id, address, None).await;
-    }
+    let dialled = if let Call::Join { cluster, keys } = &call {
+        // The node has no certificate yet, unless an interrupted attempt has given it a key. That key may be retired by now.
+        let mut dialled = peers.dial_non_member(None, id, address).await;
+        for key in keys.all().filter(|key| keys.valid.contains(key) || !peers.is_removed(id)) {
+            if dialled.is_err() && peers.cluster_of(id) == Some(*cluster) {
+                dialled = peers.dial_non_member(Some(*key), id, address).await;
+            }
+        }
+        dialled
+    } else {
+        peers.dial_at(id, address, None).await
+    };
     let (reader, writer, caller) = dialled?;
     match timeout(RESPONSE_TIMEOUT, send_request((reader, writer), call)).await.context("no response")??.0 {
         PeerResponse::Done => Ok(caller.identity),

@@ -92,7 +92,7 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
     let mut last_logged = String::new();
     let response = loop {
         let mut errors = Vec::new();
-        let mut response = None;
+        let (mut response, mut stranger, mut is_recognized) = (None, None, false);
         for member in &members {
             match timeout(RESPONSE_TIMEOUT, send_join_request(member, authority, &join_request)).await {
                 Ok(Ok(Ok(accepted))) => {
@@ -100,12 +100,24 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
                     break;
                 }
                 Ok(Ok(Err(rejection))) => bail!("{member}: {rejection}"),
-                Ok(Err(e)) => errors.push(format!("{member}: {e:#}")),
+                Ok(Err(e)) => {
+                    match e.downcast_ref::<io::Error>() {
+                        Some(error) if is_unknown_issuer(error) => stranger = Some(member),
+                        error => is_recognized |= error.is_none(),
+                    }
+                    errors.push(format!("{member}: {e:#}"));
+                }
                 Err(_) => errors.push(format!("{member}: no response")),
             }
         }
         if let Some(response) = response {
             break response;
+        }
+        if let Some(member) = stranger.filter(|_| !is_recognized) {
+            bail!(
+                "{member} doesn't have the cluster key of this invitation: the key was rotated, or that node belongs to \
+                 another cluster; create a new invitation with `raftlet node invite`"
+            );
         }
         let text = errors.join("; ");
         if text != last_logged {
@@ -121,6 +133,11 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
     std::fs::remove_file(dir.join(PENDING_IDENTITY)).context("can't remove joining.json from the data directory")?;
     tracing::info!("joined as node {} of cluster {cluster:016x}", response.node);
     Ok(())
+}
+
+fn is_unknown_issuer(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)))
 }
 
 /// Sends one join request. The inner error is a permanent rejection, and the outer one is worth a retry.

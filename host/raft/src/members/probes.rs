@@ -57,7 +57,7 @@ async fn reason(peers: &Peers) -> String {
     let me = peers.identity().node;
     let (mut bootstrapped, mut others, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
     for (&id, address) in peers.addresses.iter().filter(|(id, _)| **id != me) {
-        match peers.dial_unauthenticated(id, address).await {
+        match peers.dial_non_member(None, id, address).await {
             Err(DialError::Rejected { reason, .. }) if reason.contains(crate::network::REPLACED) => {
                 return format!("its peers reject it: {reason}");
             }

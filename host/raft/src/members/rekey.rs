@@ -59,12 +59,17 @@ impl Rekey {
 
 /// The leader's side of a key rotation.
 pub(crate) struct Rekeying {
-    pub peers: Arc<Peers>,
-    pub rpc: RpcClient,
-    pub lock: Mutex<()>,
+    peers: Arc<Peers>,
+    rpc: RpcClient,
+    /// The keys of the completed rotations, whose retries must not begin again. Locked during a rotation.
+    completed: Mutex<Vec<Key>>,
 }
 
 impl Rekeying {
+    pub fn new(peers: Arc<Peers>) -> Self {
+        Rekeying { rpc: RpcClient::new(peers.clone()), peers, completed: Mutex::default() }
+    }
+
     /// Rotates the cluster key to `new`. Idempotent. `targets` are the members, and whether each is reachable. `confirm` checks that
     /// they are still all members: a node that joins must get the keys of the last completed step, or it would be locked out.
     pub async fn run<F: Future<Output = Result<NodeId, MemberChangeError>>>(
@@ -73,9 +78,12 @@ impl Rekeying {
         targets: BTreeMap<NodeId, bool>,
         confirm: impl Fn() -> F,
     ) -> Result<NodeId, MemberChangeError> {
-        let Ok(_guard) = self.lock.try_lock() else {
+        let Ok(mut completed) = self.completed.try_lock() else {
             return Err(MemberChangeError::Transient("another key rotation is in progress".into()));
         };
+        if completed.contains(&new) {
+            return Ok(self.peers.identity().node);
+        }
         let rejection = |id: NodeId, reason: &str| {
             format!(
                 "node {id} did not accept the new key: {reason}. The old key is still valid. Start the node or remove it, then retry"
@@ -93,7 +101,10 @@ impl Rekeying {
                     .map_err(|reason| MemberChangeError::Transient(rejection(id, &reason)))?;
             }
         }
-        confirm().await.inspect(|_| tracing::info!("rotated the cluster key"))
+        let leader = confirm().await?;
+        completed.push(new);
+        tracing::info!("rotated the cluster key");
+        Ok(leader)
     }
 
     async fn send_step(&self, id: NodeId, step: &Rekey) -> Result<(), String> {

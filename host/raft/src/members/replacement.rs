@@ -1,4 +1,4 @@
-//! Chooses the replacement for a voter when several nodes were invited to replace it. `change.rs` acts on the choice.
+//! Chooses the replacement for a voter when several nodes were invited to replace it. `convergence.rs` acts on the choice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,6 +7,9 @@ use raftlet_entry::{LogId, Member, NodeId, Role};
 /// The membership as the leader sees it.
 #[derive(Default)]
 pub struct MembershipView {
+    pub term: u64,
+    /// The log's last index.
+    pub last_index: u64,
     /// The entry that it is from.
     pub log_id: Option<LogId>,
     pub is_committed: bool,

@@ -6,7 +6,8 @@ use raftlet_entry::NodeId;
 use raftlet_program::ChangeError;
 use tokio::time::timeout;
 
-use super::change::{LAG_MAX, Listed, Members};
+use super::change::{LAG_MAX, Members};
+use super::listing::Listed;
 use crate::network::message::Call;
 
 const ATTEMPTS: u32 = 5;

@@ -27,7 +27,6 @@ use crate::audit::modules::ModuleReport;
 use crate::audit::quarantine;
 use crate::audit::round::Report;
 use crate::audit::{MajorityDigest, NoMajority};
-use crate::members::change::{Listed, MemberChange};
 use crate::members::identity::Identity;
 use crate::members::invitation::Invitation;
 use crate::members::joining::{self, JoinRequest, JoinResponse};
@@ -39,6 +38,7 @@ use crate::network::message::tests::{bytes_of, read};
 use crate::network::message::{AppendResult, Appended, Call, Forward, Message, PeerResponse};
 use crate::network::tls::authority_of;
 use crate::snapshots::serving::Offer;
+use crate::{Listed, MemberChange};
 
 const KEY: secret::Key = [7; 32];
 

@@ -127,7 +127,7 @@ impl Peers {
         })
     }
 
-    /// Durably joins a cluster, and switches to a member's TLS configuration.
+    /// Durably joins a cluster or updates its keys, and switches to a member's TLS configuration.
     ///
     /// # Errors
     /// The keys or the identity can't be written.
@@ -135,7 +135,9 @@ impl Peers {
         let mut me = self.me.write();
         secret::save(&self.dir, keys)?;
         let tls = Tls::of_member(keys, me.node).map_err(io::Error::other)?;
-        me.join(&self.dir, cluster)?;
+        if me.cluster != Some(cluster) {
+            me.join(&self.dir, cluster)?;
+        }
         *self.tls.write() = Arc::new(tls);
         Ok(())
     }
@@ -192,12 +194,12 @@ impl Peers {
         identity: Option<u64>,
     ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
         let handshake = async {
-            let handshake = self.upgrade(target, address, identity, false).await;
+            let handshake = self.upgrade(target, address, identity, self.tls().member_client()).await;
             if !matches!(handshake, Err(DialError::InvalidCertificate { .. })) {
                 return handshake;
             }
             // Connect again without verification, only to learn which cluster the other node claims to belong to.
-            let _ = self.upgrade(target, address, identity, true).await;
+            let _ = self.upgrade(target, address, identity, None).await;
             handshake
         };
         let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
@@ -220,13 +222,20 @@ impl Peers {
         result
     }
 
-    /// Opens an unauthenticated connection, for a node that may not have a cluster certificate yet.
-    pub async fn dial_unauthenticated(
+    /// Connects to a node that isn't a member yet: unauthenticated, or with the cluster key that it was given.
+    pub async fn dial_non_member(
         &self,
+        key: Option<secret::Key>,
         target: NodeId,
         address: &str,
     ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.upgrade(target, address, None, true)).await;
+        let keys = key.map(|key| secret::Keys { valid: vec![key], old: Vec::new() });
+        let tls = keys.and_then(|keys| Tls::of_member(&keys, self.identity().node).ok());
+        let handshake = tokio::time::timeout(
+            HANDSHAKE_TIMEOUT,
+            self.upgrade(target, address, None, tls.and_then(|tls| tls.member_client())),
+        )
+        .await;
         handshake.unwrap_or(Err(DialError::Timeout(target)))
     }
 
@@ -240,15 +249,13 @@ impl Peers {
         target: NodeId,
         address: &str,
         identity: Option<u64>,
-        unauthenticated: bool,
+        authenticated: Option<Arc<rustls::ClientConfig>>,
     ) -> Result<(FrameReader, FrameWriter, Caller), DialError> {
         let address_owned = || address.to_owned();
         let io = |error| DialError::Io { node: target, address: address_owned(), error };
         let protocol = |reason: String| DialError::Protocol { node: target, address: address_owned(), reason };
         let stream = net::connect(address).await.map_err(io)?;
-        let tls = self.tls();
-        let config =
-            if unauthenticated { None } else { tls.member_client() }.unwrap_or_else(|| tls.unauthenticated_client());
+        let config = authenticated.unwrap_or_else(|| self.tls().unauthenticated_client());
         let connected = TlsConnector::from(config).connect(server_name(Some(target)), stream).await;
         let stream =
             connected.map_err(|error| match error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {

@@ -11,12 +11,12 @@ use crate::audit::modules::ModuleReport;
 use crate::audit::round::Report;
 use crate::audit::{MajorityDigest, NoMajority};
 use crate::entries::received::Sent;
-use crate::members::change::{Listed, MemberChange};
 use crate::members::rekey::Rekey;
 use crate::members::secret;
 use crate::network::election::{TransferLeader, TransferRejection, VoteRequest, VoteResponse};
 use crate::network::frame::{Frame, Outgoing};
 use crate::snapshots::serving::Offer;
+use crate::{Listed, MemberChange};
 use raftlet_entry::codec;
 use raftlet_entry::wire::{LogId, Vote};
 use raftlet_entry::{BatchId, Kind, TypeConfig};
@@ -153,8 +153,7 @@ pub enum Call {
         task: TaskId,
         expected: ShortDigest,
     },
-    /// Like [`Call::Members`], but a role is set only while the membership is the one at the index `basis`. So a retry that the
-    /// network has delayed can't undo a later change. Sent only to builds that support feature level 5.
+    /// Like [`Call::Members`], with the basis of `members/role_changes.rs`. Sent only to builds that support feature level 5.
     MembersAt {
         change: MemberChange,
         basis: u64,

@@ -368,7 +368,13 @@ async fn reply(call: Call, caller: &Caller, context: &ServerContext) -> io::Resu
         Call::Join { cluster, keys } => {
             let peers = &context.peers;
             match peers.identity().cluster {
-                Some(own_cluster) if own_cluster == cluster => PeerResponse::Done,
+                Some(own_cluster) if own_cluster == cluster => {
+                    // Key rotations don't reach a node before it is a member.
+                    if !raft.is_initialized().await.map_err(io::Error::other)? {
+                        peers.join(cluster, &keys)?;
+                    }
+                    PeerResponse::Done
+                }
                 Some(own_cluster) => {
                     PeerResponse::Refused(format!("this node belongs to cluster {own_cluster:016x} already"))
                 }
@@ -405,8 +411,8 @@ async fn reply(call: Call, caller: &Caller, context: &ServerContext) -> io::Resu
             context.audit.request_round();
             PeerResponse::Done
         }
-        Call::Members(change) => context.members.reply(change, None).await,
-        Call::MembersAt { change, basis } => context.members.reply(change, Some(basis)).await,
+        Call::Members(change) => context.members.clone().reply(change, None).await,
+        Call::MembersAt { change, basis } => context.members.clone().reply(change, Some(basis)).await,
         Call::ListMembers => PeerResponse::Members(context.members.list()),
         Call::Prepare { id, activation } if (context.prepare)(id, &activation) => PeerResponse::Done,
         Call::Prepare { .. } => PeerResponse::Refused("the module is still being compiled".into()),

@@ -147,7 +147,9 @@ impl ServerCertVerifier for CaHashVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let Some(authority) = self.authority else { return Ok(ServerCertVerified::assertion()) };
         let known = chain.iter().find(|certificate| *blake3::hash(certificate).as_bytes() == authority);
-        let known = known.ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
+        // A node without a cluster has no chain.
+        let error = if chain.is_empty() { CertificateError::InvalidPurpose } else { CertificateError::UnknownIssuer };
+        let known = known.ok_or(rustls::Error::InvalidCertificate(error))?;
         let mut roots = RootCertStore::empty();
         roots.add(known.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();

@@ -167,7 +167,7 @@ async fn join(host: usize, replaces: Option<NodeId>) {
         } else if let Some(Ok(json)) = invited {
             let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
             let node = Node::create(host, format!("--join {}", json["invitation"].as_str().unwrap()));
-            // After a key rotation, it can't tell the members from impostors, and keeps trying.
+            // It keeps trying if all members in its invitation have moved or left.
             _ = tokio::time::timeout(Duration::from_secs(10), until(|| node.id.get() > 0 || node.is_retired.get()))
                 .await;
             if let Some(own) = node.identity() {

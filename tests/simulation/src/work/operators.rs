@@ -72,8 +72,6 @@ async fn request(node: &'static Node, kind: Kind) {
         CreateToken => create_token(node).await,
         // These two interrupt all other work.
         TransferLeadership | Rekey if !one_in(3) => {}
-        // A node in `--peers` that has the key but isn't a member yet would need an empty data directory afterwards.
-        Rekey if !PLAN.uses_seeds && committed::membership().nodes().all(|(id, _)| *id < PLAN.nodes as u64) => {}
         TransferLeadership | Rekey => {
             let successor = fastrand::bool().then(|| pick(&node::active()).id.get());
             let change =
@@ -93,8 +91,6 @@ async fn request(node: &'static Node, kind: Kind) {
 
 /// No member accepts the cluster's first key any more. Later keys may be back, through a rotation that overlaps.
 fn check_rotation() {
-    let have_joined = node::all().take(PLAN.nodes).all(|node| node.identity().is_some());
-    assert!(have_joined || PLAN.uses_seeds, "the key was rotated while the bootstrap was distributing it");
     let is_member = |node: &&Node| node.is_alive() && committed::membership().get_node(&node.id.get()).is_some();
     for node in node::active().into_iter().filter(is_member) {
         let keys = secret::read(&node.dir).unwrap();
