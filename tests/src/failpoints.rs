@@ -90,6 +90,9 @@ pub const ALL: &[Failpoint] = &[
     at("log.create-before-sync", Bootstraps, 0, None),
     at("log.create-before-rename", Joins, 0, None),
     at("log.create-after-rename", Bootstraps, 0, None),
+    // The journal is replaced with a larger one.
+    at("log.enlarge-before-rename", Bootstraps, 0, None),
+    at("log.enlarge-after-rename", Joins, 0, None),
     // A node has joined, but the bootstrap node hasn't logged that yet, or hasn't learned of it.
     at("founding.joined", Bootstraps, 1, None),
     at("joining.joined", Joins, 0, None),

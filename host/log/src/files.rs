@@ -6,6 +6,7 @@
 //! DIR/log.json    the marker: format, sizes, random identity and feature level. Created last, when all else is durable
 //! DIR/watermark   two 512-byte slots: sequence number and next index of a durable commit, as `meta` in `record.rs`
 //! DIR/journal     the newest commits, until sled is synced (`journal.rs`)
+//! DIR/journal.new only while the journal is enlarged (`writer/enlargement.rs`)
 //! DIR/sled/       db, conf, snap.*, and blobs/, which stays empty
 //! DIR/sled.new    only during compaction, like sled.old (`rewrite.rs`)
 //! DIR/trial/      only during the compaction of a stopped node's log (`offline_compaction.rs`)
@@ -41,6 +42,7 @@ pub(super) struct Paths {
     pub marker_creating: PathBuf,
     pub watermark: PathBuf,
     pub journal: PathBuf,
+    pub journal_new: PathBuf,
     pub sled: PathBuf,
     pub sled_new: PathBuf,
     pub sled_old: PathBuf,
@@ -68,6 +70,7 @@ impl Paths {
             marker_creating: dir.join("log.json.creating"),
             watermark: dir.join("watermark"),
             journal: dir.join("journal"),
+            journal_new: dir.join("journal.new"),
             sled_new: dir.join("sled.new"),
             sled_old: dir.join("sled.old"),
             trial: dir.join("trial"),

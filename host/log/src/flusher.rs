@@ -1,4 +1,4 @@
-//! The `log-flusher` thread, which syncs sled in the background so that the older half of the journal can be reused. A
+//! The `log-flusher` thread, which passes the backlog to sled and syncs it so that the older half of the journal can be reused. A
 //! sync is sled's flush, which only passes pages to the kernel, followed by fdatasync. `writer/mod.rs` requests the
 //! syncs and waits for them when necessary.
 
@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
 
+use super::backlog::Backlog;
 use super::sled_error;
 use raftlet_disk::failpoint;
 
@@ -44,7 +45,7 @@ struct State {
 
 impl Flusher {
     /// `done` is the newest commit that is durable in sled.
-    pub(super) fn start(db: sled::Db, db_file: File, done: u64) -> io::Result<Self> {
+    pub(super) fn start(backlog: Arc<Backlog>, db: sled::Db, db_file: File, done: u64) -> io::Result<Self> {
         let state = State {
             requested: done,
             done,
@@ -56,7 +57,7 @@ impl Flusher {
         let state = Arc::new((Mutex::new(state), Condvar::new()));
         let shared = state.clone();
         let thread = std::thread::Builder::new().name("log-flusher".into());
-        let thread = thread.spawn(move || work(&db, &db_file, &shared))?;
+        let thread = thread.spawn(move || work(&backlog, &db, &db_file, &shared))?;
         Ok(Flusher { state, thread: Some(thread) })
     }
 
@@ -65,7 +66,7 @@ impl Flusher {
         self.state.0.lock().observer = observer;
     }
 
-    /// Requests a sync of all commits up to `upto`, which sled must already have in memory.
+    /// Requests a sync of all commits up to `upto`, which must be in the backlog already.
     pub(super) fn request(&self, upto: u64) {
         {
             let mut state = self.state.0.lock();
@@ -123,7 +124,7 @@ impl Drop for Flusher {
     }
 }
 
-fn work(db: &sled::Db, db_file: &File, shared: &(Mutex<State>, Condvar)) {
+fn work(backlog: &Backlog, db: &sled::Db, db_file: &File, shared: &(Mutex<State>, Condvar)) {
     let (state, changed) = shared;
     loop {
         let upto = {
@@ -141,7 +142,9 @@ fn work(db: &sled::Db, db_file: &File, shared: &(Mutex<State>, Condvar)) {
             let observer = state.lock().observer.clone();
             observer.iter().for_each(|observe| observe(FlushEvent::Started));
         }
-        let synced = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sync(db, db_file)));
+        let synced = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            backlog.tree().map(drop).and_then(|()| sync(db, db_file))
+        }));
         let synced = synced.unwrap_or_else(|_| Err(io::Error::other("sled panicked")));
         let has_failed = {
             let mut state = state.lock();

@@ -9,42 +9,84 @@
 //!
 //! ```text
 //! record  0 magic (4)  4 length of the changes  8 sequence  16 previous sequence  24 crc32 of the changes
-//!         28 crc32 of the log's identity and the preceding bytes  32 the changes, zero-padded to a whole sector
+//!         28 crc32 of the log's identity and the preceding bytes  32 the changes, zero-padded to a whole block
 //! change  0 kind: 0 remove, 1 insert  1 key length (u16)  [3 value length (u32)]  key  [value]
 //! ```
 //!
 //! Integers are little-endian. Each record is synced before the next is written, so a power failure can tear only the
 //! newest one. A damaged record that is followed by a newer one was acknowledged, so it is an error.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use bytes::BufMut;
 use sled::IVec;
 
+use super::files::Marker;
 use super::pending::{Edit, Write};
 use super::record::Damage;
 
-/// A half is this fraction of a sled segment: 64 KiB of 8 MiB. The journal's contents may be unsynced in sled, so it
-/// must be small (`parts.rs`).
-const HALVES_PER_SEGMENT: usize = 128;
-/// The minimum size of a half. It matters only for segments smaller than 1 MiB.
-const HALF_BYTES_MIN: usize = 8 << 10;
-/// A commit larger than this fraction of a half isn't worth writing twice, and is synced in sled instead.
-const RECORDS_PER_HALF: u64 = 2;
+/// From this feature level, the journal has [`Layout::large`]. Earlier releases accept no other size than the small one.
+pub(super) const LARGE_LEVEL: u32 = 5;
+/// A multiple of the block size of every common disk, as direct I/O needs it.
+const BLOCK_BYTES: usize = 4096;
 /// A disk writes a sector atomically.
 const SECTOR_BYTES: usize = 512;
 const MAGIC: &[u8; 4] = b"RJ1\n";
 const HEADER_BYTES: usize = 32;
 
+/// The sizes in a journal. The file's length says which layout it has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Layout {
+    half_bytes: usize,
+    /// No two records share a block, so no write touches an acknowledged one.
+    block_bytes: usize,
+    /// A larger commit is synced in sled instead.
+    record_bytes_max: usize,
+}
+
+impl Layout {
+    /// Halves of 64 KiB, for sled's default segments of 8 MiB.
+    pub(super) fn small(segment_bytes: usize) -> Layout {
+        let half_bytes = (segment_bytes / 128).max(8 << 10);
+        Layout { half_bytes, block_bytes: SECTOR_BYTES, record_bytes_max: half_bytes / 2 }
+    }
+
+    /// Halves of 1 MiB. More wouldn't help, because no more may be unsynced in sled (`parts.rs`).
+    pub(super) fn large(segment_bytes: usize) -> Layout {
+        let half_bytes = (segment_bytes / 8).max(64 << 10);
+        Layout { half_bytes, block_bytes: BLOCK_BYTES, record_bytes_max: half_bytes }
+    }
+
+    /// Returns `None` if the file has the wrong size.
+    pub(super) fn of(path: &Path, marker: &Marker) -> io::Result<Option<Layout>> {
+        let bytes = fs::metadata(path)?.len();
+        let large = (marker.level >= LARGE_LEVEL).then(|| Layout::large(marker.segment_bytes));
+        Ok(large
+            .into_iter()
+            .chain([Layout::small(marker.segment_bytes)])
+            .find(|layout| layout.file_bytes() as u64 == bytes))
+    }
+
+    pub(super) fn file_bytes(self) -> usize {
+        2 * self.half_bytes
+    }
+
+    fn record_bytes(self, write: &Write) -> usize {
+        let change = |(key, value): &Edit| 3 + key.len() + value.as_ref().map_or(0, |value| 4 + value.len());
+        (HEADER_BYTES + write.changes.iter().map(change).sum::<usize>()).next_multiple_of(self.block_bytes)
+    }
+}
+
 pub(super) struct Journal {
     file: File,
     crc_seed: u32,
-    half_bytes: u64,
+    pub layout: Layout,
     /// The half in use, and where in it the next record goes.
     half: usize,
-    at: u64,
+    at: usize,
     /// The newest sequence in each half.
     newest: [u64; 2],
     /// The sequence number of the previous commit.
@@ -74,20 +116,19 @@ pub(super) struct Record {
 impl Journal {
     /// Creates and syncs a file with all blocks written, so that later syncs don't have to update file system metadata.
     /// The caller must sync the directory.
-    pub(super) fn create(path: &Path, segment_bytes: usize) -> io::Result<()> {
+    pub(super) fn create(path: &Path, layout: Layout) -> io::Result<()> {
         let file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
-        io::Write::write_all(&mut &file, &vec![0; file_bytes(segment_bytes)])?;
+        io::Write::write_all(&mut &file, &vec![0; layout.file_bytes()])?;
         file.sync_all()
     }
 
     /// Opens the journal for writing. All its intact records must be durable in sled, whose newest commit is `sled_sequence`.
     /// Records with a higher sequence number were torn by a crash. They are erased, because if the next record were
     /// torn too, they would seem to follow it and make it look acknowledged.
-    pub(super) fn open(path: &Path, identity: &[u8], sled_sequence: u64) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, layout: Layout, identity: &[u8], sled_sequence: u64) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let half_bytes = file.metadata()?.len() / 2;
         let crc_seed = crc32fast::hash(identity);
-        let mut sectors = vec![0; 2 * half_bytes as usize];
+        let mut sectors = vec![0; layout.file_bytes()];
         file.read_exact_at(&mut sectors, 0)?;
         for at in (0..sectors.len()).step_by(SECTOR_BYTES) {
             if header(&sectors, at, crc_seed).is_some_and(|header| header.sequence > sled_sequence) {
@@ -95,10 +136,13 @@ impl Journal {
             }
         }
         file.sync_data()?;
+        if layout.block_bytes == BLOCK_BYTES {
+            bypass_page_cache(&file)?;
+        }
         Ok(Journal {
             file,
             crc_seed,
-            half_bytes,
+            layout,
             half: 0,
             at: 0,
             newest: [sled_sequence; 2],
@@ -109,30 +153,30 @@ impl Journal {
 
     /// If this write would start the other half, returns the commit up to which sled must be durable first.
     pub(super) fn required_sync(&self, write: &Write) -> Option<u64> {
-        let bytes = record_bytes(write);
-        (self.fits(bytes) && self.at + bytes as u64 > self.half_bytes).then(|| self.newest[1 - self.half])
+        let bytes = self.layout.record_bytes(write);
+        (self.fits(bytes) && self.at + bytes > self.layout.half_bytes).then(|| self.newest[1 - self.half])
     }
 
     fn fits(&self, bytes: usize) -> bool {
-        bytes as u64 <= self.half_bytes / RECORDS_PER_HALF
+        bytes <= self.layout.record_bytes_max
     }
 
     /// Writes one commit without syncing. The caller must have waited for [`Journal::required_sync`].
     pub(super) fn write(&mut self, sequence: u64, write: &Write) -> io::Result<Written> {
-        let bytes = record_bytes(write);
+        let bytes = self.layout.record_bytes(write);
         let previous = std::mem::replace(&mut self.previous, sequence);
         if !self.fits(bytes) {
             return Ok(Written::TooLarge);
         }
         let mut filled = None;
-        if self.at + bytes as u64 > self.half_bytes {
+        if self.at + bytes > self.layout.half_bytes {
             filled = Some(self.newest[self.half]);
             (self.half, self.at) = (1 - self.half, 0);
         }
-        self.encode(sequence, previous, write);
-        debug_assert_eq!(self.buffer.len(), bytes);
-        self.file.write_all_at(&self.buffer, self.half as u64 * self.half_bytes + self.at)?;
-        self.at += bytes as u64;
+        let record = aligned(&mut self.buffer, bytes);
+        encode(record, self.crc_seed, (sequence, previous), write);
+        self.file.write_all_at(record, (self.half * self.layout.half_bytes + self.at) as u64)?;
+        self.at += bytes;
         self.newest[self.half] = sequence;
         Ok(Written::Journaled { filled })
     }
@@ -140,43 +184,51 @@ impl Journal {
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
+}
 
-    fn encode(&mut self, sequence: u64, previous: u64, write: &Write) {
-        let buffer = &mut self.buffer;
-        buffer.clear();
-        buffer.resize(HEADER_BYTES, 0);
-        for (key, value) in &write.changes {
-            buffer.push(u8::from(value.is_some()));
-            buffer.extend_from_slice(&(key.len() as u16).to_le_bytes());
-            if let Some(value) = value {
-                buffer.extend_from_slice(&(value.len() as u32).to_le_bytes());
-            }
-            buffer.extend_from_slice(key);
-            if let Some(value) = value {
-                buffer.extend_from_slice(value);
-            }
+/// Switches to direct I/O if the file system and the disk support it, which saves the kernel a copy and the writeback. The disk's
+/// own cache still needs the fdatasync.
+fn bypass_page_cache(file: &File) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{OFlags, fcntl_setfl};
+        let read_block = || file.read_exact_at(aligned(&mut Vec::new(), BLOCK_BYTES), BLOCK_BYTES as u64);
+        if let Err(error) = fcntl_setfl(file, OFlags::DIRECT).map_err(io::Error::from).and_then(|()| read_block()) {
+            tracing::debug!(%error, "the journal can't use direct I/O");
+            fcntl_setfl(file, OFlags::empty())?;
         }
-        let changes = (buffer.len() - HEADER_BYTES) as u32;
-        let crc = crc32fast::hash(&buffer[HEADER_BYTES..]);
-        buffer[..4].copy_from_slice(MAGIC);
-        buffer[4..8].copy_from_slice(&changes.to_le_bytes());
-        buffer[8..16].copy_from_slice(&sequence.to_le_bytes());
-        buffer[16..24].copy_from_slice(&previous.to_le_bytes());
-        buffer[24..28].copy_from_slice(&crc.to_le_bytes());
-        let crc = header_crc(self.crc_seed, &buffer[..28]);
-        buffer[28..32].copy_from_slice(&crc.to_le_bytes());
-        buffer.resize(buffer.len().next_multiple_of(SECTOR_BYTES), 0);
     }
+    raftlet_disk::drop_page_cache(file, 0, None)
 }
 
-/// The size of the journal file for this segment size.
-pub(super) fn file_bytes(segment_bytes: usize) -> usize {
-    2 * (segment_bytes / HALVES_PER_SEGMENT).max(HALF_BYTES_MIN)
+/// Returns this many bytes of the buffer, at an address that suits direct I/O.
+fn aligned(buffer: &mut Vec<u8>, bytes: usize) -> &mut [u8] {
+    buffer.resize(buffer.len().max(bytes + BLOCK_BYTES), 0);
+    let address = buffer.as_ptr().addr();
+    &mut buffer[address.next_multiple_of(BLOCK_BYTES) - address..][..bytes]
 }
 
-fn record_bytes(write: &Write) -> usize {
-    let change = |(key, value): &Edit| 3 + key.len() + value.as_ref().map_or(0, |value| 4 + value.len());
-    (HEADER_BYTES + write.changes.iter().map(change).sum::<usize>()).next_multiple_of(SECTOR_BYTES)
+fn encode(record: &mut [u8], crc_seed: u32, (sequence, previous): (u64, u64), write: &Write) {
+    let (header, changes) = record.split_at_mut(HEADER_BYTES);
+    let mut rest = &mut *changes;
+    for (key, value) in &write.changes {
+        rest.put_u8(value.is_some().into());
+        rest.put_u16_le(key.len() as u16);
+        value.iter().for_each(|value| rest.put_u32_le(value.len() as u32));
+        rest.put_slice(key);
+        value.iter().for_each(|value| rest.put_slice(value));
+    }
+    rest.fill(0);
+    let padding = rest.len();
+    let changes = &changes[..changes.len() - padding];
+    let mut fields = &mut *header;
+    fields.put_slice(MAGIC);
+    fields.put_u32_le(changes.len() as u32);
+    fields.put_u64_le(sequence);
+    fields.put_u64_le(previous);
+    fields.put_u32_le(crc32fast::hash(changes));
+    let crc = header_crc(crc_seed, &header[..28]);
+    header[28..].copy_from_slice(&crc.to_le_bytes());
 }
 
 fn header_crc(seed: u32, bytes: &[u8]) -> u32 {
@@ -197,12 +249,12 @@ struct Header {
 /// # Errors
 /// One of them is damaged or missing. A damaged newest record is not an error: it was never acknowledged, provided that
 /// the watermark agrees.
-pub(super) fn read(file: &[u8], identity: &[u8], sled_sequence: u64) -> Result<Vec<Record>, Damage> {
+pub(super) fn read(file: &[u8], layout: Layout, identity: &[u8], sled_sequence: u64) -> Result<Vec<Record>, Damage> {
     let seed = crc32fast::hash(identity);
     let (first, second) = file.split_at(file.len() / 2);
     let mut records = Vec::new();
     for half in [first, second] {
-        read_half(half, seed, sled_sequence, &mut records)?;
+        read_half(half, layout, seed, sled_sequence, &mut records)?;
     }
     records.sort_by_key(|record| record.sequence);
     let mut last = sled_sequence;
@@ -215,7 +267,13 @@ pub(super) fn read(file: &[u8], identity: &[u8], sled_sequence: u64) -> Result<V
     Ok(records)
 }
 
-fn read_half(half: &[u8], seed: u32, sled_sequence: u64, records: &mut Vec<Record>) -> Result<(), Damage> {
+fn read_half(
+    half: &[u8],
+    layout: Layout,
+    seed: u32,
+    sled_sequence: u64,
+    records: &mut Vec<Record>,
+) -> Result<(), Damage> {
     let (mut at, mut last) = (0, 0);
     while let Some(header) = header(half, at, seed).filter(|header| header.sequence > last) {
         let end = at + HEADER_BYTES + header.changes;
@@ -228,7 +286,7 @@ fn read_half(half: &[u8], seed: u32, sled_sequence: u64, records: &mut Vec<Recor
             records.push(Record { sequence: header.sequence, previous: header.previous, write });
         }
         last = header.sequence;
-        at = end.next_multiple_of(SECTOR_BYTES);
+        at = end.next_multiple_of(layout.block_bytes);
     }
     // Records with older sequence numbers are left over from the previous use of this half.
     let mut behind = (at..half.len()).step_by(SECTOR_BYTES).skip(1).filter_map(|at| header(half, at, seed));
@@ -280,12 +338,10 @@ fn decode(mut bytes: &[u8]) -> Option<Vec<Edit>> {
 /// The first sector of a record, as a torn write would leave it.
 #[cfg(test)]
 pub(super) fn torn_header(identity: &[u8], sequence: u64, previous: u64) -> Vec<u8> {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("journal");
-    Journal::create(&path, 2 << 20).unwrap();
-    let mut journal = Journal::open(&path, identity, previous).unwrap();
-    journal.encode(sequence, previous, &Write { changes: vec![(b"torn".into(), Some(vec![7; 2_000].into()))] });
-    journal.buffer[..SECTOR_BYTES].to_vec()
+    let (mut record, write) =
+        ([0; BLOCK_BYTES], Write { changes: vec![(b"torn".into(), Some(vec![7; 2_000].into()))] });
+    encode(&mut record, crc32fast::hash(identity), (sequence, previous), &write);
+    record[..SECTOR_BYTES].to_vec()
 }
 
 #[cfg(test)]

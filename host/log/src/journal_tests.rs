@@ -18,8 +18,8 @@ struct Case {
 fn case() -> Case {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
-    Journal::create(&path, SEGMENT).unwrap();
-    Case { journal: Journal::open(&path, ID, 10).unwrap(), path, _dir: dir }
+    Journal::create(&path, Layout::small(SEGMENT)).unwrap();
+    Case { journal: Journal::open(&path, Layout::small(SEGMENT), ID, 10).unwrap(), path, _dir: dir }
 }
 
 impl Case {
@@ -37,7 +37,7 @@ impl Case {
 }
 
 fn sequences(file: &[u8], sled_sequence: u64) -> Result<Vec<u64>, String> {
-    let records = read(file, ID, sled_sequence).map_err(|damage| damage.to_string())?;
+    let records = read(file, Layout::small(SEGMENT), ID, sled_sequence).map_err(|damage| damage.to_string())?;
     for record in &records {
         assert_eq!(record.write, one(record.sequence as u8, 1000));
     }
@@ -52,7 +52,7 @@ fn read_returns_only_commits_missing_from_sled() {
     assert_eq!(sequences(&case.file(), 10), Ok(vec![11, 12, 13, 14]));
     assert_eq!(sequences(&case.file(), 12), Ok(vec![13, 14]));
     assert_eq!(sequences(&case.file(), 99), Ok(vec![]));
-    assert_eq!(read(&case.file(), b"another log", 10), Ok(vec![]));
+    assert_eq!(read(&case.file(), Layout::small(SEGMENT), b"another log", 10), Ok(vec![]));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn torn_record_is_erased_on_reopen() {
     };
     torn(&case.path, 2 * 1536);
     assert_eq!(sequences(&case.file(), 10), Ok(vec![11, 12]));
-    case.journal = Journal::open(&case.path, ID, 12).unwrap();
+    case.journal = Journal::open(&case.path, Layout::small(SEGMENT), ID, 12).unwrap();
     case.write(14..15);
     torn(&case.path, 0);
     assert_eq!(sequences(&case.file(), 12), Ok(vec![]));
@@ -139,7 +139,29 @@ fn overwritten_half_hides_old_records() {
     let mut case = case();
     case.write(11..35);
     assert_eq!(sequences(&case.file(), 20), Ok((21..35).collect()));
-    case.journal = Journal::open(&case.path, ID, 34).unwrap();
+    case.journal = Journal::open(&case.path, Layout::small(SEGMENT), ID, 34).unwrap();
     case.write(35..36);
     assert_eq!(sequences(&case.file(), 34), Ok(vec![35]));
+}
+
+/// A power failure can damage any block that is being written.
+#[test]
+fn a_large_journal_keeps_all_earlier_records_whichever_block_of_a_write_is_lost() {
+    let (Case { path, _dir, .. }, layout, mut random) = (case(), Layout::large(0), fastrand::Rng::with_seed(1));
+    Journal::create(&path, layout).unwrap();
+    let (mut journal, mut synced) = (Journal::open(&path, layout, ID, 10).unwrap(), 10);
+    for sequence in 11..100 {
+        let (before, write) = (std::fs::read(&path).unwrap(), one(sequence as u8, random.usize(1..10_000)));
+        synced = journal.required_sync(&write).unwrap_or(synced);
+        journal.write(sequence, &write).unwrap();
+        let after = std::fs::read(&path).unwrap();
+        assert_eq!(read(&after, layout, ID, synced).unwrap().pop().unwrap().write, write);
+        let blocks = (0..after.len()).step_by(BLOCK_BYTES).map(|at| at..at + BLOCK_BYTES);
+        for block in blocks.filter(|block| before[block.clone()] != after[block.clone()]) {
+            let mut torn = after.clone();
+            torn[block].fill(0xff);
+            let found = read(&torn, layout, ID, synced).unwrap();
+            assert!(found.iter().map(|record| record.sequence).eq(synced + 1..sequence), "commit {sequence}");
+        }
+    }
 }

@@ -5,20 +5,20 @@
 //! In this crate, a *commit* is one atomic local write with its sync. Raft's commit index is called `committed`.
 //!
 //! ```text
-//! append ──► view (readable at once) ──► queue ──► writer: journal → fdatasync ──► callbacks, then sled
-//!                                                    sled: flush → fdatasync, in the background
+//! append ──► view (readable at once) ──► queue ──► writer: journal → fdatasync ──► callbacks
+//!                                                  flusher: sled → flush → fdatasync, in the background
 //! read   ◄── tail, else sled (older than the tail, and so durable)
 //! ```
 //!
 //! Reading order:
 //!
 //! - `store.rs` implements openraft's traits on top of `view.rs`, `tail.rs` and `queue.rs`.
-//! - `writer/mod.rs` makes operations durable, with `pending.rs`, `journal.rs`, `flusher.rs` and `parts.rs`.
+//! - `writer/mod.rs` makes operations durable, with `pending.rs`, `journal.rs`, `backlog.rs`, `flusher.rs` and `parts.rs`.
 //! - `keys.rs`, `commit_meta.rs`, `group.rs` and `record.rs` define the formats, and `walk.rs` reads them.
 //! - `open.rs`, `files.rs` and `rewrite.rs` run at startup, and `inspect.rs` reads a stopped node's log.
 //! - `simulated.rs` replaces the writer and its files in the cluster simulation.
 //!
-//! The failpoints (`raftlet_disk::failpoint`) follow. All but the last eight can also inject an I/O error.
+//! The failpoints (`raftlet_disk::failpoint`) follow. All but the last ten can also inject an I/O error.
 //!
 //! | Failpoint | Position |
 //! |---|---|
@@ -33,6 +33,8 @@
 //! | `log.purge-values` | before purged values are deleted |
 //! | `log.delete-beyond` | a truncation is durable, but the truncated values are not deleted yet |
 //! | `log.after-sync` | the commit is durable but not acknowledged |
+//! | `log.enlarge-before-rename` | the large journal is durable under a temporary name |
+//! | `log.enlarge-after-rename` | its rename is not synced |
 //! | `log.open` | before an existing log is opened |
 //! | `log.replayed` | the journal has been replayed into sled, which is not synced yet |
 //! | `log.rewritten` | compaction has moved the old data aside, but not renamed the copy |
@@ -41,6 +43,7 @@
 //! | `log.create-before-rename` | a new log is durable, but its marker has not been renamed |
 //! | `log.create-after-rename` | the marker's rename is not synced |
 
+mod backlog;
 mod commit_meta;
 mod files;
 mod flusher;
@@ -139,8 +142,8 @@ impl Default for LogOptions {
     fn default() -> Self {
         LogOptions {
             create: true,
-            cache_bytes: 64 << 20,
-            tail_bytes_max: 16 << 20,
+            cache_bytes: 8 << 20,
+            tail_bytes_max: 8 << 20,
             queue_bytes_max: 32 << 20,
             batch_bytes_max: 8 << 20,
             read_bytes_max: 1 << 20,
@@ -202,9 +205,7 @@ struct Shared {
     /// Serializes calls that queue an operation, so that the view and the queue see the same order.
     calls: Mutex<()>,
     view: Mutex<View>,
-    /// Serializes access to the tree, except for flushes, because sled can hang with many threads (sled issue 1412).
-    /// `None` after the log is closed.
-    disk: Mutex<Option<sled::Tree>>,
+    backlog: Arc<backlog::Backlog>,
     #[cfg(debug_assertions)]
     simulated: std::sync::OnceLock<Arc<dyn simulated::Storage>>,
     metrics: Arc<LogMetrics>,
@@ -234,7 +235,7 @@ impl SledLog {
         let start = opened.start;
         let view = View::new(start.bounds, start.vote, start.committed, options.tail_bytes_max);
         let (log, queue) = SledLog::new(dir, options, opened.marker, view, opened.bytes);
-        *log.shared.disk.lock() = Some((*start.db).clone());
+        log.shared.backlog.set_tree(Some((*start.db).clone()));
         let failed = |error| OpenError::Io { dir: dir.to_owned(), error };
         let writer = Writer::new(log.shared.clone(), queue, start).map_err(failed)?;
         thread::spawn("log-writer", move || writer.run()).map_err(failed)?;
@@ -254,7 +255,7 @@ impl SledLog {
         let shared = Arc::new(Shared {
             calls: Mutex::default(),
             view: Mutex::new(view),
-            disk: Mutex::default(),
+            backlog: Arc::default(),
             #[cfg(debug_assertions)]
             simulated: Default::default(),
             metrics: Arc::new(LogMetrics { growth: Arc::new(Growth::new(bytes)), ..LogMetrics::default() }),

@@ -12,7 +12,7 @@ pub struct Commit {
     pub entries: u64,
     /// The encoded size of those entries.
     pub bytes: u64,
-    /// Microseconds spent encoding the commit and inserting it into sled.
+    /// Microseconds spent encoding the commit and waiting for sled.
     pub apply_us: u64,
     /// Microseconds spent writing and syncing it.
     pub fsync_us: u64,

@@ -12,9 +12,9 @@ use super::LogOptions;
 use super::commit_meta::{self, CommitMeta, ReadError};
 use super::files::{Marker, Paths, Watermark, delete_unfinished_snapshots, enable_dirsync, sync_dir, try_lock};
 use super::flusher;
-use super::journal::{self, Journal};
+use super::journal::{self, Journal, Layout};
 use super::keys;
-use super::parts::Parts;
+use super::parts::{Parts, SyncAction, Unsynced};
 use super::record::{self, Damage};
 use super::rewrite;
 use super::view::Bounds;
@@ -142,8 +142,9 @@ fn create(paths: &Paths, options: &LogOptions, lock_file: File) -> Result<Opened
     let db_file = File::open(&paths.db).map_err(io)?;
     db_file.sync_all().map_err(io)?;
     let watermark = Watermark::create(&paths.watermark, first.sequence, 0).map_err(io)?;
-    Journal::create(&paths.journal, options.segment_bytes).map_err(io)?;
-    let journal = Journal::open(&paths.journal, marker.identity.as_bytes(), first.sequence).map_err(io)?;
+    let layout = Layout::small(options.segment_bytes);
+    Journal::create(&paths.journal, layout).map_err(io)?;
+    let journal = Journal::open(&paths.journal, layout, marker.identity.as_bytes(), first.sequence).map_err(io)?;
     sync_all(paths).map_err(io)?;
     failpoint!("log.create-before-rename");
     fs::rename(&paths.marker_creating, &paths.marker).map_err(io)?;
@@ -185,7 +186,8 @@ fn reopen(paths: &Paths, options: &LogOptions, marker: Marker, lock_file: File) 
         }
     };
     let CommitMeta { sequence, bounds, committed, vote } = commit_meta;
-    let journal = Journal::open(&paths.journal, marker.identity.as_bytes(), sequence).map_err(io)?;
+    let layout = journal_layout(paths, &marker).map_err(io)?;
+    let journal = Journal::open(&paths.journal, layout, marker.identity.as_bytes(), sequence).map_err(io)?;
     let start = DiskState {
         db,
         db_file,
@@ -231,8 +233,8 @@ pub(super) fn check_files(paths: &Paths, marker: &Marker) -> Result<Watermark, O
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(missing("there is no sled/db")),
         Err(e) => return Err(io(e)),
     }
-    match fs::metadata(&paths.journal) {
-        Ok(file) if file.len() == journal::file_bytes(marker.segment_bytes) as u64 => {}
+    match Layout::of(&paths.journal, marker) {
+        Ok(Some(_)) => {}
         Ok(_) => return Err(missing("the journal has the wrong size")),
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(missing("there is no journal")),
         Err(e) => return Err(io(e)),
@@ -276,17 +278,26 @@ pub(super) fn replay_and_verify(
     Ok((commit_meta, oldest, bytes, db_file))
 }
 
-/// Applies the commits that only the journal has to sled. Idempotent. No sync is needed, because the journal keeps
-/// them.
+fn journal_layout(paths: &Paths, marker: &Marker) -> io::Result<Layout> {
+    Layout::of(&paths.journal, marker)?.ok_or_else(|| io::Error::other("the journal has the wrong size"))
+}
+
+/// Applies the commits that only the journal has to sled. Idempotent. It syncs only to keep sled's limit (`parts.rs`).
 pub(super) fn replay(paths: &Paths, marker: &Marker, db: &sled::Db) -> io::Result<Result<(), ReadError>> {
-    let file = fs::read(&paths.journal)?;
+    let (file, layout, db_file) = (fs::read(&paths.journal)?, journal_layout(paths, marker)?, File::open(&paths.db)?);
+    let (parts, mut unsynced, mut synced) =
+        (Parts::new(marker.segment_bytes, marker.chunk_bytes), Unsynced::default(), 0);
     Ok((|| {
         let sled_sequence = commit_meta::newest(db)?.sequence;
-        let records = journal::read(&file, marker.identity.as_bytes(), sled_sequence)?;
+        let records = journal::read(&file, layout, marker.identity.as_bytes(), sled_sequence)?;
         if let (Some(first), Some(last)) = (records.first(), records.last()) {
             tracing::debug!(first = first.sequence, last = last.sequence, "replaying commits from the journal");
         }
         for record in records {
+            if let SyncAction::Blocking(upto) = unsynced.add(record.sequence, &record.write, synced, &parts) {
+                flusher::sync(db, &db_file).map_err(sled::Error::Io)?;
+                synced = upto;
+            }
             record.write.apply(db)?;
         }
         failpoint!("log.replayed");

@@ -9,19 +9,20 @@
 //!
 //! The limits allow for write amplification: sled rewrites a leaf after ten changes and when it is split. Measured with
 //! leaves full of maximum-size values, the amplification is 8 for 8 values written at once, 6.3 for 32, 5.2 for 64, and
-//! 3.5 on average. Deleting 64 such values writes 4.1 MiB. So an eighth of a segment plus the journal's contents stays
-//! below one segment. A single value can be amplified 30 times, but those writes go through the journal, which holds
-//! few of them.
+//! 3.5 on average. Deleting 64 such values writes 4.1 MiB. So an eighth of a segment stays below one segment. A single value can be
+//! amplified 30 times, but only once: its leaf is then split, and the half with the older values isn't written again.
 
 use std::collections::VecDeque;
 
-use super::journal;
 use super::pending::Write;
 
 /// A part is this fraction of a segment: 512 KiB of 8 MiB.
 const PARTS_PER_SEGMENT: usize = 16;
 /// One deletion covers as many maximum-size values as fit into this fraction of a segment: 64 values of 16 KiB.
 const DELETIONS_PER_SEGMENT: usize = 8;
+
+/// A background sync begins at this fraction of the limit. With half of it, the p99 latency of writes was 1.6 times as high.
+const SYNCS_PER_LIMIT: usize = 8;
 
 /// The size limits of one log.
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +43,7 @@ impl Parts {
             bytes_max: (segment_bytes / PARTS_PER_SEGMENT).max(value_bytes_max),
             value_bytes_max,
             deletions_max: (segment_bytes / DELETIONS_PER_SEGMENT / value_bytes_max).max(1),
-            unsynced_max: segment_bytes / DELETIONS_PER_SEGMENT + journal::file_bytes(segment_bytes),
+            unsynced_max: segment_bytes / DELETIONS_PER_SEGMENT,
         }
     }
 
@@ -64,6 +65,8 @@ impl Parts {
 pub(super) struct Unsynced {
     commits: VecDeque<(u64, usize)>,
     bytes: usize,
+    /// The newest commit for which a background sync was requested.
+    requested: u64,
 }
 
 /// Whether earlier commits must be synced before sled receives the next one.
@@ -88,7 +91,10 @@ impl Unsynced {
         self.bytes += cost;
         match before {
             Some(upto) if self.bytes > parts.unsynced_max => SyncAction::Blocking(upto),
-            Some(upto) if self.bytes > parts.unsynced_max / 2 => SyncAction::Background(upto),
+            Some(upto) if self.bytes > parts.unsynced_max / SYNCS_PER_LIMIT && self.requested <= synced => {
+                self.requested = upto;
+                SyncAction::Background(upto)
+            }
             _ => SyncAction::Skip,
         }
     }

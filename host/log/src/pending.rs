@@ -245,13 +245,13 @@ impl Pending {
 }
 
 impl Write {
-    pub(super) fn apply(self, tree: &Tree) -> sled::Result<()> {
+    pub(super) fn apply(&self, tree: &Tree) -> sled::Result<()> {
         // sled would write a `Batch` twice, even with one change.
         if let [(key, Some(value))] = self.changes.as_slice() {
             return tree.insert(key, value).map(drop);
         }
         let mut batch = Batch::default();
-        for (key, value) in self.changes {
+        for (key, value) in &self.changes {
             match value {
                 Some(value) => batch.insert(key, value),
                 None => batch.remove(key),

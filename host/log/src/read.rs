@@ -107,10 +107,7 @@ impl Shared {
         if let Some(storage) = self.simulated.get() {
             return super::simulated::read(&**storage, range, bytes_max);
         }
-        let guard = self.disk.lock();
-        let Some(tree) = guard.as_ref() else {
-            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed"));
-        };
+        let tree = &*self.backlog.tree()?;
         let damage = |damage: Damage| io::Error::new(io::ErrorKind::InvalidData, damage);
         let mut walk = Walk::new(range.start);
         let (mut out, mut used, mut full) = (Vec::new(), 0, false);

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-const SOURCES: [&str; 6] = [
+const SOURCES: [&str; 7] = [
+    include_str!("../writer/enlargement.rs"),
     include_str!("../writer/mod.rs"),
     include_str!("../writer/deletions.rs"),
     include_str!("../flusher.rs"),

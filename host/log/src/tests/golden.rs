@@ -11,7 +11,7 @@ use super::support::{entries, entry};
 use crate::commit_meta::{COMMIT_META_BYTES, CommitMeta};
 use crate::files::{Marker, Watermark};
 use crate::group::{self, Builder};
-use crate::journal::{self, Journal};
+use crate::journal::{self, Journal, Layout};
 use crate::keys;
 use crate::pending::Write;
 use crate::record::{self, unseal};
@@ -55,17 +55,18 @@ fn files() -> [String; 3] {
     let watermark = case("watermark", &(900, 701), write_watermark, read_watermark);
 
     let changes = vec![(b"key".into(), Some(b"value".into())), (b"gone".into(), None)];
+    let layout = Layout::small(SEGMENT_BYTES);
     let write_journal = |write: &Write| {
-        Journal::create(&path, SEGMENT_BYTES).unwrap();
-        Journal::open(&path, IDENTITY.as_bytes(), 899).unwrap().write(900, write).unwrap();
+        Journal::create(&path, layout).unwrap();
+        Journal::open(&path, layout, IDENTITY.as_bytes(), 899).unwrap().write(900, write).unwrap();
         // Here, too.
         let file = file();
         file[..=file.iter().rposition(|byte| *byte != 0).unwrap()].to_vec()
     };
     let read_journal = |bytes: &[u8]| {
         let mut file = bytes.to_vec();
-        file.resize(journal::file_bytes(SEGMENT_BYTES), 0);
-        journal::read(&file, IDENTITY.as_bytes(), 899).unwrap().remove(0).write
+        file.resize(layout.file_bytes(), 0);
+        journal::read(&file, layout, IDENTITY.as_bytes(), 899).unwrap().remove(0).write
     };
     [marker, watermark, case("journal", &Write { changes }, write_journal, read_journal)]
 }

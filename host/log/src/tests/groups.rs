@@ -30,7 +30,7 @@ async fn three_groups(dir: &Path) -> SledLog {
 
 fn group_keys(log: &SledLog) -> Vec<u64> {
     wait_until_written(log);
-    let guard = log.shared.disk.lock();
+    let guard = log.shared.backlog.tree();
     let keys = guard.as_ref().unwrap().range(keys::range(0, None)).map(Result::unwrap);
     keys.map(|(key, value)| {
         assert_eq!(value[1], KIND_GROUP);

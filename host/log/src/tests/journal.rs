@@ -12,6 +12,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::support::{Gate, append, entries, entry, open, open_with, options, queue, read, read_indices};
 use crate::flusher::FlushEvent;
+use crate::journal::{LARGE_LEVEL, Layout};
 use crate::{LogOptions, OpenError, inspect};
 use raftlet_entry::Vote;
 use raftlet_entry::codec::log_id;
@@ -38,15 +39,28 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn journal_only_commits_survive_kill() {
+    for enlarged_at in [0, 34, u64::MAX] {
+        survives_kills(enlarged_at).await;
+    }
+}
+
+fn journal_bytes(dir: &Path) -> usize {
+    fs::read(dir.join("journal")).unwrap().len()
+}
+
+async fn survives_kills(enlarged_at: u64) {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     let (mut last, mut term) = (0, 1);
     // Sizes from one sector to several, a commit that is too large for the journal, cuts, votes, purges; the halves
     // change every thirty commits or so.
     for round in 0..75_u64 {
+        log.raise(LARGE_LEVEL - u32::from(round < enlarged_at)).await.unwrap();
         let bytes = [50, 700, 3_000, 20_000][(round % 9).min(3) as usize];
         append(&log, entries(term, last..last + 1 + round % 3, bytes)).await;
         last += 1 + round % 3;
+        let layout = if round < enlarged_at { Layout::small } else { Layout::large };
+        assert_eq!(journal_bytes(dir.path()), layout(options().segment_bytes).file_bytes());
         if round % 31 == 30 {
             term += 1;
             log.save_vote(&Vote::new(term, 2)).await.unwrap();
@@ -180,4 +194,20 @@ async fn journal_missing_newest_commits_prevents_open() {
     let none = damaged(&|bytes| bytes.clear());
     assert!(matches!(&none, OpenError::DataMissing { .. }), "{none}");
     log.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_journal_that_cannot_be_enlarged_stays_in_use_until_the_next_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, small) = (open(dir.path()), journal_bytes(dir.path()));
+    fs::create_dir(dir.path().join("journal.new")).unwrap();
+    log.raise(LARGE_LEVEL).await.unwrap();
+    append(&log, entries(1, 0..2, 100)).await;
+    let copy = crash_copy(dir.path());
+    assert_eq!(journal_bytes(copy.path()), small);
+    fs::remove_dir(copy.path().join("journal.new")).unwrap();
+    let again = open(copy.path());
+    append(&again, entries(1, 2..3, 100)).await;
+    assert!(journal_bytes(copy.path()) > small);
+    assert_eq!(read_indices(&open(crash_copy(copy.path()).path())).await, [0, 1, 2]);
 }

@@ -60,7 +60,7 @@ async fn state_survives_reopen() {
     assert_eq!(read_indices(&log).await, (121..251).collect::<Vec<_>>());
     assert_no_blobs(dir.path());
     // Purged entries are deleted in the end, except for those in the first entry's group.
-    let left = || log.shared.disk.lock().as_ref().unwrap().range(keys::range(0, Some(121))).count();
+    let left = || log.shared.backlog.tree().unwrap().range(keys::range(0, Some(121))).count();
     let deadline = Instant::now() + Duration::from_secs(10);
     while left() > 1 {
         assert!(Instant::now() < deadline, "{} purged values are left", left());
@@ -88,7 +88,7 @@ async fn large_entries_are_chunked_and_never_become_blob_files() {
     log.clone().purge(log_id(1, 29)).await.unwrap();
     // The deletion goes on after the purge has returned.
     let purged_chunks = || {
-        let guard = log.shared.disk.lock();
+        let guard = log.shared.backlog.tree();
         guard.as_ref().unwrap().range(keys::range(0, Some(30))).count()
     };
     while purged_chunks() > 0 {

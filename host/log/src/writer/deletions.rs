@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Writer, flusher, sled_error};
+use super::{Writer, sled_error};
 use raftlet_disk::failpoint;
 
 /// The minimum number of purged values per deletion: about one sled leaf, which has to be rewritten anyway. More would
@@ -41,7 +41,7 @@ impl Writer {
             return Ok(());
         }
         let (oldest, more) = {
-            let _guard = self.shared.disk.lock();
+            let _guard = self.shared.backlog.tree()?;
             let (from, end) = (self.disk.oldest, self.disk.bounds.first);
             let count = values_max.min(self.parts.deletions_max);
             self.pending.remove(&self.disk.db, from, end, count).map_err(sled_error)?
@@ -61,7 +61,7 @@ impl Writer {
     pub(super) fn delete_beyond(&mut self) -> io::Result<()> {
         loop {
             let any = {
-                let _guard = self.shared.disk.lock();
+                let _guard = self.shared.backlog.tree()?;
                 let next = self.disk.bounds.next();
                 self.pending.remove_beyond(&self.disk.db, next, self.parts.deletions_max).map_err(sled_error)?
             };
@@ -71,8 +71,7 @@ impl Writer {
             failpoint!("log.delete-beyond", io);
             let (write, _) = self.take();
             self.apply(write)?;
-            flusher::sync(&self.disk.db, &self.disk.db_file)?;
-            self.flusher.done(self.disk.sequence);
+            self.sync_sled()?;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Step 5 of 8: the `log-writer` thread.
 //!
-//! It combines all queued operations into one journal write, calls fdatasync, and acknowledges them. Then it applies
-//! the same write to sled, which is synced in the background. Once openraft has acknowledgements from a quorum, it
+//! It combines all queued operations into one journal write, calls fdatasync, and acknowledges them. Then it queues
+//! the same write for sled, which receives and syncs it in the background. Once openraft has acknowledgements from a quorum, it
 //! passes the entries to `raftlet-state`.
 //!
 //! Any error is fatal. A failed sync may have lost pages that a second sync would report as written, so nothing is
@@ -32,6 +32,7 @@ use raftlet_entry::{BatchId, Entry, LogId, Vote};
 use raftlet_platform::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 
 mod deletions;
+mod enlargement;
 
 use deletions::COMMITS_PER_PURGE;
 
@@ -74,6 +75,8 @@ pub(super) struct Writer {
     parts: Parts,
     commits_since_purge: u32,
     unsynced: Unsynced,
+    /// Set if a larger one couldn't be created, for example on a full disk.
+    keeps_small_journal: bool,
     watermark_synced: Instant,
     /// The batches to report in the debug log once they are durable, with their indices.
     traced: Vec<(BatchId, u64)>,
@@ -90,7 +93,8 @@ enum Wake {
 impl Writer {
     pub(super) fn new(shared: Arc<Shared>, queue: Receiver<Queued>, disk: DiskState) -> io::Result<Self> {
         let chunk_bytes = shared.marker.lock().chunk_bytes;
-        let flusher = Flusher::start(disk.db.clone(), disk.flusher_file.try_clone()?, disk.sequence)?;
+        let flusher =
+            Flusher::start(shared.backlog.clone(), disk.db.clone(), disk.flusher_file.try_clone()?, disk.sequence)?;
         #[cfg(test)]
         flusher.observe(shared.options.on_flush.clone());
         Ok(Writer {
@@ -104,6 +108,7 @@ impl Writer {
             disk,
             commits_since_purge: 0,
             unsynced: Unsynced::default(),
+            keeps_small_journal: false,
             watermark_synced: Instant::now(),
             traced: Vec::new(),
         })
@@ -123,7 +128,7 @@ impl Writer {
         // The flusher thread holds a handle to the database.
         drop(flusher);
         let failure = shared.view.lock().failure.clone();
-        drop(shared.disk.lock().take());
+        shared.backlog.set_tree(None);
         // sled flushes on drop, and panics if that fails.
         let dropped = catch_unwind(AssertUnwindSafe(|| drop(disk)));
         let result = match (failure, dropped) {
@@ -144,10 +149,10 @@ impl Writer {
                 Wake::Committed => {}
                 Wake::Disconnected => closed = Some(Ack::None),
             }
+            self.enlarge_journal_if_due()?;
             self.commit(ops)?;
             if let Some(closed) = closed {
-                self.flusher.check()?;
-                flusher::sync(&self.disk.db, &self.disk.db_file)?;
+                self.sync_sled()?;
                 self.disk.watermark.sync()?;
                 return Ok(closed);
             }
@@ -260,7 +265,6 @@ impl Writer {
                     if newest.is_some() {
                         self.acknowledge();
                     }
-                    // Until sled has the entries, readers find them in the tail.
                     self.apply(write)?;
                     fsync_us
                 }
@@ -318,7 +322,7 @@ impl Writer {
                 self.disk.bounds = before.truncated(after);
                 let next = self.disk.bounds.next();
                 if next < before.next() {
-                    let _guard = self.shared.disk.lock();
+                    let _guard = self.shared.backlog.tree()?;
                     self.pending.truncate(&self.disk.db, next).map_err(read_error)?;
                 }
             }
@@ -348,7 +352,7 @@ impl Writer {
         (write, counts)
     }
 
-    /// Applies a write to sled in memory, after a sync if too much would be unsynced (`parts.rs`).
+    /// Queues a write for sled, after a sync if too much would be unsynced (`parts.rs`).
     fn apply(&mut self, write: Write) -> io::Result<()> {
         match self.unsynced.add(self.disk.sequence, &write, self.flusher.synced(), &self.parts) {
             SyncAction::Skip => {}
@@ -358,8 +362,17 @@ impl Writer {
                 self.flusher.wait(upto)?;
             }
         }
-        let _guard = self.shared.disk.lock();
-        write.apply(&self.disk.db).map_err(sled_error)
+        self.shared.backlog.push(write);
+        Ok(())
+    }
+
+    /// Makes all commits durable in sled.
+    fn sync_sled(&mut self) -> io::Result<()> {
+        self.flusher.check()?;
+        drop(self.shared.backlog.tree()?);
+        flusher::sync(&self.disk.db, &self.disk.db_file)?;
+        self.flusher.done(self.disk.sequence);
+        Ok(())
     }
 
     /// Syncs the journal or sled, whichever has the latest write, and then raises the watermark.
@@ -372,8 +385,7 @@ impl Writer {
         if is_in_journal {
             self.disk.journal.sync()?;
         } else {
-            flusher::sync(&self.disk.db, &self.disk.db_file)?;
-            self.flusher.done(self.disk.sequence);
+            self.sync_sled()?;
         }
         failpoint!("log.before-watermark", io);
         let next = Bounds { last: self.written, ..self.disk.bounds }.next();
