@@ -21,6 +21,7 @@ pub struct Mounts {
     /// All but the last are full.
     chunks: Vec<Arc<Chunk>>,
     paths: Arc<[Box<str>]>,
+    longest_path: usize,
     summary: Arc<Summary>,
 }
 
@@ -90,7 +91,8 @@ impl Mounts {
         // Find the longest prefix that is a module's path. None is longer than `PATH_BYTES_MAX`.
         let longest = path.floor_char_boundary(PATH_BYTES_MAX + 1);
         let cut = |prefix: &&'p str| prefix.rfind('/').filter(|end| *end > 0).map(|end| &prefix[..end]);
-        let mut prefixes = std::iter::successors(Some(&path[..longest]), cut);
+        let mut prefixes =
+            std::iter::successors(Some(&path[..longest]), cut).filter(|prefix| prefix.len() <= self.longest_path);
         let at = prefixes.find_map(|prefix| self.find(prefix).ok()).or_else(|| self.find(ROOT).ok())?;
         Some((at, self[at].below(path)?))
     }
@@ -206,6 +208,7 @@ impl FromIterator<Arc<Mount>> for Mounts {
                 .map(|slots| Arc::new(Chunk { slots: slots.to_vec(), next_due: OnceLock::new() }))
                 .collect(),
             paths: slots.iter().map(|slot| slot.mount.path().into()).collect(),
+            longest_path: slots.iter().map(|slot| slot.mount.path().len()).max().unwrap_or(0),
             summary: Arc::default(),
         }
     }

@@ -268,7 +268,8 @@ impl Packed {
     /// Takes the entries from `cut` on.
     pub(super) fn split_off(&mut self, cut: usize) -> Packed {
         let right = self.part(cut..self.len);
-        self.truncate(cut);
+        // A copy has no unused space. After ascending inserts, this half is never written again.
+        *self = Packed { after_last: self.after_last, ..self.part(0..cut) };
         right
     }
 
@@ -304,7 +305,7 @@ impl Packed {
     pub(super) fn part(&self, range: Range<usize>) -> Packed {
         let packed = self.slots[range.clone()].iter().filter(|slot| slot.value != OUT_OF_LINE);
         let bytes: usize = packed.map(|slot| usize::from(slot.key) + usize::from(slot.value)).sum();
-        let mut part = Packed::with_capacity(bytes + PACKED_BYTES_MAX);
+        let mut part = Packed::with_capacity(bytes);
         if !range.is_empty() {
             // In sorted keys, the common prefix of the first and the last is common to all.
             part.skip = common_prefix_len(self.key(range.start), self.key(range.end - 1));
@@ -370,7 +371,8 @@ impl Packed {
 impl Clone for Packed {
     /// Compacts the buffer and reserves space for one more entry, because a node is only cloned to be written.
     fn clone(&self) -> Self {
-        let mut bytes = Vec::with_capacity(self.bytes.len() - self.dead + PACKED_BYTES_MAX);
+        let live = self.bytes.len() - self.dead;
+        let mut bytes = Vec::with_capacity(live + live.div_ceil(self.len.max(1)));
         let mut slots = self.slots;
         if self.dead == 0 {
             bytes.extend_from_slice(&self.bytes);
