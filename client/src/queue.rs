@@ -23,6 +23,9 @@ use crate::session::Lease;
 /// How long a batch in flight delays later requests, so that they form a larger batch. If the cluster takes longer to
 /// respond, several batches are in flight.
 const LINGER: Duration = Duration::from_millis(2);
+/// After [`SMALL_BATCHES_MAX`] batches in a row with fewer requests, the delay isn't worth it, until there is a larger one.
+const SMALL_BATCH: usize = 6;
+const SMALL_BATCHES_MAX: u8 = 8;
 
 /// Only requests of the same kind are batched together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +128,8 @@ struct Inner {
     next_flight: u64,
     /// For each kind, the number and start time of the latest batch, while it is in flight.
     last: [Option<(u64, Instant)>; 3],
+    /// For each kind, how many of the latest batches were small.
+    small: [u8; 3],
     bytes: usize,
 }
 
@@ -245,7 +250,9 @@ impl Queue {
         let number = inner.next_flight;
         // An explicit batch doesn't delay other requests.
         if !into.iter().any(Item::is_sent_alone) {
-            inner.last[kind as usize] = Some((number, now));
+            let small = if into.len() < SMALL_BATCH { inner.small[kind as usize].saturating_add(1) } else { 0 };
+            inner.small[kind as usize] = small;
+            inner.last[kind as usize] = (small < SMALL_BATCHES_MAX).then_some((number, now));
         }
         let more = inner.first_ready(kinds, self.limits, now).is_some();
         drop(inner);

@@ -172,3 +172,20 @@ fn deadline_reports_whether_outcome_is_unknown() {
     assert!(matches!(query.give_up(waited), Err(Error::Rejected(_))), "a query changes nothing");
     assert_eq!(queue.depth(), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn requests_linger_only_while_that_enlarges_batches() {
+    let (queue, mut in_flight) = (queue(), Vec::new());
+    let mut delay_of = async |requests| {
+        let (_callers, began) = (Vec::from_iter((0..requests).map(|_| push(&queue, "/"))), Instant::now());
+        in_flight.push(next(&queue, None).await);
+        began.elapsed()
+    };
+    for _ in 0..SMALL_BATCHES_MAX {
+        delay_of(1).await;
+    }
+    assert_eq!(
+        [delay_of(1).await, delay_of(SMALL_BATCH).await, delay_of(1).await],
+        [Duration::ZERO, Duration::ZERO, LINGER]
+    );
+}

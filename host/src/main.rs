@@ -16,6 +16,7 @@ use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 mod admin_client;
+mod allocator;
 mod bench;
 mod cluster;
 mod config_sources;
@@ -47,11 +48,6 @@ mod sql;
 mod suggestions;
 mod token;
 mod version;
-
-/// The system allocator grows and shrinks per-thread heaps with system calls, which is slow because a write crosses
-/// many threads.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Run HTTP services as WebAssembly modules on a fault-tolerant Raft cluster
 #[derive(Parser, Debug)]

@@ -1,15 +1,16 @@
 //! Step 2 of 8: group commit. Collects commands into batches, and returns each response to the client that waits for
 //! it.
 //!
-//! Each module has its own queue. A batch is *sealed* (closed and serialized) when no other batch of the module is in
-//! flight from this node, when one is and at least as many commands are waiting, or at `max_ops`, `max_bytes` or
-//! `max_delay`. So a single client waits only for its commit, and batches grow with the load. A batch that a client has
+//! Each module has its own queue. Under light load (`arrivals.rs`), a batch is *sealed* (closed and serialized) at once.
+//! Otherwise it is sealed when no other batch of the module is in flight from this node, when one is and at least as many commands
+//! are waiting, or at `max_ops`, `max_bytes` or `max_delay`. So batches grow with the load. A batch that a client has
 //! assembled is proposed immediately and unchanged. With several modules, `window.rs` and `mixed.rs` also limit the
 //! batches in flight.
 //!
 //! A sealed batch goes to `raft/src/entries/proposals.rs`, and its responses come back through `pending.rs` (step 8).
 //! `reads.rs` batches queries. This crate never inspects a module's response and doesn't know the log.
 
+mod arrivals;
 mod budget;
 mod mixed;
 mod pending;
@@ -34,6 +35,7 @@ use raftlet_config::BatchingConfig;
 use raftlet_metrics::Metrics;
 use raftlet_program::{BatchResponse, ModuleResponse, RequestError};
 
+pub use arrivals::Arrivals;
 pub use mixed::MixedWindows;
 pub use pending::PendingBatches;
 pub use reads::{QueryResults, ReadPort, Reads};
@@ -145,6 +147,7 @@ impl Batcher {
                 queue: VecDeque::new(),
                 bytes: 0,
                 gather: None,
+                arrivals: Arrivals::default(),
                 batches: VecDeque::new(),
                 window: is_one_of_several.then(Arc::default),
             };

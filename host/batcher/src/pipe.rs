@@ -16,6 +16,7 @@ const GATHER_COMMITS: u32 = 2;
 /// The minimum size of a second batch in flight. Smaller ones are better sent one after the other, because the cost of
 /// a commit hardly depends on its size.
 const OVERLAP_MIN: usize = 16;
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 pub(super) struct Pipe {
     /// For requeueing commands that weren't run.
@@ -36,6 +37,10 @@ struct Flow {
     closed: Option<Instant>,
     /// The moving average of the time from sealing to the response.
     commit: Duration,
+    /// The shortest such time. It rises by a millisecond per second, because the leader or the network can change.
+    fastest: Option<Duration>,
+    /// When the last batch was sealed.
+    opened: Option<Instant>,
 }
 
 impl Flow {
@@ -59,6 +64,7 @@ impl Pipe {
         flow.batches += 1;
         flow.commands += commands;
         flow.completed = 0;
+        flow.opened = Some(Instant::now());
     }
 
     /// Records that a batch has completed.
@@ -68,7 +74,9 @@ impl Pipe {
             flow.batches -= 1;
             flow.commands -= commands;
             flow.completed += commands;
-            flow.closed = Some(Instant::now());
+            let now = Instant::now();
+            let rise = (now - flow.closed.replace(now).unwrap_or(now)) / 1_000;
+            flow.fastest = Some(flow.fastest.map_or(took, |fastest| took.min(fastest + rise)));
             flow.commit = (flow.commit * 7 + took) / 8;
         }
         self.closed.notify_waiters();
@@ -87,6 +95,15 @@ impl Pipe {
         let flow = self.lock();
         let until = flow.closed? + GATHER_COMMITS * flow.commit;
         (waiting < flow.completed && Instant::now() < until).then_some(until)
+    }
+
+    /// For commands that arrive alone: returns until when to wait for more, or `None` to seal now. If commits take longer than
+    /// they can, batches are queueing for a CPU or a disk, and fewer of them are faster. They are then half of that delay apart.
+    pub(super) fn congested_until(&self) -> Option<Instant> {
+        let flow = self.lock();
+        let interval = flow.commit.saturating_sub(flow.fastest?) / 2;
+        let until = flow.opened? + interval;
+        (flow.batches > 0 && interval >= TIMER_RESOLUTION && Instant::now() < until).then_some(until)
     }
 
     /// Whether to seal a second batch while one is in flight. That is the case when the waiting commands are at least

@@ -1,8 +1,11 @@
 //! Turns one module's queued commands into batches, and proposes each until it is applied or its deadline has passed.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +20,7 @@ use tracing::Instrument;
 use super::pending::Waiters;
 use super::pipe::Pipe;
 use super::window::Window;
-use super::{PendingBatches, Propose, Submitted, Waiting, WaitingBatch};
+use super::{Arrivals, PendingBatches, Propose, Submitted, Waiting, WaitingBatch};
 
 /// Delay before a lost batch is proposed again. A leader without a quorum rejects it immediately.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -38,8 +41,9 @@ pub(super) struct Sealer<P> {
     pub queue: VecDeque<Waiting>,
     /// Bytes of the requests in `queue`.
     pub bytes: usize,
-    /// If set, no batch is in flight, but sealing waits until this time for clients that have just received responses.
+    /// If set, sealing waits for more commands until this time, and not for a batch in flight.
     pub gather: Option<Instant>,
+    pub arrivals: Arrivals,
     /// Clients' own batches that haven't been proposed yet.
     pub batches: VecDeque<WaitingBatch>,
     /// None if the module is the only one, and so can't delay others.
@@ -48,6 +52,8 @@ pub(super) struct Sealer<P> {
 
 impl<P: Propose> Sealer<P> {
     pub async fn run(mut self) {
+        // Reused, because starting a short timer costs a system call, and extending one doesn't.
+        let mut timer = pin!(tokio::time::sleep_until(Instant::now()));
         loop {
             self.take_ready();
             if *self.is_closed.borrow() {
@@ -84,14 +90,19 @@ impl<P: Propose> Sealer<P> {
             }
             let delay = self.queue.front().map(|w| w.since + self.config.max_delay);
             let alarm = [delay, self.gather].into_iter().flatten().min();
+            alarm.into_iter().for_each(|alarm| timer.as_mut().reset(alarm));
             tokio::select! {
+                biased;
                 more = self.waiting.recv() => match more {
                     Some(more) => self.take(more),
                     None => return,
                 },
                 () = self.pipe.has_room(self.queue.len()), if self.waits_for_pipe() => {}
-                () = tokio::time::sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {}
+                () = timer.as_mut(), if alarm.is_some() => {}
                 _ = self.is_closed.changed() => {}
+            }
+            if !self.queue.is_empty() && self.arrivals.are_bursty() {
+                after_ready_tasks().await;
             }
         }
     }
@@ -110,6 +121,7 @@ impl<P: Propose> Sealer<P> {
     fn take(&mut self, submitted: Submitted) {
         match submitted {
             Submitted::Command(waiting) => {
+                self.arrivals.record(waiting.since, 1);
                 self.bytes += waiting.bytes;
                 self.queue.push_back(waiting);
             }
@@ -155,6 +167,9 @@ impl<P: Propose> Sealer<P> {
             Some(SealReason::Bytes)
         } else if oldest.elapsed() >= self.config.max_delay {
             Some(SealReason::Delay)
+        } else if self.config.mode == Batching::Adaptive && !self.arrivals.are_bursty() {
+            self.gather = self.pipe.congested_until();
+            self.gather.is_none().then_some(SealReason::Idle)
         } else if self.config.mode == Batching::Adaptive && self.pipe.is_idle() {
             self.gather = self.pipe.gather_until(self.queue.len());
             self.gather.is_none().then_some(SealReason::Idle)
@@ -218,6 +233,14 @@ impl<P: Propose> Sealer<P> {
         };
         tokio::spawn(task.instrument(span));
     }
+}
+
+/// Lets the connections that are ready queue their commands first. Tokio would run the sealer after each of them, and its
+/// `yield_now` costs a system call.
+async fn after_ready_tasks() {
+    poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();
+    let mut has_yielded = false;
+    poll_fn(|_| if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
 /// Proposes a batch, and proposes it again whenever it is certainly lost, until the deadline. Returns the error for its

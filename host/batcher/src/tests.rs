@@ -459,3 +459,24 @@ async fn one_module_cannot_exhaust_shared_queue_budget() {
     b.settle().await;
     assert!(!task.is_finished());
 }
+
+#[tokio::test(start_paused = true)]
+async fn single_commands_are_batched_when_commits_queue_up_but_not_for_a_slow_network() {
+    for (service_ms, is_batched) in [(0, false), (2, true)] {
+        let b = Fixture::new(|c| c.max_delay = Duration::from_millis(4));
+        // When each batch completes: they are served one after the other, and then take 20 ms.
+        let (mut completions, mut free_at, mut tasks) = (Vec::new(), 0, Vec::new());
+        for now in 0..400 {
+            tasks.push(b.submit(b""));
+            b.settle().await;
+            completions.resize_with(b.port.taken.lock().len(), || {
+                free_at = free_at.max(now) + service_ms;
+                free_at + 20
+            });
+            (0..).zip(&completions).filter(|(_, at)| **at == now).for_each(|(sequence, _)| b.apply(sequence));
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+        assert_eq!(b.sizes()[50..].iter().any(|size| *size > 1), is_batched);
+        assert!(free_at < 420, "the queue has grown to {free_at}");
+    }
+}

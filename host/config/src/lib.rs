@@ -172,8 +172,8 @@ pub struct Settings {
     pub checks: ChecksConfig,
     #[command(flatten)]
     pub disk: DiskConfig,
-    /// Number of threads for networking and Raft. 0 means one per CPU core, divided among the nodes of `cluster start`
-    /// and `bench`
+    /// Number of threads for clients. With more than one, Raft has an additional thread. 0 means one per CPU core,
+    /// divided among the nodes of `cluster start` and `bench`
     #[arg(long, env = "RAFTLET_WORKER_THREADS", value_name = "N", default_value = "0", help_heading = "Process")]
     pub worker_threads: usize,
 }

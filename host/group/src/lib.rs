@@ -34,6 +34,7 @@ use raftlet_state::{
     ApplyControl, ApplyFault, ApplyObserver, Backlog, ChangeResult, ExitGuard, Gate, Queries, State, StateHandles,
     StateMachine, Subscribers, Uploads, View,
 };
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
@@ -159,7 +160,7 @@ impl Group {
         snapshots.set_space_check(Box::new(move |bytes, makes_room| checked_space.check_space(bytes, makes_room)));
 
         let pending = PendingBatches::new(config.id, random(), metrics.clone());
-        let log_reader = LogReader { log: log.clone(), runtime: tokio::runtime::Handle::current() };
+        let log_reader = LogReader { log: log.clone(), runtime: Handle::current() };
         let backlog = Box::new(log_reader.clone());
         let last_index_at_start = log.clone().get_log_state().await?.last_log_id.map_or(0, |last| last.index);
         let control = ApplyControl { gate: gate.clone(), backlog, last_index_at_start };
@@ -184,6 +185,7 @@ impl Group {
             loader: state_machine.loader(),
             state_machine,
             view: view.clone(),
+            subscribers: subscribers.clone(),
             snapshots,
             due: SnapshotThreshold {
                 min_bytes: config.settings.snapshots.log_bytes as u64,
@@ -205,7 +207,7 @@ impl Group {
             prepare: Box::new(move |id, activation| deploy::prepare(&*preparing, &prepared_view, id, activation)),
         };
         let loader = parts.loader.clone();
-        let consensus = Arc::new(Consensus::start(parts).await?);
+        let consensus = Arc::new(consensus_runtime()?.spawn(Consensus::start(parts)).await??);
 
         let queries = Queries::start(thread::cpus().max(2))?;
         let (deadline, queue_bytes_max) =
@@ -338,6 +340,20 @@ impl Group {
     }
 }
 
+/// A runtime with one worker, for openraft's tasks and the peer sockets. They wake each other many times in each round, and with
+/// several workers each of those would wake another thread.
+fn consensus_runtime() -> std::io::Result<Handle> {
+    static OWN: OnceLock<Runtime> = OnceLock::new();
+    if Handle::current().metrics().num_workers() == 1 {
+        return Ok(Handle::current());
+    }
+    if OWN.get().is_none() {
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("raft").enable_all().build()?;
+        OWN.set(runtime).unwrap_or_else(Runtime::shutdown_background);
+    }
+    Ok(OWN.wait().handle().clone())
+}
+
 /// Forwards the state machine's events to the batcher and to the in-flight proposals.
 struct ApplyListener {
     pending: Arc<PendingBatches>,
@@ -370,7 +386,10 @@ impl ApplyObserver for ApplyListener {
 /// so. Errors are ignored here, because the log reports them on its next write.
 async fn record_levels(log: SledLog, mut view: View) {
     let mut recorded_level = FIRST_LEVEL;
-    while let Ok(state) = view.wait_for(|state| state.level > recorded_level).await.map(|state| state.clone()) {
+    // Waiting wakes this task for every entry, so it ends at the highest level.
+    while recorded_level < LEVEL
+        && let Ok(state) = view.wait_for(|state| state.level > recorded_level).await.map(|state| state.clone())
+    {
         drop(log.raise(state.level).await);
         recorded_level = state.level;
     }
@@ -444,7 +463,7 @@ async fn catch_up(port: &Port, contact: &Contact, committed: u64) -> u64 {
 #[derive(Clone)]
 struct LogReader {
     log: SledLog,
-    runtime: tokio::runtime::Handle,
+    runtime: Handle,
 }
 
 impl Backlog for LogReader {

@@ -134,7 +134,8 @@ impl Service {
         if let Some(response) = recorded().filter(|response| matches!(response.reply, CommandReply::Replayed(_))) {
             return Ok(Err(response));
         }
-        let mut response = self.group.reads.hook(client, query_request).await?;
+        // Boxed, to keep the future of a write without a hook small.
+        let mut response = Box::pin(self.group.reads.hook(client, query_request)).await?;
         if self.group.view.borrow().changed_since(basis, &request.path) {
             return Err(RequestError::Outdated);
         }

@@ -5,6 +5,7 @@
 
 pub mod mpsc;
 pub mod net;
+pub mod task;
 pub mod thread;
 
 use std::io;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::simulator;
@@ -13,6 +13,9 @@ use crate::simulator;
 /// The listen backlog. When a node fails, all its clients may reconnect here at once, and those beyond the backlog wait
 /// a second or more. Matches the usual `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
+
+/// Without a buffer, rustls makes a system call for every 4 KiB.
+const READ_BYTES: usize = 64 << 10;
 
 pub type Stream = Box<dyn Io>;
 pub type Listener = Box<dyn Accept>;
@@ -41,7 +44,7 @@ impl Accept for TcpListener {
 fn without_delay(stream: TcpStream) -> Stream {
     // This fails only on a broken connection, which its first read reports.
     let _ = stream.set_nodelay(true);
-    Box::new(stream)
+    Box::new(BufReader::with_capacity(READ_BYTES, stream))
 }
 
 /// Connects to `host:port`.

@@ -54,8 +54,10 @@ impl Contact {
 
     /// Waits while this node is the leader and has no contact with a quorum.
     pub async fn may_append(&self) {
-        // This can't fail, because `self` owns the sender.
-        let _ = self.quorum.subscribe().wait_for(|quorum| *quorum).await;
+        if !*self.quorum.borrow() {
+            // This can't fail, because `self` owns the sender.
+            let _ = self.quorum.subscribe().wait_for(|quorum| *quorum).await;
+        }
     }
 
     /// Returns a reason if this node has been without a leader or a quorum for several election timeouts. It can then

@@ -44,7 +44,7 @@ use raftlet_metrics::Metrics;
 use raftlet_platform::limit;
 use raftlet_platform::net::Listener;
 use raftlet_state::snapshot::Snapshots;
-use raftlet_state::{Activation, Gate, Loader, StateMachine, View};
+use raftlet_state::{Activation, Gate, Loader, StateMachine, Subscribers, View};
 use snapshots::compaction::Compaction;
 use snapshots::install::Installer;
 use snapshots::policy::SnapshotHistory;
@@ -133,6 +133,7 @@ pub struct Parts<L> {
     /// The loader of `state_machine`.
     pub loader: Loader,
     pub view: View,
+    pub subscribers: Arc<Subscribers>,
     pub snapshots: Arc<Snapshots>,
     /// The log growth at which a snapshot is due.
     pub due: SnapshotThreshold,
@@ -218,7 +219,9 @@ impl Consensus {
         let clocks = Arc::new(Clocks::default());
         let disks = Arc::new(Disks::new(parts.space));
         let contact = Contact::new(timing);
+        let followers = Arc::<network::Followers>::default();
         let links = Links {
+            followers: followers.clone(),
             peers: peers.clone(),
             clocks: clocks.clone(),
             disks: disks.clone(),
@@ -299,6 +302,8 @@ impl Consensus {
             serving: serving.clone(),
             installer: installer.clone(),
             prepare: parts.prepare,
+            followers,
+            subscribers: parts.subscribers,
             members: members.clone(),
         };
         tasks.spawn(probes::report_why_not_joined(peers.clone()));

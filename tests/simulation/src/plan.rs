@@ -1,14 +1,20 @@
 //! What a seed decides before its run. Each seed leaves out about half of the kinds of work and of faults, so that the others
 //! happen often enough to interact ("swarm testing").
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use raftlet_config::{Batching, RaftTiming, Settings};
 
 use crate::work::{clients, faults, members, operators};
 
-pub static PLAN: LazyLock<Plan> = LazyLock::new(Plan::choose);
+pub static PLAN: LazyLock<Plan> = LazyLock::new(|| if is_exact() { Plan::exact() } else { Plan::choose() });
+/// If set, each packet takes this long, nothing else takes time, and all limits and settings are those of production.
+pub static EXACT_DELAY_MS: OnceLock<u64> = OnceLock::new();
+
+pub fn is_exact() -> bool {
+    EXACT_DELAY_MS.get().is_some()
+}
 
 #[derive(Debug)]
 pub struct Plan {
@@ -56,6 +62,10 @@ impl<T: Copy> Mix<T> {
 }
 
 impl Plan {
+    fn exact() -> Plan {
+        Plan { nodes: 3, uses_seeds: false, disk_ms: 0, thread_ms: 0, packets_max: usize::MAX, ..Plan::choose() }
+    }
+
     fn choose() -> Plan {
         Plan {
             nodes: pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]),
@@ -83,6 +93,11 @@ impl Plan {
 
     /// Each node has settings of its own, except for Raft's timing and the log's size. Some are below what the flags allow.
     pub fn adjust(&self, settings: &mut Settings) {
+        // The real disk's free space must not matter.
+        settings.disk.free_min_bytes = 0;
+        if is_exact() {
+            return;
+        }
         let millis = |choices: &[u64]| Duration::from_millis(pick(choices));
         let heartbeat = Duration::from_millis(self.heartbeat_ms);
         settings.raft = RaftTiming { heartbeat, election_min: 3 * heartbeat, election_max: 6 * heartbeat };
@@ -93,8 +108,6 @@ impl Plan {
         settings.snapshots.bandwidth = pick(&[0, 64 << 10]);
         settings.checks.audit_interval = millis(&[300, 1_000]);
         settings.checks.checkpoint_interval = millis(&[0, 2_000]);
-        // The real disk's free space must not matter.
-        settings.disk.free_min_bytes = 0;
     }
 }
 

@@ -9,10 +9,12 @@ use std::{env, thread};
 
 use crate::trace::COVERED;
 use crate::work::{faults, members};
-use crate::{scenario, system};
+use crate::{plan, round_trips, scenario, system};
 
 /// How many seeds the quick tier runs.
 const SEEDS: u64 = 36;
+/// The seed that stands for the scenario in `round_trips.rs`.
+const ROUND_TRIPS: u64 = u64::MAX;
 /// Makes the test binary run one seed, in its working directory.
 const CHILD: &str = "RAFTLET_SIMULATION_CHILD";
 /// A run that takes more CPU time is in an endless loop.
@@ -27,7 +29,7 @@ const COMMON: &str = "
     CreateToken.Done SetRole.Done Rekey.Done TransferLeadership.Done
     bootstrap.peers bootstrap.seeds disk.lost crash.at-point recovery.without-minority
     forward.record-evicted forward.missing proposal.fenced apply.batch-read-again apply.resumed
-    log.truncate log.purge transfer.after-install checkpoint.before-digest";
+    notice.held round.waited log.truncate log.purge transfer.after-install checkpoint.before-digest";
 /// What a run of at least 1,000 seeds must reach too.
 const RARE: &str = "
     bootstrap.background change.replaced change.timed-out forward.never-sent log.unsynced-lost members.joint-resumed
@@ -68,7 +70,14 @@ fn run_as_child(seed: u64) {
     limit(libc::RLIMIT_CPU, CPU_SECONDS_MAX);
     limit(libc::RLIMIT_NOFILE, u64::MAX);
     LazyLock::force(&system::node::DROPPED_LINES);
-    drop(thread::Builder::new().stack_size(16 << 20).spawn(move || system::run(seed, scenario::run())).unwrap().join());
+    let main = move || {
+        if seed == ROUND_TRIPS {
+            plan::EXACT_DELAY_MS.get_or_init(|| round_trips::DELAY_MS);
+            system::run(seed, round_trips::run())
+        }
+        system::run(seed, scenario::run())
+    };
+    drop(thread::Builder::new().stack_size(16 << 20).spawn(main).unwrap().join());
 }
 
 /// Runs seeds on all cores, and fails if one does. Returns how many ran, and how many of them reached each point.
@@ -132,6 +141,11 @@ fn random_seeds() {
         .chain(members::KINDS.map(|kind| format!("members.{kind:?}")));
     let missed = Vec::from_iter(named.chain(kinds).filter(|point| !covered.contains_key(point)));
     assert!(missed.is_empty(), "no seed has reached {missed:?}");
+}
+
+#[test]
+fn requests_take_no_more_round_trips_or_messages_than_necessary() {
+    run_all([ROUND_TRIPS].into_iter());
 }
 
 #[test]

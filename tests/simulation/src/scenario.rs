@@ -61,7 +61,7 @@ pub async fn run() {
     }
 }
 
-fn start_nodes() {
+pub fn start_nodes() {
     std::fs::write(module::FILE, module::build(0)).unwrap();
     let list = |entry: fn(usize) -> String| Vec::from_iter((0..PLAN.nodes).map(entry)).join(",");
     let (seeds, peers) = (

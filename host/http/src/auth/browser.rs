@@ -31,12 +31,12 @@ const MAX_AGE: &str = "600";
 pub(crate) fn check_host(parts: &Parts, allowed: &HostNames) -> Result<(), Problem> {
     let Some(host) = host(parts)? else { return Ok(()) };
     let name = strip_trailing_dot(host.host());
-    let address = name.trim_start_matches('[').trim_end_matches(']');
-    let is_local = name.eq_ignore_ascii_case("localhost") || name.to_ascii_lowercase().ends_with(".localhost");
+    let is_address = || name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
+    let is_local = || name.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"));
     let is_module_host = parts.extensions.get::<ModuleHost>().is_some();
     // Browsers use HTTP/2 only over TLS, where the certificate check already prevents DNS rebinding.
     let is_http2 = parts.version == Version::HTTP_2;
-    if is_http2 || is_local || is_module_host || address.parse::<IpAddr>().is_ok() || allowed.allow(name) {
+    if is_http2 || is_module_host || is_address() || is_local() || allowed.allow(name) {
         return Ok(());
     }
     let detail =

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use raftlet_metrics::HttpMetrics;
+use raftlet_platform::task::when_woken;
 
 /// Smaller replies go out in one piece, and only the number of streams bounds them.
 pub(crate) const SMALL_BYTES: usize = 1 << 10;
@@ -138,7 +139,8 @@ pub(crate) async fn connection<F: Future>(number: u64, serve: F) {
     let sender = Sender::new(number);
     SENDER
         .scope(sender.clone(), async {
-            tokio::select! { _ = serve => {}, () = sender.wait_for_abort() => {} }
+            let aborted = pin!(sender.wait_for_abort());
+            tokio::select! { biased; () = when_woken(aborted) => {}, _ = serve => {} }
         })
         .await;
 }
@@ -167,9 +169,11 @@ impl<F: Future + Send + 'static> Executor<F> for Streams {
         let (sender, stall_timeout) = (Sender::new(self.connection), self.stall_timeout);
         self.running.fetch_add(1, Relaxed);
         let running = Running(self.running.clone());
+        // Boxed, so that it isn't copied with each future that contains it.
+        let stream = Box::pin(stream);
         tokio::spawn(SENDER.scope(sender.clone(), async move {
             let _running = running;
-            tokio::select! { _ = stream => {}, () = sender.reset() => {}, () = sender.stalls(stall_timeout) => {} }
+            tokio::select! { biased; _ = stream => {}, () = sender.reset() => {}, () = sender.stalls(stall_timeout) => {} }
         }));
     }
 }

@@ -22,6 +22,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use raftlet_config::HttpLimits;
 use raftlet_metrics::HttpMetrics;
+use raftlet_platform::task::when_woken;
 #[cfg(target_os = "linux")]
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
@@ -70,6 +71,13 @@ pub struct Server {
     stop: watch::Sender<()>,
     /// Returns the connections that are open when it stops.
     accepting: JoinHandle<JoinSet<()>>,
+}
+
+/// Why the server ends a connection.
+enum End {
+    Shutdown,
+    Evicted,
+    Idle,
 }
 
 /// What the connections of a listener share.
@@ -266,26 +274,29 @@ where
         let http = if self.http1_only { http.http1_only() } else { http };
         let mut connection =
             pin!(http.serve_connection_with_upgrades(TokioIo::new(AuthorityRewriter::new(socket)), service));
-        loop {
-            tokio::select! {
-                biased;
-                _ = after_ready_streams(connection.as_mut(), &streams) => return guard.run_upgrade().await,
-                _ = stopped.changed() => {
-                    // A request may be in flight. If the connection closed now, the client wouldn't learn its outcome.
-                    if timeout(LAST_REQUEST_TIMEOUT, connection.as_mut()).await.is_ok() {
-                        return guard.run_upgrade().await;
-                    }
-                    break;
-                }
-                () = guard.ended() => return,
-                // hyper closes idle HTTP/1 connections itself, but not HTTP/2 connections, or those that haven't sent
-                // enough to tell the protocol.
-                () = sleep(self.limits.idle_timeout) => {
-                    if !is_http1.load(Relaxed) && !is_used.swap(false, Relaxed) && streams.load(Relaxed) == 0 {
-                        break;
-                    }
-                }
+        let idle = async {
+            sleep(self.limits.idle_timeout).await;
+            // hyper closes idle HTTP/1 connections itself, but not HTTP/2 connections, or those that haven't sent
+            // enough to tell the protocol.
+            while is_http1.load(Relaxed) || is_used.swap(false, Relaxed) || streams.load(Relaxed) > 0 {
+                sleep(self.limits.idle_timeout).await;
             }
+        };
+        let end = pin!(async {
+            tokio::select! { biased; _ = stopped.changed() => End::Shutdown, () = guard.ended() => End::Evicted, () = idle => End::Idle }
+        });
+        let end = tokio::select! {
+            biased;
+            _ = after_ready_streams(connection.as_mut(), &streams) => return guard.run_upgrade().await,
+            end = when_woken(end) => end,
+        };
+        match end {
+            End::Evicted => return,
+            // A request may be in flight. If the connection closed now, the client wouldn't learn its outcome.
+            End::Shutdown if timeout(LAST_REQUEST_TIMEOUT, connection.as_mut()).await.is_ok() => {
+                return guard.run_upgrade().await;
+            }
+            End::Shutdown | End::Idle => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = timeout(GOAWAY_TIMEOUT, connection).await;

@@ -50,8 +50,10 @@ pub(crate) fn forwarded(headers: &HeaderMap, requested: &[String]) -> Vec<Header
 /// requests the header in question handles it itself.
 pub(crate) fn check_body(headers: &HeaderMap, requested: &[String]) -> Result<(), Problem> {
     let unforwarded_header = |name: HeaderName| {
-        let is_unforwarded = !is_forwarded(name.as_str(), requested);
-        headers.get(name).filter(|_| is_unforwarded).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+        headers
+            .get(&name)
+            .filter(|_| !is_forwarded(name.as_str(), requested))
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     if let Some(range) = unforwarded_header(CONTENT_RANGE) {
         // RFC 9110 §14.5.

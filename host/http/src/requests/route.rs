@@ -1,5 +1,7 @@
 //! Handles one request on the client port: validates and authorizes it, routes it to a module or a built-in endpoint,
 //! and builds the response. A command continues in the crate `raftlet-batcher`, behind [`Api`](crate::Api).
+//!
+//! The futures of all but plain writes and reads are boxed. Otherwise each request would allocate and copy the largest of them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,7 +56,7 @@ pub(crate) async fn handler(app: &Arc<App>, request: hyper::Request<Incoming>, p
     let mut body = Some(body);
     let (class, result) = dispatch(app, &mut parts, &mut body, &peer).await;
     if let (Err(_), Some(body), Version::HTTP_2) = (&result, &mut body, parts.version) {
-        body::drain(body).await;
+        Box::pin(body::drain(body)).await;
     }
     let rejection = result.as_ref().err().map(|problem| problem.status);
     let mut response = result.unwrap_or_else(|problem| {
@@ -102,7 +104,7 @@ async fn dispatch(
     let path = parts.uri.path();
     // Load balancers have no token.
     if matches!(path, HEALTH | READY) {
-        return ("host", built_in_endpoint(app, parts, method, None).await.map(HttpResponse::Reply));
+        return ("host", Box::pin(built_in_endpoint(app, parts, method, None)).await.map(HttpResponse::Reply));
     }
     // The generated client is the only path under `/_/` that belongs to a module.
     let is_built_in = path.starts_with(HOST_PREFIX) && path != module_client::PATH;
@@ -112,7 +114,7 @@ async fn dispatch(
         Err(problem) => return ("host", Err(problem)),
     };
     if is_built_in {
-        return built_in(app, parts, expect_body(body), (method, grant)).await;
+        return Box::pin(built_in(app, parts, expect_body(body), (method, grant))).await;
     }
     if admission.is_some_and(|admission| admission.is_compiling)
         && let Err(error) = app.api.compiled(path).await
@@ -133,7 +135,7 @@ async fn dispatch(
     }
     if grpc::is_requested(parts) {
         let body = body.take().expect("nobody has taken it");
-        return ("grpc", grpc::response(app, parts, body, (reads, grant)).await);
+        return ("grpc", Box::pin(grpc::response(app, parts, body, (reads, grant))).await);
     }
     if reads {
         ("query", query(app, parts, expect_body(body), (method, grant)).await)
@@ -164,7 +166,7 @@ async fn built_in(
         return ("host", permit.map(|permit| HttpResponse::stream(overview(app, grant), permit)));
     }
     let scope = grant.caller().map(|caller| &caller.path).filter(|path| path.is_restricted());
-    ("host", built_in_endpoint(app, parts, method, scope).await.map(HttpResponse::Reply))
+    ("host", Box::pin(built_in_endpoint(app, parts, method, scope)).await.map(HttpResponse::Reply))
 }
 
 fn expect_body(body: &mut Option<Incoming>) -> &mut Incoming {
@@ -235,7 +237,7 @@ async fn command(
         && let Ok(mut template) = build_request_head(app, parts, (Method::Get, &grant), String::new())
     {
         template.headers.retain(|header| header.name != CONTENT_TYPE.as_str());
-        return post_stream::start(app, template, response, parts, grant).await;
+        return Box::pin(post_stream::start(app, template, response, parts, grant)).await;
     }
     Ok(HttpResponse::Reply(reply::from_response(response, take_header_map(parts), parts.version, false)))
 }
@@ -254,25 +256,28 @@ async fn query(
     }
     let request = Request { body, ..build_request_head(app, parts, (method, &grant), query)? };
     if websocket::is_requested(parts) {
-        return websocket::open(app, (request, consistency), parts, grant).await.map(HttpResponse::Reply);
+        return Box::pin(websocket::open(app, (request, consistency), parts, grant)).await.map(HttpResponse::Reply);
     }
     match server_sent_events::requested_mode(&parts.headers).filter(|_| method != Method::Head) {
         Some(LiveMode::Events) => {
             let permit = app.stream_permit(parts.version)?;
-            let events = server_sent_events::events(app, (request, consistency), &parts.headers, grant).await?;
+            let events =
+                Box::pin(server_sent_events::events(app, (request, consistency), &parts.headers, grant)).await?;
             return Ok(HttpResponse::stream(events, permit));
         }
         Some(LiveMode::Wait(timeout)) => {
             let _permit = app.stream_permit(parts.version)?;
             let subscription = Subscription::new(app, (request, consistency), grant, None);
-            return server_sent_events::wait(subscription, timeout, &parts.headers).await.map(HttpResponse::Reply);
+            return Box::pin(server_sent_events::wait(subscription, timeout, &parts.headers))
+                .await
+                .map(HttpResponse::Reply);
         }
         None => {}
     }
     let feed_template = (method == Method::Post).then(|| request.clone());
     let response = app.query(&grant, parts.uri.path(), request, consistency).await?;
     if let Some(template) = feed_template.filter(|_| post_stream::is_requested(&response.reply)) {
-        return post_stream::start(app, template, response, parts, grant).await;
+        return Box::pin(post_stream::start(app, template, response, parts, grant)).await;
     }
     if module_metrics::are_requested(&response.reply) {
         let module = app.api.prefix(parts.uri.path()).unwrap_or_else(|| "/".into());

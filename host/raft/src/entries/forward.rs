@@ -201,7 +201,7 @@ impl Forwarder {
         let (reader, writer, _) = dialled.map_err(|e| tracing::debug!("can't reach the leader: {e}"))?;
         let (out, waiting) = mpsc::channel(limit!(WAITING_MAX));
         let unconfirmed = self.unconfirmed.of(to.term);
-        if !unconfirmed.is_empty() && self.peers.builds.of(to.node).is_some_and(|build| build.level > FIRST_LEVEL) {
+        if !unconfirmed.is_empty() && self.peers.builds.supports(to.node, FIRST_LEVEL + 1) {
             out.try_send(Message::Interrupted(unconfirmed)).expect("there is room for the first message");
         }
         let rounds = Rounds::default();

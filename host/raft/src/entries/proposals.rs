@@ -13,7 +13,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::ProgressResponder;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
-use tracing::Instrument;
 
 use crate::entries::clock::{self, Clocks};
 use crate::entries::disk_space::Disks;
@@ -166,7 +165,10 @@ impl Proposals {
                 }
                 Some(Leader { local: true, term, .. }) => {
                     let (proposed, in_flight) = (begin(term), self.inner.in_flight.clone());
-                    self.log(id, kind, bytes, term, basis, move || in_flight.rejected(id.sequence, term)).await?;
+                    let slot = self.inner.rounds.reserve().await?;
+                    slot.propose(self.proposal(id, kind, bytes), term, basis, move || {
+                        in_flight.rejected(id.sequence, term)
+                    });
                     return Ok(proposed);
                 }
                 Some(leader) => {
@@ -260,34 +262,22 @@ impl Proposals {
             tracing::error!(node = id.node, "rejected a forwarded batch: it is not a valid archive");
             return nack();
         }
+        let Ok(slot) = self.inner.rounds.reserve().await else { return };
+        // No await from here on: a batch that is recorded as received must be logged, even if the connection ends.
         if !self.inner.received.accept(connection, term, id) {
             return;
         }
-        // The batch is recorded as received, so it must be logged even if the connection's task is aborted.
-        let this = self.clone();
-        let inner = self.inner.clone();
-        let reject = move || {
+        let (inner, _span) = (self.inner.clone(), id.span().entered());
+        slot.propose(self.proposal(id, kind, bytes), term, basis, move || {
             inner.received.rejected(term, id);
             nack();
-        };
-        let log = async move { this.log(id, kind, bytes, term, basis, reject).await };
-        let _ = tokio::spawn(log.instrument(id.span())).await;
+        });
     }
 
-    /// Adds the entry header and queues the proposal for openraft. Calls `on_rejection` if it was certainly not logged in
-    /// `term`. Success isn't reported: the proposer sees it when the entry is applied.
-    async fn log(
-        &self,
-        id: BatchId,
-        kind: Kind,
-        bytes: Bytes,
-        term: u64,
-        basis: Option<u64>,
-        on_rejection: impl FnOnce() + Send + 'static,
-    ) -> Result<(), Stopped> {
+    /// Adds the entry header.
+    fn proposal(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Proposal {
         let StateSummary { index, digest, .. } = (self.inner.state_summary)();
-        let header = EntryHeader { kind, id, time_ms: self.time_ms(), digest_index: index, digest };
-        self.inner.rounds.propose(Proposal { header, bytes }, term, basis, on_rejection).await
+        Proposal { header: EntryHeader { kind, id, time_ms: self.time_ms(), digest_index: index, digest }, bytes }
     }
 
     /// The timestamp that a new entry would get, in milliseconds since the Unix epoch.
@@ -333,11 +323,9 @@ impl Proposals {
 
     /// Logs a tick to advance the replicated clock, and waits until openraft reports it as applied.
     async fn tick(&self) {
-        let StateSummary { index, digest, .. } = (self.inner.state_summary)();
-        let id = BatchId { node: 0, boot: 0, sequence: 0 };
-        let header = EntryHeader { kind: Kind::Tick, id, time_ms: self.time_ms(), digest_index: index, digest };
+        let tick = self.proposal(BatchId { node: 0, boot: 0, sequence: 0 }, Kind::Tick, Bytes::new());
         let (responder, completed) = ProgressResponder::complete_only();
-        let write = self.inner.raft.write(Proposal { header, bytes: Bytes::new() }).responder(responder);
+        let write = self.inner.raft.write(tick).responder(responder);
         if write.await.is_ok() {
             drop(completed.await);
         }

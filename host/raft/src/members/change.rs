@@ -151,9 +151,9 @@ impl Members {
         let basis = if change.role().is_some() { self.committed_index().await } else { 0 };
         loop {
             let leader = *self.leader.borrow();
-            let call = |leader| match self.peers.builds.of(leader) {
-                Some(build) if build.level >= BASIS_LEVEL => Call::MembersAt { change: change.clone(), basis },
-                _ => Call::Members(change.clone()),
+            let call = |leader| match self.peers.builds.supports(leader, BASIS_LEVEL) {
+                true => Call::MembersAt { change: change.clone(), basis },
+                false => Call::Members(change.clone()),
             };
             let done = match leader {
                 Some(Leader { local: true, .. }) => self.attempt(change, Some(basis)).await,

@@ -124,6 +124,11 @@ impl Builds {
         Some(self.reported.lock().get(&node)?.0.clone())
     }
 
+    /// Whether that build supports this feature level.
+    pub fn supports(&self, node: NodeId, level: u32) -> bool {
+        self.reported.lock().get(&node).is_some_and(|(build, _)| build.level >= level)
+    }
+
     /// The client URL that a node reported in its last handshake, if any.
     pub fn client_url_of(&self, node: NodeId) -> Option<String> {
         self.reported.lock().get(&node)?.1.clone()

@@ -4,13 +4,17 @@
 //! A [`Link`] is one connection. openraft opens three per peer (log, heartbeat, snapshot) to avoid head-of-line
 //! blocking. Appends are pipelined: the next one is sent while the follower is still syncing the previous one.
 
-use std::future::Future;
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
 use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Buf;
-use futures_util::{Stream, StreamExt, future::BoxFuture, stream, stream::BoxStream};
+use futures_util::future::{TryMaybeDone, try_maybe_done};
+use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture, stream, stream::BoxStream};
 use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes};
@@ -19,8 +23,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, RaftNetworkFactory, RaftNetworkV2};
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::contact::Contact;
@@ -29,9 +32,11 @@ use crate::entries::disk_space::Disks;
 use crate::network::frame::{FrameReader, FrameWriter, Outgoing};
 use crate::network::handshake::Peers;
 use crate::network::message::{Call, Message, PeerResponse, invalid};
+use crate::network::notices::{Followers, Requests, Waiters};
 use crate::network::rpc::{Connection, send_request};
 use crate::snapshots::serving::{Offer, SnapshotServer};
 use raftlet_entry::{LogId, Member, NodeId, SnapshotFile, TypeConfig, Vote};
+use raftlet_platform::task::{WhenWoken, when_woken};
 
 /// Timeout for an append response, needed because a lost link sends no reset. It is longer than a slow fsync, so that a
 /// slow disk isn't mistaken for a dead node.
@@ -46,11 +51,15 @@ const SNAPSHOT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a rejected snapshot is offered again.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Builds that support this feature level understand [`Message::Notice`], and report their subscribers.
+const NOTICE_LEVEL: u32 = 5;
+
 pub struct Links {
     pub peers: Arc<Peers>,
     pub clocks: Arc<Clocks>,
     pub disks: Arc<Disks>,
     pub contact: Arc<Contact>,
+    pub followers: Arc<Followers>,
     pub serving: Arc<SnapshotServer>,
 }
 
@@ -64,6 +73,7 @@ pub struct Link {
     disks: Arc<Disks>,
     contact: Arc<Contact>,
     serving: Arc<SnapshotServer>,
+    waiters: Waiters,
     response_timeout: Duration,
     open: Option<Connection>,
     /// When the last attempt to connect failed, if it did.
@@ -87,6 +97,7 @@ impl RaftNetworkFactory<TypeConfig> for Links {
             disks: self.disks.clone(),
             contact: self.contact.clone(),
             serving: self.serving.clone(),
+            waiters: self.followers.waiters(target),
             response_timeout: RESPONSE_TIMEOUT,
             open: None,
             failed: None,
@@ -221,10 +232,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
         Box::pin(async move {
             self.contact.may_append().await;
             let (reader, writer) = self.take().await?;
-            let (sent, expected) = mpsc::unbounded_channel();
-            // A `JoinSet` aborts its task when it is dropped.
-            let mut sender = JoinSet::new();
-            sender.spawn(send_all(input, writer, sent, self.contact.clone()));
+            let knows_notices = self.peers.builds.supports(self.target, NOTICE_LEVEL);
+            let requests = Requests::new(input, self.target, knows_notices.then(|| self.waiters.clone()));
+            let expected = Expected::default();
+            let sender =
+                try_maybe_done(when_woken(send_all(requests, writer, expected.clone(), self.contact.clone()).boxed()));
             let session = AppendSession { link: self, reader, expected, sender };
             Ok(stream::unfold(Some(session), next_response).boxed())
         })
@@ -281,31 +293,51 @@ impl RaftNetworkV2<TypeConfig> for Link {
     }
 }
 
+/// The size in bytes of each request that has no response yet.
+type Expected = Arc<Mutex<VecDeque<u64>>>;
+
 struct AppendSession<'s> {
     link: &'s mut Link,
     reader: FrameReader,
-    /// The size in bytes of each request that was sent.
-    expected: mpsc::UnboundedReceiver<u64>,
-    sender: JoinSet<io::Result<FrameWriter>>,
+    expected: Expected,
+    /// It has no task of its own, and runs while openraft waits for a response.
+    sender: TryMaybeDone<WhenWoken<BoxFuture<'static, io::Result<FrameWriter>>>>,
 }
 
-/// Sends each request as openraft produces it.
-async fn send_all<S>(
-    mut input: S,
+impl AppendSession<'_> {
+    /// Sends requests until a response arrives. Returns `None` if there won't be another.
+    async fn exchange(&mut self) -> io::Result<Option<Message>> {
+        let oldest = poll_fn(|context| {
+            let sent = self.sender.poll_unpin(context)?;
+            let oldest = self.expected.lock().pop_front();
+            if oldest.is_some() || sent.is_ready() { Poll::Ready(io::Result::Ok(oldest)) } else { Poll::Pending }
+        });
+        let Some(bytes) = oldest.await? else { return Ok(None) };
+        let limit = self.link.response_timeout + Duration::from_millis(bytes * 1_000 / LINK_BYTES_PER_SECOND_MIN);
+        let mut frame = pin!(tokio::time::timeout(limit, self.reader.next()));
+        let frame = poll_fn(|context| match frame.poll_unpin(context)? {
+            Poll::Pending => {
+                _ = self.sender.poll_unpin(context)?;
+                Poll::Pending
+            }
+            frame => frame,
+        });
+        Message::read(frame.await?).map(Some)
+    }
+}
+
+async fn send_all(
+    mut requests: Requests<impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin>,
     mut writer: FrameWriter,
-    sent: mpsc::UnboundedSender<u64>,
+    expected: Expected,
     contact: Arc<Contact>,
-) -> io::Result<FrameWriter>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-{
-    while let Some(request) = input.next().await {
+) -> io::Result<FrameWriter> {
+    let mut out = Outgoing::default();
+    while let Some(message) = requests.next().await {
         contact.may_append().await;
-        let mut out = Outgoing::default();
-        Message::Append(request).push_to(&mut out);
-        // Report the request before writing it, because the response can arrive before the write returns.
-        if sent.send(out.remaining() as u64).is_err() {
-            break;
+        message.push_to(&mut out);
+        if matches!(message, Message::Append(_)) {
+            expected.lock().push_back(out.remaining() as u64);
         }
         writer.write(&mut out).await?;
     }
@@ -319,19 +351,12 @@ type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 async fn next_response<'s>(session: Option<AppendSession<'s>>) -> Option<(AppendOutcome, Option<AppendSession<'s>>)> {
     let mut session = session?;
     let failed = |error| Some((Err(unreachable(error)), None));
-    let Some(bytes) = session.expected.recv().await else {
-        return match session.sender.join_next().await?.map_err(io::Error::other).flatten() {
-            Ok(writer) => {
-                session.link.open = Some((session.reader, writer));
-                None
-            }
-            Err(error) => failed(error),
-        };
-    };
-    let limit = session.link.response_timeout + Duration::from_millis(bytes * 1_000 / LINK_BYTES_PER_SECOND_MIN);
-    let frame = tokio::time::timeout(limit, session.reader.next()).await.map_err(io::Error::from).flatten();
-    let appended = match frame.and_then(Message::read) {
-        Ok(Message::Appended(appended)) => appended,
+    let appended = match session.exchange().await {
+        Ok(Some(Message::Appended(appended))) => appended,
+        Ok(None) => {
+            session.link.open = Pin::new(&mut session.sender).take_output().map(|writer| (session.reader, writer));
+            return None;
+        }
         Ok(_) => return failed(invalid("the peer sent an unexpected message in response to an append".into())),
         Err(error) => return failed(error),
     };
@@ -339,6 +364,7 @@ async fn next_response<'s>(session: Option<AppendSession<'s>>) -> Option<(Append
     link.contact.record(link.target);
     link.clocks.record(link.target, appended.time_ms);
     link.disks.record(link.target, appended.low);
+    link.waiters.set_subscribers(appended.has_subscribers);
     let result: AppendResult<TypeConfig> = appended.result.into();
     if let Err(AppendError::Conflict { log_id, .. }) = &result {
         link.conflict(*log_id);

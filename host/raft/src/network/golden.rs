@@ -155,7 +155,9 @@ fn messages_have_the_released_bytes() {
         AppendResult::Conflict(id.into()),
         AppendResult::HigherVote(vote.into()),
     ];
-    let appended = results.map(|result| Message::Appended(Appended { result, time_ms: 1_700_000_000_123, low: true }));
+    let appended = results.map(|result| {
+        Message::Appended(Appended { result, time_ms: 1_700_000_000_123, low: true, has_subscribers: false })
+    });
     let kinds = [
         Batch,
         ModuleChunk,
@@ -198,7 +200,18 @@ fn messages_have_the_released_bytes() {
         }))),
     ];
     assert_golden("messages-4", since_level_4.map(line));
-    assert_golden("messages-5", [line(Message::Call(Call::MembersAt { change: MemberChange::Demote(3), basis: 300 }))]);
+    let result = AppendResult::Matching(Some(id.into()));
+    let since_level_5 = [
+        Message::Call(Call::MembersAt { change: MemberChange::Demote(3), basis: 300 }),
+        Message::Notice(AppendEntriesRequest {
+            vote,
+            prev_log_id: Some(id),
+            entries: Vec::new(),
+            leader_commit: Some(id),
+        }),
+        Message::Appended(Appended { result, time_ms: 1_700_000_000_123, low: false, has_subscribers: true }),
+    ];
+    assert_golden("messages-5", since_level_5.map(line));
 }
 
 #[test]

@@ -37,10 +37,13 @@ const PING: u8 = 9;
 const PONG: u8 = 10;
 const CHUNK: u8 = 11;
 const INTERRUPTED: u8 = 12;
+const NOTICE: u8 = 13;
 
 pub enum Message {
     Append(AppendEntriesRequest<TypeConfig>),
     Appended(Appended),
+    /// An empty append that gets no response (`notices.rs`). Sent only to builds that support feature level 5.
+    Notice(AppendEntriesRequest<TypeConfig>),
     /// An RPC request. [`Message::Response`] is the response.
     Call(Call),
     Response(PeerResponse),
@@ -81,6 +84,9 @@ pub struct Appended {
     pub time_ms: u64,
     /// The follower is low on disk space and accepts no batches.
     pub low: bool,
+    /// Encoded as a byte after the other fields if it is true. Leaders before 0.5.0 ignore that.
+    #[serde(skip)]
+    pub has_subscribers: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -216,7 +222,9 @@ struct ForwardHead {
 impl Message {
     pub fn push_to(&self, out: &mut Outgoing) {
         match self {
-            Message::Append(request) => push_append(request, out),
+            Message::Append(request) => push_append(APPEND, request, out),
+            Message::Notice(request) => push_append(NOTICE, request, out),
+            Message::Appended(m) if m.has_subscribers => out.push(APPENDED, [encode(&(m, true))]),
             Message::Appended(m) => out.push(APPENDED, [encode(m)]),
             Message::Call(m) => out.push(CALL, [encode(m)]),
             Message::Response(m) => out.push(RESPONSE, [encode(m)]),
@@ -242,7 +250,11 @@ impl Message {
         let mut body = frame.body;
         Ok(match frame.kind {
             APPEND => Message::Append(read_append(body)?),
-            APPENDED => Message::Appended(decode(&body)?),
+            NOTICE => Message::Notice(read_append(body)?),
+            APPENDED => Message::Appended(match decode(&body) {
+                Ok((appended, has_subscribers)) => Appended { has_subscribers, ..appended },
+                Err(_) => decode(&body)?,
+            }),
             CALL => Message::Call(decode(&body)?),
             RESPONSE => Message::Response(decode(&body)?),
             FORWARD => {
@@ -298,7 +310,7 @@ pub fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-fn push_append(request: &AppendEntriesRequest<TypeConfig>, out: &mut Outgoing) {
+fn push_append(kind: u8, request: &AppendEntriesRequest<TypeConfig>, out: &mut Outgoing) {
     let entries = request.entries.len() as u32;
     let (prev, commit) = (request.prev_log_id.map(Into::into), request.leader_commit.map(Into::into));
     let head = encode(&AppendHead { vote: request.vote.into(), prev, commit, entries });
@@ -310,7 +322,7 @@ fn push_append(request: &AppendEntriesRequest<TypeConfig>, out: &mut Outgoing) {
         parts.push(Bytes::copy_from_slice(&header));
         parts.push(payload);
     }
-    out.push(APPEND, parts);
+    out.push(kind, parts);
 }
 
 fn read_append(mut body: Bytes) -> io::Result<AppendEntriesRequest<TypeConfig>> {

@@ -10,12 +10,16 @@ mod frame;
 mod golden;
 mod handshake;
 pub mod message;
+mod notices;
 pub mod rpc;
 mod server;
+mod session;
 pub mod tls;
 
 pub use builds::Build;
 pub use client::Links;
 pub use frame::{FrameReader, FrameWriter, Outgoing};
 pub use handshake::{Caller, DialError, Peers, REMOVED, REPLACED};
-pub use server::{ServerContext, learn_addresses, serve};
+pub use notices::Followers;
+pub use server::{learn_addresses, serve};
+pub use session::ServerContext;

@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{OptionalSend, RaftSnapshotBuilder};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use raftlet_disk::failpoint;
-use raftlet_entry::{LogId, SnapshotFile, StoredMembership, TypeConfig};
+use raftlet_entry::{Entry, Kind, LogId, SnapshotFile, StoredMembership, TypeConfig};
 use raftlet_metrics::Metrics;
 use raftlet_platform::limit;
 use raftlet_platform::{mpsc, thread};
@@ -23,6 +23,9 @@ use crate::{ApplyObserver, Backlog, ConsistentState, Gate, Mounts, Subscribers, 
 
 /// The stack size of threads that run or compile modules: the guest's limit, plus the host's own use.
 pub(crate) const THREAD_STACK_BYTES: usize = STACK_BYTES + (4 << 20);
+
+/// The limit on the batches in the apply thread's queue, apart from those that were submitted last.
+const APPLY_QUEUE_BYTES: usize = 256 << 10;
 
 /// The gate that may hold entries back, and the log from which they are then read.
 pub struct ApplyControl {
@@ -43,6 +46,8 @@ pub struct StateMachine {
     loader: Loader,
     /// The only strong reference. When it is dropped, the apply threads exit.
     _work: Arc<mpsc::Sender<Work>>,
+    /// An upper bound of what is in the apply thread's queue.
+    queued_bytes: usize,
 }
 
 /// Installs snapshots, and obtains consistent states for new ones.
@@ -87,7 +92,7 @@ impl StateMachine {
         Pool::start(ports, TaskContext { compiler: compiler.clone(), metrics, last_index_at_start }, incoming)?;
         let work = Arc::new(work);
         let loader = Loader { compiler, view: view.clone(), snapshots, work: Arc::downgrade(&work) };
-        let machine = StateMachine { loader, _work: work };
+        let machine = StateMachine { loader, _work: work, queued_bytes: 0 };
         Ok((machine, StateHandles { view, subscribers, fault: ApplyFault(fault) }))
     }
 
@@ -143,6 +148,11 @@ impl Loader {
     }
 }
 
+fn batch_bytes(entry: &Entry) -> Option<usize> {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return None };
+    (proposal.header.kind == Kind::Batch).then(|| size_of::<Entry>() + proposal.bytes.len())
+}
+
 fn stopped() -> io::Error {
     io::Error::other("the apply thread has stopped")
 }
@@ -156,7 +166,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((state.applied, StoredMembership::clone(&state.membership)))
     }
 
-    /// Submits the entries that are ready, and waits until they are routed. Those that arrive meanwhile are next.
+    /// Submits the entries that are ready. Waits until they are routed only if the queue is full, or if one isn't a batch:
+    /// ticks and the bootstrap rely on openraft's report that an entry is applied.
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
@@ -172,9 +183,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 ready.push(entry);
                 responders.push(responder);
             }
-            let (done, is_routed) = oneshot::channel();
-            self.loader.submit(Work::Apply(ready, Some(done)))?;
-            is_routed.await.map_err(|_| stopped())?;
+            let queued = ready.iter().try_fold(self.queued_bytes, |sum, entry| Some(sum + batch_bytes(entry)?));
+            let queued = queued.filter(|bytes| *bytes < limit!(APPLY_QUEUE_BYTES, 200));
+            let (done, is_routed) = queued.is_none().then(oneshot::channel).unzip();
+            self.loader.submit(Work::Apply(ready, done))?;
+            if let Some(is_routed) = is_routed {
+                is_routed.await.map_err(|_| stopped())?;
+            }
+            self.queued_bytes = queued.unwrap_or(0);
             responders.into_iter().flatten().for_each(|responder| responder.send(()));
         }
         Ok(())

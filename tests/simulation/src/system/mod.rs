@@ -18,7 +18,7 @@ use raftlet_platform::net::{Listener, Stream};
 use tokio::runtime::Runtime;
 use tokio::task::LocalSet;
 
-use crate::plan::{one_in, pick, sleep_ms};
+use crate::plan::{is_exact, one_in, pick, sleep_ms};
 use crate::trace;
 
 /// A turn lasts this long while no packet is due. What a node sends leaves at the end of its turn.
@@ -45,7 +45,7 @@ pub fn run(seed: u64, scenario: impl Future<Output = ()> + 'static) -> ! {
     let (outside, tasks) = (paused_runtime(), LocalSet::new());
     let scenario = tasks.spawn_local(scenario);
     while !scenario.is_finished() {
-        let turn_ms = network::deliver().clamp(1, TURN_MS_MAX);
+        let turn_ms = network::deliver().clamp(1, if is_exact() { 1 } else { TURN_MS_MAX });
         tasks.block_on(&outside, sleep_ms(turn_ms));
         node::all().for_each(|node| node.take_turn(turn_ms));
         NOW_MS.set(now_ms() + turn_ms);
@@ -84,7 +84,7 @@ impl Simulator for System {
 
     fn limit(&self, name: &'static str, min: u64, real: u64) -> u64 {
         let choose = || {
-            let value = if one_in(3) { real } else { real.min(min * pick(&[1, 2, 3, 8])) };
+            let value = if is_exact() || one_in(3) { real } else { real.min(min * pick(&[1, 2, 3, 8])) };
             tracing::info!("limit: {name} is {value} instead of {real}");
             value
         };

@@ -1,7 +1,7 @@
 //! The network. turmoil implements TCP, and this file decides when each packet arrives. A partition holds packets back, which is
 //! how loss and retransmission look to an application. Each connection has its own delays.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
 use turmoil_net::{EnterGuard, HostId, KernelConfig, Net, Packet, TcpFlags, TcpSegment, Transport};
 
 use super::{node, now_ms};
-use crate::plan::PLAN;
+use crate::plan::{EXACT_DELAY_MS, PLAN};
 
 pub const HOSTS: usize = 8;
 const PORT: u16 = 9080;
@@ -49,6 +49,12 @@ struct Network {
 }
 
 thread_local!(static NETWORK: RefCell<Option<Network>> = const { RefCell::new(None) });
+thread_local!(static MESSAGES: Cell<u64> = const { Cell::new(0) });
+
+/// How many packets with data have been sent.
+pub fn messages() -> u64 {
+    MESSAGES.get()
+}
 
 fn with<T>(action: impl FnOnce(&mut Network) -> T) -> T {
     NETWORK.with_borrow_mut(|network| action(network.as_mut().unwrap()))
@@ -105,6 +111,8 @@ pub fn deliver() -> u64 {
             let flow = ((packet.src, segment(&packet).src_port).into(), (packet.dst, segment(&packet).dst_port).into());
             let link = links[host_of(flow.0)][host_of(flow.1)];
             let delay = fastrand::u64(..=if now < link.slow_until_ms { link.slow_ms } else { PLAN.network_ms });
+            let delay = EXACT_DELAY_MS.get().copied().unwrap_or(delay);
+            MESSAGES.set(MESSAGES.get() + u64::from(!segment(&packet).payload.is_empty()));
             in_flight.entry(flow).or_default().push_back((now + delay, packet));
         }
         in_flight.retain(|&flow @ (from, to), packets| {
