@@ -87,7 +87,7 @@ enum Command {
     Dist(dist::Options),
     /// Build a Debian package, an archive and a container image into target/package
     Package(package::Options),
-    /// Compare Raftlet with etcd, and update docs/reference/benchmarks.md and its charts
+    /// Run the benchmarks, and update docs/reference/benchmarks.md
     Bench(bench::Options),
 }
 

@@ -1,10 +1,10 @@
-// Generates the loads of `cargo xtask bench` that `raftlet bench` can't: values of varying size, writes to several etcd
-// modules, and watches. It uses etcd's gRPC API, so the same command measures etcd and Raftlet.
+// Generates the loads of `cargo xtask bench` that `raftlet bench` can't: random arrivals, values of varying size, writes
+// to several etcd modules, and watches. It uses etcd's gRPC API, so the same command measures etcd and Raftlet.
 //
 //	go run ./load -writers 100 -connections 100 -modules 10 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
 //	go run ./load -watches 1000 -streams 20 -connections 20 127.0.0.1:2379
 //
-// It prints the rate of writes, or of delivered events, as JSON. Any failed request ends it with status 1.
+// It prints the rate and latency of writes, or the rate of delivered events, as JSON. Any failed request ends it with status 1.
 package main
 
 import (
@@ -15,8 +15,10 @@ import (
 	"log"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -34,12 +36,14 @@ var (
 	connections = flag.Int("connections", 6, "number of connections, spread over the addresses")
 	modules     = flag.Int("modules", 0, "spread the connections over this many host names: etcd-0.localhost, etcd-1.localhost and so on (Raftlet only)")
 	writers     = flag.Int("writers", 50, "number of concurrent writers")
+	rate        = flag.Float64("rate", 0, "start this many writes per second at random times, instead of using -writers")
 	duration    = flag.Duration("duration", 4*time.Second, "maximum time to write for")
 	writesMax   = flag.Int64("writes-max", math.MaxInt64, "maximum number of writes")
 	bytesMin    = flag.Int("value-bytes-min", 100, "minimum size of a value")
 	bytesMax    = flag.Int("value-bytes-max", 100, "maximum size of a value")
 	watches     = flag.Int("watches", 0, "measure the fan-out to this many watches of one key, instead of writes")
 	streams     = flag.Int("streams", 1, "number of streams that the watches are spread over")
+	others      = flag.Int("other-watches", 0, "number of further watches on these streams, of keys that nobody writes")
 	idle        = flag.Bool("idle", false, "give each watch its own key, print \"created\", and keep the watches open")
 	progress    = flag.Bool("progress", false, "ask for progress notifications")
 )
@@ -78,29 +82,58 @@ func newValue() []byte {
 	return noise()[rand.IntN(len(noise())-size):][:size]
 }
 
-// write puts new keys in a closed loop, and returns the number of writes per second.
-func write(ctx context.Context, pool []*grpc.ClientConn) float64 {
+// write puts new keys, and returns the number of writes per second and their sorted latencies in microseconds.
+func write(ctx context.Context, pool []*grpc.ClientConn) (float64, []int64) {
 	var started atomic.Int64
 	var running sync.WaitGroup
+	var lock sync.Mutex
+	var latencies []int64
+	put := func(n int, since time.Time) {
+		must(pb.NewKVClient(pool[n%len(pool)]).Put(ctx, &pb.PutRequest{Key: newKey(), Value: newValue()}))
+		lock.Lock()
+		defer lock.Unlock()
+		latencies = append(latencies, time.Since(since).Microseconds())
+	}
 	noise()
 	start := time.Now()
-	for writer := range *writers {
-		running.Go(func() {
-			kv := pb.NewKVClient(pool[writer%len(pool)])
-			for time.Since(start) < *duration && started.Add(1) <= *writesMax {
-				must(kv.Put(ctx, &pb.PutRequest{Key: newKey(), Value: newValue()}))
-			}
-		})
+	isRunning := func() bool { return time.Since(start) < *duration && started.Add(1) <= *writesMax }
+	if *rate > 0 {
+		// A Poisson process. Latency counts from the planned time, so a stalled generator hides nothing.
+		for due := start; isRunning(); due = due.Add(time.Duration(rand.ExpFloat64() / *rate * 1e9)) {
+			sleepUntil(due)
+			running.Go(func() { put(rand.Int(), due) })
+		}
+	} else {
+		for writer := range *writers {
+			running.Go(func() {
+				for isRunning() {
+					put(writer, time.Now())
+				}
+			})
+		}
 	}
 	running.Wait()
-	return float64(min(started.Load(), *writesMax)) / time.Since(start).Seconds()
+	seconds := time.Since(start).Seconds()
+	slices.Sort(latencies)
+	return float64(len(latencies)) / seconds, latencies
+}
+
+// sleepUntil is more precise than time.Sleep, which can round up to a millisecond.
+func sleepUntil(due time.Time) {
+	for left := time.Until(due); left > 0; left = time.Until(due) {
+		timeout := syscall.NsecToTimespec(left.Nanoseconds())
+		_ = syscall.Nanosleep(&timeout, nil) // a signal can interrupt it
+	}
 }
 
 // watch opens a stream and creates its share of the watches, one after the other.
 func watch(ctx context.Context, connection *grpc.ClientConn, key func() []byte) pb.Watch_WatchClient {
 	stream := must(pb.NewWatchClient(connection).Watch(ctx))
-	for range *watches / *streams {
+	for n := range *others / *streams + *watches / *streams {
 		create := &pb.WatchCreateRequest{Key: key(), ProgressNotify: *progress}
+		if n < *others / *streams {
+			create.Key = newKey()
+		}
 		if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
 			log.Fatal(err)
 		}
@@ -178,9 +211,10 @@ func main() {
 	if *idle {
 		hold(ctx, pool)
 	}
-	measure := write
 	if *watches > 0 {
-		measure = fanOut
+		fmt.Printf("{\"ops_per_second\":%.1f}\n", fanOut(ctx, pool))
+	} else if perSecond, sorted := write(ctx, pool); len(sorted) > 0 {
+		p50, p99 := sorted[len(sorted)/2], sorted[len(sorted)*99/100]
+		fmt.Printf("{\"ops_per_second\":%.1f,\"latency_us\":{\"p50\":%d,\"p99\":%d}}\n", perSecond, p50, p99)
 	}
-	fmt.Printf("{\"ops_per_second\":%.1f}\n", measure(ctx, pool))
 }

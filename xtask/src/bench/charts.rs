@@ -1,16 +1,11 @@
-//! Draws the charts of the benchmarks page as SVG.
+//! Draws the chart of the benchmarks page as SVG.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use plotters::prelude::*;
 
-use super::report::median;
-use super::scenarios::{Run, Scenario};
-use super::{Measurement, Results};
-
 const SIZE: (u32, u32) = (900, 520);
-const THOUSANDS: &str = "thousands per second";
 const COLORS: [RGBColor; 6] = [
     RGBColor(31, 119, 180),
     RGBColor(44, 160, 44),
@@ -21,69 +16,10 @@ const COLORS: [RGBColor; 6] = [
 ];
 
 /// The name and the points of one series.
-type Series = (String, Vec<(f64, f64)>);
-
-pub fn draw(directory: &Path, scenarios: &[Scenario], results: &Results) -> Result<()> {
-    let rate = |m: &Measurement| m.ops_per_second / 1e3;
-    let by_clients = |run: &Run| f64::from(run.clients);
-    let throughput =
-        |name: &str| lines(scenarios, results, name, |run, rounds| (by_clients(run), median(rounds, rate)));
-    chart(&directory.join("writes.svg"), "Writes of 100 bytes", "clients", THOUSANDS, &throughput("writes"))?;
-    chart(&directory.join("reads.svg"), "Linearizable reads", "clients", THOUSANDS, &throughput("reads"))?;
-    let batching = throughput("batching");
-    chart(&directory.join("batching.svg"), "Writes, by batching mode", "clients", THOUSANDS, &batching)?;
-    let latency = lines(scenarios, results, "writes", |_, rounds| {
-        (median(rounds, |m| m.ops_per_second), median(rounds, |m| m.latency_us.p50 as f64 / 1e3))
-    });
-    chart(
-        &directory.join("latency.svg"),
-        "Median latency against throughput, writes of 100 bytes",
-        "writes per second",
-        "ms",
-        &latency,
-    )?;
-    // Each percentile is plotted at N, where 1 in N requests is slower: p50 at 2, p90 at 10, p99 at 100, p99.9 at 1,000.
-    let mut distribution = Vec::new();
-    for scenario in scenarios.iter().filter(|scenario| scenario.name == "writes") {
-        for (number, run) in scenario.runs.iter().enumerate().filter(|(_, run)| run.clients == 50) {
-            let Some(rounds) = results.get(&(scenario.name, number)) else { continue };
-            let ms = |pick: fn(&Measurement) -> u64| median(rounds, |m| pick(m) as f64 / 1e3);
-            let points = vec![
-                (2.0, ms(|m| m.latency_us.p50)),
-                (10.0, ms(|m| m.latency_us.p90)),
-                (100.0, ms(|m| m.latency_us.p99)),
-                (1_000.0, ms(|m| m.latency_us.p999)),
-            ];
-            distribution.push((run.series.to_owned(), points));
-        }
-    }
-    let title = "Write latency with 50 clients";
-    chart(&directory.join("distribution.svg"), title, "1 in N requests is slower", "ms", &distribution)
-}
-
-/// One point for each run of a scenario, grouped by series.
-fn lines(
-    scenarios: &[Scenario],
-    results: &Results,
-    name: &str,
-    point: impl Fn(&Run, &[Measurement]) -> (f64, f64),
-) -> Vec<Series> {
-    let mut lines: Vec<Series> = Vec::new();
-    for scenario in scenarios.iter().filter(|scenario| scenario.name == name) {
-        for (number, run) in scenario.runs.iter().enumerate() {
-            let Some(rounds) = results.get(&(scenario.name, number)) else { continue };
-            let point = point(run, rounds);
-            match lines.iter_mut().find(|(series, _)| series == run.series) {
-                Some((_, points)) => points.push(point),
-                None => lines.push((run.series.to_owned(), vec![point])),
-            }
-        }
-    }
-    lines
-}
+pub type Series = (String, Vec<(f64, f64)>);
 
 /// Both axes are logarithmic, so equal distances are equal ratios.
-fn chart(path: &Path, title: &str, x_label: &str, y_label: &str, lines: &[Series]) -> Result<()> {
+pub fn draw(path: &Path, title: &str, x_label: &str, y_label: &str, lines: &[Series]) -> Result<()> {
     let all = || lines.iter().flat_map(|(_, points)| points);
     if all().next().is_none() {
         return Ok(());

@@ -8,36 +8,42 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use tempfile::TempDir;
 use xshell::{Shell, cmd};
 
-use super::scenarios::System;
+use super::delay;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const NODES: u16 = 3;
+const THREADS: &str = "RAFTLET_WORKER_THREADS";
 
-/// The binaries under test.
-pub struct Binaries {
-    pub raftlet: PathBuf,
-    pub etcd: Option<PathBuf>,
-    /// None with `--ratios`, which doesn't use it.
-    pub baseline: Option<PathBuf>,
+/// What a cluster runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum System {
+    /// With the flags that choose and configure the first module.
+    Raftlet {
+        nodes: u16,
+        module: &'static [&'static str],
+    },
+    Etcd,
 }
 
-/// Builds the version of etcd that `tests/etcd` pins. Returns None if Go is not installed.
-pub fn build_etcd(sh: &Shell) -> Result<Option<PathBuf>> {
-    if cmd!(sh, "go version").quiet().ignore_stdout().ignore_stderr().run().is_err() {
-        return Ok(None);
-    }
-    build_go(sh, "etcd", "go.etcd.io/etcd/server/v3").map(Some)
+pub const THREE_NODES: System = System::Raftlet { nodes: NODES, module: &[] };
+pub const ONE_NODE: System = System::Raftlet { nodes: 1, module: &[] };
+pub const ETCD_MODULE: System = System::Raftlet { nodes: NODES, module: &["--module", "etcd"] };
+
+/// A temporary directory on a real disk.
+pub fn work_dir() -> Result<TempDir> {
+    Ok(tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?)
 }
 
 /// Builds a package of the Go module in `tests/etcd`, and returns the path of the binary.
 pub fn build_go(sh: &Shell, name: &str, package: &str) -> Result<PathBuf> {
     let binary = crate::build::target_dir(sh).join("etcd").join(name);
     let _directory = sh.push_dir("tests/etcd");
-    cmd!(sh, "go build -o {binary} {package}").run()?;
+    cmd!(sh, "go build -o {binary} {package}").run().context("the comparison with etcd needs Go")?;
     Ok(binary)
 }
 
@@ -60,14 +66,6 @@ impl Process {
     pub fn signal(&self, signal: libc::c_int) {
         // SAFETY: the call takes only integers.
         unsafe { libc::kill(self.0.id().cast_signed(), signal) };
-    }
-
-    /// The ID of the process or, for `raftlet cluster start`, those of the nodes that it has started.
-    fn nodes(&self) -> Vec<u32> {
-        let pid = self.0.id();
-        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-        let children: Vec<u32> = children.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
-        if children.is_empty() { vec![pid] } else { children }
     }
 }
 
@@ -94,9 +92,7 @@ fn memory_bytes(pid: u32, field: &str) -> u64 {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // SIGTERM, so that `raftlet cluster start` stops its nodes too.
         self.signal(libc::SIGTERM);
-        self.signal(libc::SIGCONT);
         let started = Instant::now();
         while matches!(self.0.try_wait(), Ok(None)) {
             if started.elapsed() > STOP_TIMEOUT {
@@ -128,47 +124,62 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()>
 pub struct Cluster {
     commands: Vec<Command>,
     processes: Vec<Process>,
-    ready_path: &'static str,
-    pub directory: PathBuf,
+    system: System,
+    pub binary: PathBuf,
+    /// HOST:PORT of the first node's admin API.
+    pub admin: String,
     pub urls: Vec<String>,
+    pub directory: TempDir,
 }
 
 impl Cluster {
-    /// Starts the cluster and waits until all nodes are ready. Returns None if its binary was not built.
-    pub fn start(binaries: &Binaries, system: System, work_dir: &Path) -> Result<Option<Cluster>> {
-        let directory = tempfile::Builder::new().prefix("cluster-").tempdir_in(work_dir)?.keep();
-        let (mut commands, port, nodes, ready_path) = match system {
-            System::Raftlet { nodes, settings } => {
-                // `cluster start` derives the peer and admin ports from the client ports.
-                let port = free_ports(nodes)?;
-                let mut command = Command::new(&binaries.raftlet);
-                command.args(["cluster", "start", "--nodes", &nodes.to_string(), "--port", &port.to_string(), "--dir"]);
-                command.arg(&directory).args(settings);
-                (vec![command], port, nodes, "/_/ready")
-            }
-            System::Etcd => {
-                let Some(etcd) = &binaries.etcd else { return Ok(None) };
-                let port = free_ports(2 * NODES)?;
-                ((0..NODES).map(|node| etcd_node(etcd, &directory, port, node)).collect(), port, NODES, "/health")
-            }
-            System::Baseline => {
-                let Some(baseline) = &binaries.baseline else { return Ok(None) };
-                let port = free_ports(NODES)?;
-                let node = |node: u16| {
-                    let mut command = Command::new(baseline);
-                    command.arg(format!("127.0.0.1:{}", port + node)).arg(directory.join(node.to_string()));
-                    command
-                };
-                ((0..NODES).map(node).collect(), port, NODES, "/")
-            }
-        };
-        for (node, command) in (0..).zip(&mut commands) {
-            log_to(command, &work_dir.join(format!("{}.log", port + node)))?;
+    /// Starts the cluster and waits until all nodes are ready.
+    pub fn start(binary: &Path, system: System) -> Result<Cluster> {
+        Cluster::start_apart(binary, system, Duration::ZERO)
+    }
+
+    /// The same with this round-trip time between any two nodes.
+    pub fn start_apart(binary: &Path, system: System, round_trip: Duration) -> Result<Cluster> {
+        let nodes = if let System::Raftlet { nodes, .. } = system { nodes } else { NODES };
+        let (directory, port) = (work_dir()?, free_ports(3 * NODES)?);
+        let address = |port: u16| format!("127.0.0.1:{port}");
+        let proxy = |port| if round_trip.is_zero() { Ok(port) } else { delay::start(port, round_trip / 2) };
+        let peers: Vec<_> = (0..nodes).map(|node| proxy(port + NODES + node).map(address)).collect::<Result<_, _>>()?;
+        let members =
+            |scheme| Vec::from_iter(peers.iter().zip(1..).map(|(peer, id)| format!("{id}={scheme}{peer}"))).join(",");
+        let mut commands = Vec::new();
+        for (node, advertised) in (0..).zip(&peers) {
+            let [client, peer, admin] = [0, 1, 2].map(|kind| address(port + kind * NODES + node));
+            let id = node + 1;
+            let line = match system {
+                System::Raftlet { module, .. } => format!(
+                    "node start --id {id} --listen {client} --peer-listen {peer} --admin-listen {admin} --peers {} {} --dir",
+                    members(""),
+                    if node == 0 { format!("--bootstrap {}", module.join(" ")) } else { String::new() }
+                ),
+                // The largest load would reach the default quota. For the notifications, see `costs.rs`.
+                System::Etcd => format!(
+                    "--name {id} --listen-client-urls http://{client} --advertise-client-urls http://{client} \
+                     --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{advertised} --initial-cluster {} \
+                     --log-level warn --quota-backend-bytes 8589934592 --watch-progress-notify-interval 5s --data-dir",
+                    members("http://")
+                ),
+            };
+            let (command, data) = (commands.push_mut(Command::new(binary)), directory.path().join(id.to_string()));
+            // As `raftlet cluster start` does, divide the cores among the nodes.
+            let threads = (std::thread::available_parallelism()?.get() / usize::from(nodes)).max(1);
+            command.env(THREADS, std::env::var(THREADS).unwrap_or_else(|_| threads.to_string()));
+            log_to(command.args(line.split_whitespace()).arg(&data), &data.with_extension("log"))?;
         }
-        let urls = (0..nodes).map(|node| format!("http://127.0.0.1:{}", port + node)).collect();
-        let mut cluster = Cluster { commands, processes: Vec::new(), ready_path, directory, urls };
+        let urls = (0..nodes).map(|node| format!("http://{}", address(port + node))).collect();
+        let (binary, admin) = (binary.into(), address(port + 2 * NODES));
+        let mut cluster = Cluster { commands, processes: Vec::new(), system, binary, admin, urls, directory };
         cluster.resume()?;
-        Ok(Some(cluster))
+        Ok(cluster)
+    }
+
+    pub fn is_etcd(&self) -> bool {
+        self.system == System::Etcd
     }
 
     pub fn stop(&mut self) {
@@ -178,13 +189,16 @@ impl Cluster {
     /// Starts the stopped nodes with the data that they have, and waits until all are ready.
     pub fn resume(&mut self) -> Result<()> {
         self.processes = self.commands.iter_mut().map(Process::start).collect::<Result<_>>()?;
-        for url in &self.urls {
-            let page = format!("{url}{}", self.ready_path);
+        for (node, url) in self.urls.iter().enumerate() {
+            let page = format!("{url}{}", if self.is_etcd() { "/health" } else { "/_/ready" });
             let is_ready = || {
                 let ready = Command::new("curl").args(["-fsS", "-m", "1", &page]).output();
                 ready.is_ok_and(|ready| ready.status.success())
             };
-            wait_until(&format!("{url} is ready"), is_ready)?;
+            let mut has_exited = || !matches!(self.processes[node].0.try_wait(), Ok(None));
+            wait_until(&format!("{url} is ready"), || has_exited() || is_ready())?;
+            let log = self.directory.path().join(format!("{}.log", node + 1));
+            ensure!(!has_exited(), "a node has exited: {}", fs::read_to_string(log)?);
         }
         Ok(())
     }
@@ -194,17 +208,16 @@ impl Cluster {
         self.urls.iter().map(|url| url.trim_start_matches("http://"))
     }
 
-    pub fn deploy(&self, sh: &Shell, binaries: &Binaries, module: &Path, path: &str) -> Result<()> {
-        let (raftlet, directory) = (&binaries.raftlet, &self.directory);
-        Ok(cmd!(sh, "{raftlet} module deploy {module} --at {path} --dir {directory}").read().map(drop)?)
+    pub fn deploy(&self, sh: &Shell, module: &Path, path: &str) -> Result<()> {
+        let (raftlet, admin) = (&self.binary, &self.admin);
+        Ok(cmd!(sh, "{raftlet} module deploy {module} --at {path} --admin {admin}").read().map(drop)?)
     }
 
     /// Deploys etcd modules with the host names `etcd-0.localhost`, `etcd-1.localhost` and so on.
-    pub fn deploy_etcd_modules(&self, sh: &Shell, binaries: &Binaries, numbers: Range<u32>) -> Result<()> {
-        let (raftlet, directory) = (&binaries.raftlet, &self.directory);
+    pub fn deploy_etcd_modules(&self, sh: &Shell, numbers: Range<u32>) -> Result<()> {
+        let (raftlet, admin) = (&self.binary, &self.admin);
         for name in numbers.map(|number| format!("etcd-{number}")) {
-            let deploy =
-                cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --dir {directory}");
+            let deploy = cmd!(sh, "{raftlet} module deploy etcd --at /{name} --host {name}.localhost --admin {admin}");
             // Each deployment warns that the module has no quota.
             let done = deploy.ignore_status().output()?;
             ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
@@ -213,49 +226,33 @@ impl Cluster {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        self.processes.iter().flat_map(Process::nodes).map(|pid| memory_bytes(pid, "VmRSS:")).sum()
+        self.processes.iter().map(|process| process.0.id()).map(|pid| memory_bytes(pid, "VmRSS:")).sum()
     }
 
     /// The most memory that each node has had since it started, summed.
     pub fn peak_bytes(&self) -> u64 {
-        self.processes.iter().flat_map(Process::nodes).map(|pid| memory_bytes(pid, "VmHWM:")).sum()
+        self.processes.iter().map(|process| process.0.id()).map(|pid| memory_bytes(pid, "VmHWM:")).sum()
     }
 
-    /// HOST:PORT of Raftlet's leader.
+    /// HOST:PORT of the leader.
     pub fn leader(&self) -> Result<&str> {
+        let path = if self.is_etcd() { "/metrics" } else { "/_/metrics" };
         let is_leader = |address: &&str| {
-            let metrics = Command::new("curl").args(["-fsS", &format!("http://{address}/_/metrics")]).output();
-            metrics.is_ok_and(|metrics| String::from_utf8_lossy(&metrics.stdout).contains("\nraftlet_is_leader 1"))
+            let metrics = Command::new("curl").args(["-fsS", &format!("http://{address}{path}")]).output();
+            metrics.is_ok_and(|metrics| String::from_utf8_lossy(&metrics.stdout).contains("_is_leader 1\n"))
         };
         self.addresses().find(is_leader).context("the cluster has no leader")
     }
 
     /// CPU time that all nodes have used together.
     pub fn cpu_time(&self) -> Duration {
-        self.processes.iter().flat_map(Process::nodes).map(cpu_time).sum()
+        self.processes.iter().map(|process| process.0.id()).map(cpu_time).sum()
     }
 
     /// Disk space that all nodes use together.
     pub fn disk_bytes(&self, sh: &Shell) -> Result<u64> {
-        let directory = &self.directory;
+        let directory = self.directory.path();
         let usage = cmd!(sh, "du --summarize --block-size=1 {directory}").quiet().read()?;
         usage.split_whitespace().next().unwrap_or_default().parse().context("can't parse the output of du")
     }
-}
-
-fn etcd_node(binary: &Path, directory: &Path, port: u16, node: u16) -> Command {
-    let peer = |node: u16| format!("http://127.0.0.1:{}", port + NODES + node);
-    let client = |node: u16| format!("http://127.0.0.1:{}", port + node);
-    let members: Vec<String> = (0..NODES).map(|node| format!("n{node}={}", peer(node))).collect();
-    let mut command = Command::new(binary);
-    command.args(["--name", &format!("n{node}"), "--initial-cluster", &members.join(",")]);
-    command.args(["--initial-cluster-state", "new", "--log-level", "warn", "--data-dir"]);
-    command.arg(directory.join(format!("n{node}")));
-    command.args(["--listen-peer-urls", &peer(node), "--initial-advertise-peer-urls", &peer(node)]);
-    command.args(["--listen-client-urls", &client(node), "--advertise-client-urls", &client(node)]);
-    // The largest scenario would reach the default quota of 2 GiB.
-    command.args(["--quota-backend-bytes", "8589934592"]);
-    // Affects only watches that ask for progress notifications: see `costs.rs`.
-    command.args(["--watch-progress-notify-interval", "5s"]);
-    command
 }

@@ -1,7 +1,6 @@
-//! `cargo xtask bench --costs`: measures the table "Resource costs" of the benchmarks page.
-//!
-//! Every measurement starts a new cluster, and even rounds reverse the order of the systems.
+//! The table of resource costs. Every measurement starts a new cluster.
 
+use std::fmt::Write;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -10,14 +9,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use xshell::{Shell, cmd};
 
-use super::cluster::{self, Binaries, Cluster};
-use super::parallel::HONO;
-use super::report::{Setup, format_number, median_and_range};
-use super::scenarios::{ONE_NODE, System};
+use super::Suite;
+use super::cluster::{self, Cluster, ETCD_MODULE, ONE_NODE, System};
+use super::report::{self, format_number, median_and_range};
 
 /// The interval that Kubernetes distributions configure. `cluster.rs` gives etcd the same one.
 const WITH_PROGRESS: System =
-    System::Raftlet { nodes: 3, settings: &["--module", "etcd", "--set", "WATCH_PROGRESS_NOTIFY_SECONDS=5"] };
+    System::Raftlet { nodes: 3, module: &["--module", "etcd", "--set", "WATCH_PROGRESS_NOTIFY_SECONDS=5"] };
 /// Two progress intervals.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 const WATCHES_PER_IDLE_STREAM: u32 = 50;
@@ -32,61 +30,44 @@ enum Cost {
     IdleWatches(u32),
     ModuleMemory { modules: u32 },
     Restart { modules: u32 },
-    HonoRequest,
-}
-
-fn costs(scale: f64) -> [Cost; 5] {
-    let scaled = |size: f64| (size * scale).ceil() as u32;
-    [
-        Cost::CreateWatches(scaled(1_000.0)),
-        Cost::IdleWatches(scaled(30.0) * WATCHES_PER_IDLE_STREAM),
-        Cost::ModuleMemory { modules: scaled(100.0) },
-        Cost::Restart { modules: scaled(100.0) },
-        Cost::HonoRequest,
-    ]
+    Keys(u32),
 }
 
 fn restart_megabytes(modules: u32) -> u32 {
     RESTART_MEGABYTES_MAX.min(modules * RESTART_MEGABYTES_PER_MODULE)
 }
 
-/// Measures all costs, and prints the table. `other` is a second Raftlet binary to compare with.
-pub fn run(sh: &Shell, binaries: &Binaries, other: Option<&Path>, rounds: usize, scale: f64) -> Result<()> {
-    let load = cluster::build_go(sh, "load", "./load")?;
-    let other = other.map(|raftlet| Binaries { raftlet: raftlet.into(), etcd: None, baseline: None });
-    let mut systems = vec![("Raftlet".to_owned(), binaries, false)];
-    if let Some(other @ Binaries { raftlet, .. }) = &other {
-        let version = cmd!(sh, "{raftlet} --version").read()?;
-        systems.push((version.lines().next().unwrap_or_default().into(), other, false));
-    }
-    systems.push(("etcd".into(), binaries, true));
-
-    print!("{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, binaries));
-    let names: Vec<&str> = systems.iter().map(|(name, ..)| name.as_str()).collect();
-    println!("| Cost | {} |\n|---|{}", names.join(" | "), "---|".repeat(names.len()));
-    for cost in costs(scale) {
-        let mut samples = vec![Vec::new(); systems.len()];
-        for round in 1..=rounds {
-            let mut turns: Vec<_> = systems.iter().zip(&mut samples).collect();
-            if round.is_multiple_of(2) {
-                turns.reverse();
-            }
-            for ((name, binaries, is_etcd), samples) in turns {
-                let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-                let bench = Bench { sh, binaries, is_etcd: *is_etcd, load: &load, work_dir: work_dir.path() };
-                samples.extend(bench.measure(cost).with_context(|| format!("{name}: {}", cost.name()))?);
-            }
+pub fn run(suite: &Suite<'_>) -> Result<String> {
+    let (sh, binaries) = (suite.sh, [suite.raftlet.clone(), suite.rival()?]);
+    let load = &cluster::build_go(sh, "load", "./load")?;
+    let mut table = format!("| Cost | Raftlet | {} |\n|---|---|---|\n", report::version(sh, &binaries[1])?);
+    for cost in [
+        Cost::Keys(suite.scaled(1_000_000)),
+        Cost::CreateWatches(suite.scaled(1_000)),
+        Cost::IdleWatches(suite.scaled(30) * WATCHES_PER_IDLE_STREAM),
+        Cost::ModuleMemory { modules: suite.scaled(100) },
+        Cost::Restart { modules: suite.scaled(100) },
+    ] {
+        eprintln!("{}", cost.rows()[0]);
+        let samples: [_; 2] = suite.interleave(|system| {
+            let is_etcd = system == 1 && suite.against.is_none();
+            Bench { sh, raftlet: &suite.raftlet, binary: &binaries[system], is_etcd, load }.measure(cost)
+        })?;
+        for (row, name) in cost.rows().iter().enumerate() {
+            let values = samples
+                .each_ref()
+                .map(|rounds| Vec::from_iter(rounds.iter().filter_map(|round| round.get(row).copied())));
+            let cells = values.map(|values| if values.is_empty() { "-".into() } else { median_and_range(&values, "") });
+            writeln!(table, "| {name} | {} |", cells.join(" | "))?;
         }
-        let cell = |samples: &Vec<f64>| if samples.is_empty() { "-".into() } else { median_and_range(samples, "") };
-        println!("| {} | {} |", cost.name(), samples.iter().map(cell).collect::<Vec<_>>().join(" | "));
     }
-    Ok(())
+    Ok(table)
 }
 
 impl Cost {
-    fn name(self) -> String {
+    fn rows(self) -> Vec<String> {
         let number = |count: u32| format_number(count.into());
-        match self {
+        vec![match self {
             Cost::CreateWatches(count) => format!("Creating {} watches on one stream, CPU ms", number(count)),
             Cost::IdleWatches(count) => {
                 format!("{} idle watches with progress notifications, CPU ms in {IDLE_TIME:?}", number(count))
@@ -96,37 +77,42 @@ impl Cost {
                 let megabytes = number(restart_megabytes(modules));
                 format!("Restart with {megabytes} MB in {} etcd modules, ms", number(modules))
             }
-            Cost::HonoRequest => "A Hono request, CPU µs".into(),
-        }
+            Cost::Keys(count) => {
+                return ["Memory", "Disk"]
+                    .map(|what| format!("{what} per node with {} keys, MB", number(count)))
+                    .into();
+            }
+        }]
     }
 }
 
 struct Bench<'a> {
     sh: &'a Shell,
-    binaries: &'a Binaries,
+    raftlet: &'a Path,
+    /// The binary under test.
+    binary: &'a Path,
     is_etcd: bool,
     /// The binary of `tests/etcd/load`.
     load: &'a Path,
-    work_dir: &'a Path,
 }
 
 impl Bench<'_> {
-    /// Returns None if the cost doesn't apply to this system.
-    fn measure(&self, cost: Cost) -> Result<Option<f64>> {
+    /// Returns a value for each row, or none if the cost doesn't apply to this system.
+    fn measure(&self, cost: Cost) -> Result<Vec<f64>> {
         let measurement = match cost {
             Cost::CreateWatches(count) => self.create_watches(count),
             Cost::IdleWatches(count) => self.idle_watches(count),
-            _ if self.is_etcd => return Ok(None),
+            Cost::Keys(count) => return self.keys(count),
+            _ if self.is_etcd => return Ok(Vec::new()),
             Cost::ModuleMemory { modules } => self.module_memory(modules),
             Cost::Restart { modules } => self.restart(modules),
-            Cost::HonoRequest => self.hono_request(),
         };
-        measurement.map(Some)
+        Ok(vec![measurement?])
     }
 
     fn start(&self, raftlet: System) -> Result<Cluster> {
         let system = if self.is_etcd { System::Etcd } else { raftlet };
-        Cluster::start(self.binaries, system, self.work_dir)?.context("--costs needs Go, to build etcd")
+        Cluster::start(self.binary, system)
     }
 
     fn load(&self, cluster: &Cluster, flags: &str) -> xshell::Cmd<'_> {
@@ -154,16 +140,16 @@ impl Bench<'_> {
     /// The first module is left out, because it includes the code that all of them share.
     fn module_memory(&self, modules: u32) -> Result<f64> {
         let cluster = self.start(ONE_NODE)?;
-        cluster.deploy_etcd_modules(self.sh, self.binaries, 0..1)?;
+        cluster.deploy_etcd_modules(self.sh, 0..1)?;
         let before = cluster.memory_bytes();
-        cluster.deploy_etcd_modules(self.sh, self.binaries, 1..modules + 1)?;
+        cluster.deploy_etcd_modules(self.sh, 1..modules + 1)?;
         Ok(cluster.memory_bytes().saturating_sub(before) as f64 / 1e3 / f64::from(modules))
     }
 
     /// The time from starting the stopped node until every module has answered a linearizable read.
     fn restart(&self, modules: u32) -> Result<f64> {
         let mut cluster = self.start(ONE_NODE)?;
-        cluster.deploy_etcd_modules(self.sh, self.binaries, 0..modules)?;
+        cluster.deploy_etcd_modules(self.sh, 0..modules)?;
         let each_module = format!("-modules {modules} -connections {modules} -writers {modules} -duration 1h");
         let writes = restart_megabytes(modules) * (1_000_000 / RESTART_VALUE_BYTES);
         let values = format!("-value-bytes-min {RESTART_VALUE_BYTES} -value-bytes-max {RESTART_VALUE_BYTES}");
@@ -175,13 +161,14 @@ impl Bench<'_> {
         Ok(started.elapsed().as_secs_f64() * 1e3)
     }
 
-    /// The CPU time of the whole node, including HTTP and the log.
-    fn hono_request(&self) -> Result<f64> {
-        let cluster = self.start(ONE_NODE)?;
-        cluster.deploy(self.sh, self.binaries, &HONO.file()?, "/a")?;
-        let (before, started) = (cluster.cpu_time(), Instant::now());
-        let rate = HONO.rate(&cluster.urls[0], &["/a"], Duration::from_secs(3))?;
-        Ok((cluster.cpu_time() - before).as_secs_f64() * 1e6 / (rate * started.elapsed().as_secs_f64()))
+    /// The memory and the disk space of an average node, right after the last write.
+    fn keys(&self, count: u32) -> Result<Vec<f64>> {
+        let (cluster, raftlet, count) = (self.start(ETCD_MODULE)?, self.raftlet, count.to_string());
+        let urls = cluster.urls.iter().map(|url| format!("--url={url}"));
+        cmd!(self.sh, "{raftlet} bench --target etcd --clients 4 --bulk 100 --ops {count} {urls...}").read()?;
+        Ok([cluster.memory_bytes(), cluster.disk_bytes(self.sh)?]
+            .map(|bytes| bytes as f64 / 1e6 / cluster.urls.len() as f64)
+            .into())
     }
 }
 
@@ -203,18 +190,5 @@ impl Drop for Watches {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_benchmarks_page_has_exactly_the_measured_rows() {
-        let page = include_str!("../../../docs/reference/benchmarks.md");
-        let table = page.lines().skip_while(|line| !line.starts_with("| Cost |")).skip(2);
-        let published: Vec<_> = table.map_while(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
-        assert_eq!(published, costs(1.0).map(Cost::name));
     }
 }

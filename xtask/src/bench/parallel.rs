@@ -1,62 +1,37 @@
-//! `cargo xtask bench --parallel-modules`: how much more two CPU-bound modules do than one, on a single node.
+//! The table of handlers: what one node does with one module, and with two.
 
-use std::path::PathBuf;
+use std::fmt::Write;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use xshell::Shell;
+use anyhow::Result;
 
-use super::cluster::{self, Binaries, Cluster};
-use super::http;
+use super::cluster::{self, Cluster, ONE_NODE};
 use super::report::{median, median_and_range};
-use super::scenarios::ONE_NODE;
+use super::{Suite, http};
 
 const CLIENTS_PER_MODULE: usize = 32;
+const MODULES: [&str; 2] = ["/a", "/b"];
+/// Name, module, path and body.
+const LOADS: [[&str; 4]; 4] = [
+    ["Rust, a million multiplications", "hostile", "/compute/1000000", ""],
+    ["Rust with axum, storing nothing", "members", "/logout", ""],
+    ["JavaScript with Hono, storing nothing", "members-js", "/logout", ""],
+    ["JavaScript with Hono, storing a record", "todo-js", "/lists/a", r#"{"text":"a"}"#],
+];
 
-pub struct Load {
-    name: &'static str,
-    module: &'static str,
-    path: &'static str,
-    body: &'static str,
-}
-
-const RUST: Load =
-    Load { name: "Rust, a million multiplications", module: "hostile", path: "/compute/1000000", body: "" };
-pub const HONO: Load =
-    Load { name: "JavaScript, a Hono handler", module: "todo-js", path: "/lists/a", body: r#"{"text":"a"}"# };
-
-pub fn run(sh: &Shell, binaries: &Binaries, rounds: usize, is_quick: bool) -> Result<()> {
-    let duration = Duration::from_secs(if is_quick { 1 } else { 4 });
-    println!("| Request | Two modules against one | One, requests per second | Two |\n|---|---|---|---|");
-    for load in [RUST, HONO] {
-        let work_dir = tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?;
-        let cluster = Cluster::start(binaries, ONE_NODE, work_dir.path())?.context("Raftlet was not started")?;
-        let module = load.file()?;
-        ["/a", "/b"].into_iter().try_for_each(|path| cluster.deploy(sh, binaries, &module, path))?;
-        let (mut one, mut two) = (Vec::new(), Vec::new());
-        for round in 0..rounds {
-            let mut runs = [(&["/a"][..], &mut one), (&["/a", "/b"][..], &mut two)];
-            runs.rotate_left(round % 2);
-            for (modules, rates) in runs {
-                rates.push(load.rate(&cluster.urls[0], modules, duration)?);
-            }
-        }
+pub fn run(suite: &Suite<'_>) -> Result<String> {
+    let duration = Duration::from_secs(if suite.is_quick() { 1 } else { 3 });
+    let mut table = "| Handler | One module, per second | Two modules | Speed-up |\n|---|---|---|---|\n".to_owned();
+    for [name, module, path, body] in LOADS {
+        let (cluster, module) = (Cluster::start(&suite.raftlet, ONE_NODE)?, cluster::module_file(module)?);
+        MODULES.into_iter().try_for_each(|at| cluster.deploy(suite.sh, &module, at))?;
+        let [one, two] = suite.interleave(|last| {
+            let request =
+                |client: usize| http::request("POST", &format!("{}{path}", MODULES[client % (last + 1)]), body);
+            Ok(http::load(cluster.leader()?, CLIENTS_PER_MODULE * (last + 1), duration, request)?.per_second)
+        })?;
         let ratio = median(&two, |rate| *rate) / median(&one, |rate| *rate);
-        println!("| {} | {ratio:.2}× | {} | {} |", load.name, median_and_range(&one, ""), median_and_range(&two, ""));
+        writeln!(table, "| {name} | {} | {} | {ratio:.2}× |", median_and_range(&one, ""), median_and_range(&two, ""))?;
     }
-    Ok(())
-}
-
-impl Load {
-    pub fn file(&self) -> Result<PathBuf> {
-        cluster::module_file(self.module)
-    }
-
-    /// Requests per second, of all these modules together.
-    pub fn rate(&self, url: &str, modules: &[&str], duration: Duration) -> Result<f64> {
-        let (Load { path, body, .. }, address) = (self, url.trim_start_matches("http://"));
-        let request =
-            |client: usize| http::request("POST", &format!("{}{path}", modules[client % modules.len()]), body);
-        Ok(http::load(address, CLIENTS_PER_MODULE * modules.len(), duration, request)?.per_second)
-    }
+    Ok(table)
 }

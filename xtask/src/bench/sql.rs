@@ -1,19 +1,19 @@
-//! `cargo xtask bench --sql`: measures the two tables of the section "SQL" of the benchmarks page.
+//! The two tables of the section "SQL" of the benchmarks page.
 //!
 //! The module `tests/guests/tpcb` runs pgbench's statements on pgbench's tables. All clients connect to the leader, as pgbench
 //! connects to the primary.
 
+use std::fmt::Write;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use xshell::{Shell, cmd};
 
-use super::cluster::{self, Binaries, Cluster};
-use super::http;
+use super::cluster::{self, Cluster, ONE_NODE, System, THREE_NODES, work_dir};
 use super::postgres::Postgres;
-use super::report::{Setup, format_number, median, median_and_range};
-use super::scenarios::{ONE_NODE, System, THREE_NODES};
+use super::report::{format_number, median, median_and_range};
+use super::{Suite, http};
 
 const CLIENTS: usize = 50;
 /// pgbench's scale is the number of branches.
@@ -26,56 +26,48 @@ const TABLES: &str = "
     CREATE TABLE accounts (aid INTEGER PRIMARY KEY, bid INTEGER, abalance INTEGER, filler TEXT);
     CREATE TABLE history (tid INTEGER, bid INTEGER, aid INTEGER, delta INTEGER, mtime TEXT, filler TEXT)";
 
-pub fn run(sh: &Shell, binaries: &Binaries, rounds: usize, is_quick: bool) -> Result<()> {
-    print!("{}- Rounds: {rounds}. Each cell has the median and the range.\n\n", Setup::detect(sh, binaries));
-    let duration = Duration::from_secs(if is_quick { 2 } else { 8 });
-    for scale in [1, 10] {
-        compare(sh, binaries, scale, rounds, duration)?;
-    }
-    println!("\n| SQLite file, MB | Memory after inserting | After a restart | Export, s | Import, s | Peak memory |");
-    println!("|---|---|---|---|---|---|");
-    let scales: &[u32] = if is_quick { &[1] } else { &[10, 100] };
-    scales.iter().try_for_each(|scale| measure_size(sh, binaries, *scale))
+pub fn run(suite: &Suite<'_>) -> Result<String> {
+    let mut text = String::new();
+    [1, 10].into_iter().try_for_each(|scale| compare(suite, scale, &mut text))?;
+    text += "\n| SQLite file, MB | Memory after inserting | After a restart | Export, s | Import, s | Peak memory |\n";
+    text += "|---|---|---|---|---|---|\n";
+    let scales: &[u32] = if suite.is_quick() { &[1] } else { &[10, 100] };
+    scales.iter().try_for_each(|scale| measure_size(suite, *scale, &mut text))?;
+    Ok(text)
 }
 
-fn work_dir() -> Result<tempfile::TempDir> {
-    Ok(tempfile::Builder::new().prefix("raftlet-bench-").tempdir_in("/var/tmp")?)
-}
-
-fn compare(sh: &Shell, binaries: &Binaries, scale: u32, rounds: usize, duration: Duration) -> Result<()> {
+fn compare(suite: &Suite<'_>, scale: u32, text: &mut String) -> Result<()> {
+    let duration = Duration::from_secs(if suite.is_quick() { 1 } else { 3 });
     let postgres_dir = work_dir()?;
     let postgres = Postgres::start(postgres_dir.path(), scale)?;
-    let mut bank = Bank::start(sh, binaries, THREE_NODES, scale)?;
+    let mut bank = Bank::start(suite, THREE_NODES, scale)?;
     if scale == 1 {
         let version = postgres.version()?;
-        println!("| Load | Scale | Relative to PostgreSQL | Raftlet | PostgreSQL {version} |\n|---|---|---|---|---|");
+        writeln!(text, "| Load | Scale | Speed-up | Raftlet | PostgreSQL {version} |\n|---|---|---|---|---|")?;
     }
     for (load, writes) in [("TPC-B-like transactions", true), ("Point reads", false)] {
-        let mut rates = [Vec::new(), Vec::new()];
-        for system in (0..rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
-            rates[system].push(match (system, writes) {
-                (0, true) => bank.transactions_per_second(duration)?,
-                (0, false) => bank.reads_per_second(duration)?,
-                (_, true) => postgres.transactions_per_second(CLIENTS, duration)?,
-                (_, false) => postgres.reads_per_second(CLIENTS, duration)?,
-            });
-        }
+        let rates: [_; 2] = suite.interleave(|system| match (system, writes) {
+            (0, true) => bank.transactions_per_second(duration),
+            (0, false) => bank.reads_per_second(duration),
+            (_, true) => postgres.transactions_per_second(CLIENTS, duration),
+            (_, false) => postgres.reads_per_second(CLIENTS, duration),
+        })?;
         let ratio = median(&rates[0], |rate| *rate) / median(&rates[1], |rate| *rate);
         let [of_raftlet, of_postgres] = rates.each_ref().map(|rates| median_and_range(rates, "/s"));
-        println!("| {load} | {scale} | {ratio:.2}× | {of_raftlet} | {of_postgres} |");
+        writeln!(text, "| {load} | {scale} | {ratio:.2}× | {of_raftlet} | {of_postgres} |")?;
     }
     bank.check_balances()
 }
 
 /// On one node. The peak includes the import, during which the node has two databases.
-fn measure_size(sh: &Shell, binaries: &Binaries, scale: u32) -> Result<()> {
-    let mut bank = Bank::start(sh, binaries, ONE_NODE, scale)?;
+fn measure_size(suite: &Suite<'_>, scale: u32, text: &mut String) -> Result<()> {
+    let mut bank = Bank::start(suite, ONE_NODE, scale)?;
     let inserted = bank.cluster.memory_bytes();
     bank.cluster.stop();
     bank.cluster.resume()?;
     bank.sql(&["SELECT count(*) FROM branches"])?;
     let restarted = bank.cluster.memory_bytes();
-    let file = bank.work_dir.path().join("bank.db");
+    let file = bank.cluster.directory.path().join("bank.db");
     let seconds = |action| {
         let started = Instant::now();
         bank.sql(&[action, &file.to_string_lossy()]).map(|_| started.elapsed().as_secs_f64())
@@ -83,25 +75,22 @@ fn measure_size(sh: &Shell, binaries: &Binaries, scale: u32) -> Result<()> {
     let (export, import) = (seconds("export")?, seconds("import")?);
     let [file, inserted, restarted, peak] = [file.metadata()?.len(), inserted, restarted, bank.cluster.peak_bytes()]
         .map(|bytes| format_number(bytes as f64 / 1e6));
-    println!("| {file} | {inserted} | {restarted} | {export:.1} | {import:.1} | {peak} |");
+    writeln!(text, "| {file} | {inserted} | {restarted} | {export:.1} | {import:.1} | {peak} |")?;
     bank.check_balances()
 }
 
 struct Bank<'a> {
     sh: &'a Shell,
-    binaries: &'a Binaries,
     cluster: Cluster,
-    work_dir: tempfile::TempDir,
     scale: u32,
     acknowledged: u64,
 }
 
 impl<'a> Bank<'a> {
-    fn start(sh: &'a Shell, binaries: &'a Binaries, system: System, scale: u32) -> Result<Bank<'a>> {
-        let work_dir = work_dir()?;
-        let cluster = Cluster::start(binaries, system, work_dir.path())?.context("Raftlet was not started")?;
-        cluster.deploy(sh, binaries, &cluster::module_file("tpcb")?, "/bank")?;
-        let bank = Bank { sh, binaries, cluster, work_dir, scale, acknowledged: 0 };
+    fn start(suite: &Suite<'a>, system: System, scale: u32) -> Result<Bank<'a>> {
+        let (sh, cluster) = (suite.sh, Cluster::start(&suite.raftlet, system)?);
+        cluster.deploy(sh, &cluster::module_file("tpcb")?, "/bank")?;
+        let bank = Bank { sh, cluster, scale, acknowledged: 0 };
         bank.sql(&["--write", TABLES])?;
         for branch in 0..scale {
             let insert = |table: &str, count: u32, filler: &str| {
@@ -119,9 +108,8 @@ impl<'a> Bank<'a> {
     }
 
     fn sql(&self, arguments: &[&str]) -> Result<String> {
-        let (raftlet, directory) = (&self.binaries.raftlet, &self.cluster.directory);
-        let done =
-            cmd!(self.sh, "{raftlet} sql {arguments...} --at /bank --dir {directory}").ignore_status().output()?;
+        let (raftlet, admin) = (&self.cluster.binary, &self.cluster.admin);
+        let done = cmd!(self.sh, "{raftlet} sql {arguments...} --at /bank --admin {admin}").ignore_status().output()?;
         ensure!(done.status.success(), "raftlet sql {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
         Ok(String::from_utf8(done.stdout)?)
     }
