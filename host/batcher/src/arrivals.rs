@@ -16,11 +16,17 @@ const SHARE_MIN: f32 = 0.55;
 /// The length of the moving average, in commands.
 const BURST_MEMORY: u32 = 32;
 
-#[derive(Default)]
 pub struct Arrivals {
     last: Option<Instant>,
     /// The share of recent commands that were not part of a burst.
     alone: f32,
+}
+
+impl Default for Arrivals {
+    /// Undecided: the second command tips the balance.
+    fn default() -> Self {
+        Arrivals { last: None, alone: 1.0 - SHARE_MIN - 1.0 / BURST_MEMORY as f32 }
+    }
 }
 
 impl Arrivals {

@@ -41,7 +41,7 @@ pub(super) struct Sealer<P> {
     pub queue: VecDeque<Waiting>,
     /// Bytes of the requests in `queue`.
     pub bytes: usize,
-    /// If set, sealing waits for more commands until this time, and not for a batch in flight.
+    /// If set, sealing waits for more commands at most until this time.
     pub gather: Option<Instant>,
     pub arrivals: Arrivals,
     /// Clients' own batches that haven't been proposed yet.
@@ -109,7 +109,9 @@ impl<P: Propose> Sealer<P> {
 
     /// Whether the queued commands are waiting for an in-flight batch to complete.
     fn waits_for_pipe(&self) -> bool {
-        self.config.mode == Batching::Adaptive && !self.queue.is_empty() && self.gather.is_none()
+        self.config.mode == Batching::Adaptive
+            && !self.queue.is_empty()
+            && (self.gather.is_none() || !self.pipe.is_idle())
     }
 
     fn take_ready(&mut self) {
@@ -168,7 +170,7 @@ impl<P: Propose> Sealer<P> {
         } else if oldest.elapsed() >= self.config.max_delay {
             Some(SealReason::Delay)
         } else if self.config.mode == Batching::Adaptive && !self.arrivals.are_bursty() {
-            self.gather = self.pipe.congested_until();
+            self.gather = self.pipe.congested_until().filter(|_| !self.pipe.may_overlap(self.queue.len()));
             self.gather.is_none().then_some(SealReason::Idle)
         } else if self.config.mode == Batching::Adaptive && self.pipe.is_idle() {
             self.gather = self.pipe.gather_until(self.queue.len());

@@ -206,8 +206,8 @@ pub struct BatchingConfig {
 /// When a batch is closed and proposed.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Batching {
-    /// Propose a batch when it reaches a limit, when no batch is in flight, or when it has as many commands as the one
-    /// in flight
+    /// Propose a batch at once under light load. Otherwise, when it reaches a limit, when no batch is in flight, or when it
+    /// has as many commands as the one in flight
     #[value(name = "on", alias = "true")]
     Adaptive,
     /// Propose a batch only when it reaches a size or delay limit

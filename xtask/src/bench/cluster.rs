@@ -17,7 +17,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const NODES: u16 = 3;
-const THREADS: &str = "RAFTLET_WORKER_THREADS";
+pub const THREADS: &str = "RAFTLET_WORKER_THREADS";
 
 /// What a cluster runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -75,7 +75,10 @@ pub fn run(sh: &Shell, options: &Options) -> Result<()> {
         against: options.against.clone(),
         rounds: if options.quick { 1 } else { options.rounds.into() },
         scale: if options.quick { 0.1 } else { options.scale.unwrap_or(1).into() },
-        writes_page: !options.quick && options.against.is_none() && options.scale.is_none(),
+        writes_page: !options.quick
+            && options.against.is_none()
+            && options.scale.is_none()
+            && ["RAFTLET_BIN", cluster::THREADS].iter().all(|name| std::env::var_os(name).is_none()),
     };
     for table in if options.tables.is_empty() { Table::value_variants() } else { &options.tables } {
         let text = match table {

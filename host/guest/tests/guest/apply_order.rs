@@ -107,10 +107,10 @@ impl Setup {
 }
 
 #[tokio::test]
-async fn entries_are_applied_in_order_before_apply_returns() {
+async fn entries_are_applied_in_order() {
     let mut setup = Setup::new().await;
     setup.apply((2..200).map(|index| batch(index, 1))).await;
-    let recorded = std::mem::take(&mut *setup.recorded.0.lock());
+    let recorded = setup.wait_for(198).await;
     assert!(recorded.into_iter().eq((2..200).map(|index| (index, ".".to_owned()))));
 }
 
@@ -124,6 +124,8 @@ async fn entries_held_by_gate_are_applied_before_later_ones() {
     });
     setup.apply([batch(2, 1), batch(3, 1)]).await;
     setup.apply([batch(4, 1)]).await;
+    // This queues up behind them.
+    setup.machine.loader().consistent_state().await.unwrap();
     assert_eq!(setup.wait_for(0).await, []);
     setup.gate.clear_mismatch(DigestKind::Chain, 1);
     // Read from the log again, whose entries have two commands.

@@ -16,6 +16,7 @@ use crate::members::replacement::MembershipView;
 use crate::network::message::{Call, PeerResponse};
 use crate::{MemberChange, MemberChangeError, Members, Raft, Resolution, joining};
 use raftlet_entry::{Kind, Member, NodeId, Role};
+use raftlet_platform::thread;
 use raftlet_state::TokenChange;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -151,7 +152,8 @@ pub(crate) async fn save_members(raft: Raft, mut changes: watch::Receiver<()>, d
         };
         // While a new node catches up, it sees old memberships that don't include it.
         if members.contains_key(raft.node_id()) && members != known {
-            if let Err(e) = joining::save_members(&dir, &members) {
+            let (dir, saved) = (dir.clone(), members.clone());
+            if let Ok(Err(e)) = thread::spawn_blocking(move || joining::save_members(&dir, &saved)).await {
                 tracing::warn!("can't save the members' addresses: {e}");
             }
             known = members;

@@ -14,7 +14,7 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use raftlet_disk::{create_durably, read_checked, write_checked};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::members::identity::{Identity, random};
@@ -33,6 +33,8 @@ const PENDING_IDENTITY: &str = "joining.json";
 const MEMBERS: &str = "members.json";
 /// Timeout for a join request. Longer than the member's own timeout for a membership change.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
+/// How long to wait for unreachable members if another one has a different cluster key.
+const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
 
@@ -89,10 +91,10 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
     members.retain(|member| seeds.is_empty() || seeds.contains(member));
     let identity = begin(dir)?;
     let join_request = JoinRequest { invitation: invitation.into(), address: address.into(), identity };
-    let mut last_logged = String::new();
+    let (mut last_logged, mut recognized_at) = (String::new(), Instant::now());
     let response = loop {
         let mut errors = Vec::new();
-        let (mut response, mut stranger, mut is_recognized) = (None, None, false);
+        let (mut response, mut strangers) = (None, Vec::new());
         for member in &members {
             match timeout(RESPONSE_TIMEOUT, send_join_request(member, authority, &join_request)).await {
                 Ok(Ok(Ok(accepted))) => {
@@ -102,8 +104,9 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
                 Ok(Ok(Err(rejection))) => bail!("{member}: {rejection}"),
                 Ok(Err(e)) => {
                     match e.downcast_ref::<io::Error>() {
-                        Some(error) if is_unknown_issuer(error) => stranger = Some(member),
-                        error => is_recognized |= error.is_none(),
+                        Some(error) if is_unknown_issuer(error) => strangers.push(member),
+                        Some(_) => {}
+                        None => recognized_at = Instant::now(),
                     }
                     errors.push(format!("{member}: {e:#}"));
                 }
@@ -113,7 +116,8 @@ pub async fn join(dir: &Path, invitation: &str, address: &str, seeds: &[String])
         if let Some(response) = response {
             break response;
         }
-        if let Some(member) = stranger.filter(|_| !is_recognized) {
+        let is_hopeless = strangers.len() == members.len() || recognized_at.elapsed() > STRANGER_TIMEOUT;
+        if let Some(member) = strangers.first().filter(|_| is_hopeless) {
             bail!(
                 "{member} doesn't have the cluster key of this invitation: the key was rotated, or that node belongs to \
                  another cluster; create a new invitation with `raftlet node invite`"

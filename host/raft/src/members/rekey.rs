@@ -109,7 +109,7 @@ impl Rekeying {
 
     async fn send_step(&self, id: NodeId, step: &Rekey) -> Result<(), String> {
         if id == self.peers.identity().node {
-            return self.peers.rekey(step).map_err(|e| e.to_string());
+            return self.peers.clone().rekey(step.clone()).await.map_err(|e| e.to_string());
         }
         let mut reason = String::new();
         // A cached connection may be dead, and the `Forget` step closes the connection that carries it.

@@ -28,7 +28,10 @@ impl RoleChanges {
     pub fn admit(&mut self, current: &MembershipView, id: NodeId, role: Role, basis: Option<u64>) -> bool {
         self.enter_term(current);
         let others = self.proposed.iter().filter(|(member, other, _)| *member == id && *other != role);
-        let changed = others.map(|(.., index)| *index).fold(self.inherited, u64::max);
+        // If a proposal has taken effect, its entry follows the recorded index.
+        let is_in_effect = |role| current.nodes.get(&id).is_some_and(|member| member.role == role);
+        let changed =
+            others.map(|&(_, other, index)| index + u64::from(is_in_effect(other))).fold(self.inherited, u64::max);
         if basis.is_some_and(|basis| basis < changed) {
             return false;
         }
@@ -43,33 +46,31 @@ impl RoleChanges {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raftlet_entry::Member;
     use raftlet_entry::codec::log_id;
 
     #[test]
-    fn each_command_sets_its_role_at_most_once() {
+    fn no_retry_undoes_a_change_after_its_basis() {
         for seed in 0..500 {
             let (mut random, mut changes) = (fastrand::Rng::with_seed(seed), RoleChanges::default());
-            let (mut view, mut roles, mut commands) = (MembershipView::default(), [Role::Voter; 2], Vec::new());
+            let nodes = [0, 1].map(|id| (id, Member::default())).into();
+            let (mut view, mut changed_at, mut commands) =
+                (MembershipView { nodes, ..MembershipView::default() }, [0; 2], Vec::new());
             for _ in 0..40 {
                 view.term += u64::from(random.u8(..10) == 0);
-                commands.push((
-                    random.usize(..2),
-                    [Role::Voter, Role::Learner][random.usize(..2)],
-                    view.last_index,
-                    false,
-                ));
-                let retried = commands.len() - 1 - random.usize(..commands.len().min(4));
-                let (member, role, basis, was_applied) = &mut commands[retried];
-                if roles[*member] == *role {
+                commands.push((random.u64(..2), [Role::Voter, Role::Learner][random.usize(..2)], view.last_index));
+                let (id, role, basis) = commands[commands.len() - 1 - random.usize(..commands.len().min(4))];
+                if view.nodes[&id].role == role {
                     continue;
                 }
-                let is_admitted = changes.admit(&view, *member as NodeId, *role, Some(*basis));
-                assert!(is_admitted || *basis < view.last_index, "seed {seed}: a new command was rejected");
+                let is_admitted = changes.admit(&view, id, role, Some(basis));
+                assert!(is_admitted || basis < view.last_index, "seed {seed}: a new command was rejected");
+                assert!(!is_admitted || changed_at[id as usize] <= basis, "seed {seed}");
                 if is_admitted && random.u8(..4) > 0 {
-                    assert!(!std::mem::replace(was_applied, true), "seed {seed}");
-                    roles[*member] = *role;
+                    view.nodes.get_mut(&id).unwrap().role = role;
                     view.last_index += 1;
-                    view.log_id = Some(log_id(view.term, view.last_index));
+                    (changed_at[id as usize], view.log_id) =
+                        (view.last_index, Some(log_id(view.term, view.last_index)));
                 }
             }
         }

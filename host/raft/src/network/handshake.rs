@@ -28,6 +28,7 @@ use crate::network::tls::{Tls, server_name};
 use raftlet_entry::{Member, NodeId};
 use raftlet_metrics::PeerMetrics;
 use raftlet_platform::net::{self, Stream};
+use raftlet_platform::thread;
 
 const NODE: &str = "raftlet-node";
 const TARGET: &str = "raftlet-target";
@@ -46,7 +47,7 @@ pub struct Peers {
     tls: RwLock<Arc<Tls>>,
     /// Signals that a key was retired. Incoming connections are then closed, so that peers authenticate again.
     pub key_retired: watch::Sender<()>,
-    /// The new key of the rotation that has begun last.
+    /// The new key of the rotation that has begun last. Locked while the keys are written.
     rotation: Mutex<Option<secret::Key>>,
     /// The addresses from `--peers`, including this node's.
     pub addresses: BTreeMap<NodeId, String>,
@@ -132,7 +133,7 @@ impl Peers {
     /// # Errors
     /// The keys or the identity can't be written.
     pub fn join(&self, cluster: u64, keys: &secret::Keys) -> io::Result<()> {
-        let mut me = self.me.write();
+        let (_rotation, mut me) = (self.rotation.lock(), self.me.write());
         secret::save(&self.dir, keys)?;
         let tls = Tls::of_member(keys, me.node).map_err(io::Error::other)?;
         if me.cluster != Some(cluster) {
@@ -146,10 +147,14 @@ impl Peers {
     ///
     /// # Errors
     /// The keys can't be read or written, or the step is out of order.
-    pub fn rekey(&self, step: &Rekey) -> io::Result<()> {
-        let me = self.me.write();
+    pub async fn rekey(self: Arc<Self>, step: Rekey) -> io::Result<()> {
+        thread::spawn_blocking(move || self.save_step(&step)).await?
+    }
+
+    fn save_step(&self, step: &Rekey) -> io::Result<()> {
+        let (mut rotation, me) = (self.rotation.lock(), self.identity());
         let before = secret::of_member(&self.dir)?;
-        let is_latest = step.is_of_latest(&mut self.rotation.lock());
+        let is_latest = step.is_of_latest(&mut rotation);
         raftlet_platform::reached("rekey.step");
         let keys = step
             .applied_to(before.clone())

@@ -187,7 +187,7 @@ async fn reply(call: Call, caller: &Caller, context: &ServerContext) -> io::Resu
             let response = raft.handle_transfer_leader(request.into()).await.map_err(io::Error::other)?;
             PeerResponse::LeaderTransferred(response.map_err(Into::into))
         }
-        Call::Rekey(step) => match context.peers.rekey(&step) {
+        Call::Rekey(step) => match context.peers.clone().rekey(step).await {
             Ok(()) => PeerResponse::Done,
             Err(e) => PeerResponse::Refused(e.to_string()),
         },

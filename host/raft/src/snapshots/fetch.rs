@@ -127,7 +127,10 @@ impl Source {
         progress: &Progress,
     ) -> Result<Incoming, FetchError> {
         let local = |e: io::Error| FetchError::Local(e.to_string());
-        let incoming = snapshots.incoming(&offer.name).map_err(local)?;
+        // Both opening and discarding can delete a large file, for which Raft's thread must not wait.
+        let (files, partial) = (snapshots.clone(), offer.name.clone());
+        let incoming = thread::spawn_blocking(move || files.incoming(&partial)).await;
+        let incoming = incoming.map_err(io::Error::from).flatten().map_err(local)?;
         let file = Arc::new(incoming.file.try_clone().map_err(local)?);
         let mut have = incoming.have;
         if have > offer.bytes {
@@ -150,7 +153,10 @@ impl Source {
                 Err(FetchError::Unreachable(_, reason)) => reason,
                 Err(other @ FetchError::Local(_)) => {
                     // The disk is probably full, so free the space of the partial file.
-                    snapshots.discard_incoming(name).map_err(local)?;
+                    let (files, partial) = (snapshots.clone(), name.clone());
+                    drop((file, incoming));
+                    let discarded = thread::spawn_blocking(move || files.discard_incoming(&partial)).await;
+                    discarded.map_err(io::Error::from).flatten().map_err(local)?;
                     return Err(other);
                 }
                 Err(other) => return Err(other),

@@ -145,8 +145,7 @@ async fn a_panic_of_the_apply_thread_is_reported_to_openraft_and_to_the_node() {
     let file = setup.snapshots.build(&state(3, 40)).unwrap();
     setup.install(file).await.unwrap();
     // One is missing.
-    let applied = setup.machine.apply(futures_util::stream::iter([Ok((entry(3, 42, 0), None))])).await;
-    assert!(applied.is_err());
+    setup.machine.apply(futures_util::stream::iter([Ok((entry(3, 42, 0), None))])).await.unwrap();
     let wait = tokio::time::timeout(std::time::Duration::from_secs(30), setup.fault.clone().wait()).await;
     assert!(wait.expect("the node is told").contains("panicked"));
     assert!(setup.machine.apply(futures_util::stream::iter([Ok((entry(3, 43, 0), None))])).await.is_err());
