@@ -44,6 +44,10 @@ struct Flow {
 }
 
 impl Flow {
+    fn queueing_delay(&self) -> Duration {
+        self.commit.saturating_sub(self.fastest.unwrap_or_default())
+    }
+
     fn may_overlap(&self, waiting: usize) -> bool {
         self.batches == 1 && waiting >= self.commands.max(limit!(OVERLAP_MIN))
     }
@@ -97,11 +101,16 @@ impl Pipe {
         (waiting < flow.completed && Instant::now() < until).then_some(until)
     }
 
-    /// For commands that arrive alone: returns until when to wait for more, or `None` to seal now. If commits take longer than
+    /// How much longer commits take than they can.
+    pub(super) fn queueing_delay(&self) -> Duration {
+        self.lock().queueing_delay()
+    }
+
+    /// Under light load: returns until when to wait for more, or `None` to seal now. If commits take longer than
     /// they can, batches are queueing for a CPU or a disk, and fewer of them are faster. They are then half of that delay apart.
     pub(super) fn congested_until(&self) -> Option<Instant> {
         let flow = self.lock();
-        let interval = flow.commit.saturating_sub(flow.fastest?) / 2;
+        let interval = flow.queueing_delay() / 2;
         let until = flow.opened? + interval;
         (flow.batches > 0 && interval >= TIMER_RESOLUTION && Instant::now() < until).then_some(until)
     }

@@ -114,6 +114,11 @@ impl<P: Propose> Sealer<P> {
             && (self.gather.is_none() || !self.pipe.is_idle())
     }
 
+    /// When many modules saturate a node together, the commands of each still arrive alone.
+    fn is_lightly_loaded(&self) -> bool {
+        !self.arrivals.are_bursty() && self.pipe.queueing_delay() < self.config.max_delay
+    }
+
     fn take_ready(&mut self) {
         while let Ok(more) = self.waiting.try_recv() {
             self.take(more);
@@ -169,7 +174,7 @@ impl<P: Propose> Sealer<P> {
             Some(SealReason::Bytes)
         } else if oldest.elapsed() >= self.config.max_delay {
             Some(SealReason::Delay)
-        } else if self.config.mode == Batching::Adaptive && !self.arrivals.are_bursty() {
+        } else if self.config.mode == Batching::Adaptive && self.is_lightly_loaded() {
             self.gather = self.pipe.congested_until().filter(|_| !self.pipe.may_overlap(self.queue.len()));
             self.gather.is_none().then_some(SealReason::Idle)
         } else if self.config.mode == Batching::Adaptive && self.pipe.is_idle() {
