@@ -101,8 +101,20 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: raftlet, cluster: a, instance: a3 }
             exp_annotations:
-              summary: "Node a3 uses more than 80% of its memory limit"
+              summary: "Node a3 uses more than 70% of its memory limit"
               description: "All data is kept in memory, and a node holds two copies while it installs a snapshot."
+  - name: The memory alarm is reported once per cluster, until it ends
+    interval: 1m
+    input_series:
+      - { series: 'raftlet_memory_alarm{job="raftlet", cluster="a", instance="a1"}', values: 1x5 0x5 }
+      - { series: 'raftlet_memory_alarm{job="raftlet", cluster="a", instance="a2"}', values: 1x5 0x5 }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftletMemoryAlarm
+        exp_alerts:
+          - exp_labels: { severity: critical, job: raftlet, cluster: a }
+            exp_annotations: { summary: "Cluster a is low on memory, and rejects writes that add data" }
+      - { eval_time: 9m, alertname: RaftletMemoryAlarm, exp_alerts: [] }
   - name: A restored cluster is reported until its schedule is resumed
     interval: 1m
     input_series:

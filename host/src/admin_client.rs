@@ -1,5 +1,5 @@
 //! How CLI commands reach a cluster: through `--admin` with `--token` and `--ca`, or by discovering a running node and
-//! its credentials in `--dir`. Also sends admin API requests.
+//! its credentials in `--dir`.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,30 +7,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Incoming;
-use hyper::{HeaderMap, Method, Request};
-use raftlet_client::http::Connection;
 use raftlet_client::{Access, Url};
 use raftlet_http::{CertificateAuthority, TOKEN_PREFIX};
 use raftlet_raft::secret;
-use serde_json::Value;
 
 use super::cluster::start::DIR;
 use super::node_status::status;
-use super::outcome::Change;
+use crate::hints::Name;
+use raftlet_admin::{Client, ClientError};
 use raftlet_node::Listening;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of an error response is read.
-const ERROR_BYTES_MAX: usize = 64 << 10;
-/// Long enough for all nodes to compile their modules.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// A deployment or restore is rehearsed first, which takes longer the more data the module has.
-const MODULE_CHANGE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Selects the node whose admin API a command uses.
 #[derive(Args, Debug)]
@@ -87,92 +75,21 @@ impl AdminArgs {
         Ok(admin)
     }
 
-    /// Sends a request to the admin API and returns the JSON response.
-    pub async fn request(
-        &self,
-        method: Method,
-        target: &str,
-        headers: HeaderMap,
-        body: Vec<u8>,
-    ) -> anyhow::Result<Value> {
-        let (status, body) = self.exchange(method, target, headers, body.into()).await?;
-        match (status, serde_json::from_slice::<Value>(&body)) {
-            (200, Ok(response)) => Ok(response),
-            _ => Err(self.rejection(status, &body).await),
+    /// Makes a request, and adds hints to its error.
+    pub async fn call<T>(&self, request: impl AsyncFnOnce(Client) -> Result<T, ClientError>) -> anyhow::Result<T> {
+        match request(Client::new(self.url().await?)).await {
+            Ok(response) => Ok(response),
+            Err(error) => Err(self.explain(error).await),
         }
     }
 
-    /// Sends a request to the admin API and returns the status and the body of any response whose outcome is known.
-    pub async fn exchange(
+    /// Like [`AdminArgs::call`]. If the request is rejected and `name` doesn't exist, the error lists the valid names.
+    pub async fn call_on<T>(
         &self,
-        method: Method,
-        target: &str,
-        headers: HeaderMap,
-        body: Bytes,
-    ) -> anyhow::Result<(u16, Bytes)> {
-        if target.contains(|c: char| !c.is_ascii_graphic() || c == '#') {
-            bail!("names, paths and numbers can't contain spaces or special characters: {target:?}");
-        }
-        let changes_module = method != Method::GET && target.starts_with("/_/module");
-        let timeout = if changes_module { MODULE_CHANGE_TIMEOUT } else { REQUEST_TIMEOUT };
-        let (change, (admin, mut connection)) = (Change::of(&method, target), self.connect().await?);
-        let mut request = Request::builder().method(method).uri(target).body(body.into())?;
-        request.headers_mut().extend(headers);
-        let response = tokio::time::timeout(timeout, connection.exchange(request)).await;
-        let response =
-            response.map_err(|_| change.unknown(format_args!("{admin} did not respond within {timeout:?}")))?;
-        let response =
-            response.map_err(|error| change.unknown(self.unreachable(format_args!("{admin}: {}", error.detail))))?;
-        change.check_response(response.status, &response.body)?;
-        Ok((response.status, response.body))
-    }
-
-    /// Sends a GET to the admin API, and passes the response's body to `on_chunk` as it arrives.
-    pub async fn download(
-        &self,
-        target: &str,
-        on_chunk: impl FnMut(&[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        self.stream(Request::get(target).body(Full::default())?, on_chunk).await
-    }
-
-    /// Like [`AdminArgs::download`], for any request.
-    pub async fn stream(
-        &self,
-        request: Request<Full<Bytes>>,
-        mut on_chunk: impl FnMut(&[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let (admin, mut connection) = self.connect().await?;
-        let change = Change::of(request.method(), &request.uri().to_string());
-        let read = async |mut response: hyper::Response<Incoming>| {
-            if !response.status().is_success() {
-                let body = Limited::new(response.body_mut(), ERROR_BYTES_MAX).collect().await;
-                let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-                return Ok(Ok(Some((response.status().as_u16(), body))));
-            }
-            while let Some(frame) = response.frame().await {
-                let frame = frame.map_err(|e| format!("the response was interrupted: {e}"))?;
-                if let Err(error) = on_chunk(&frame.into_data().unwrap_or_default()) {
-                    return Ok(Err(error));
-                }
-            }
-            Ok(Ok(None))
-        };
-        let broken = |detail| change.unknown(self.unreachable(format_args!("{admin}: {detail}")));
-        match connection.exchange_with(request, read).await.map_err(|error| broken(error.detail))?? {
-            Some((status, body)) => {
-                change.check_response(status, &body)?;
-                Err(self.rejection(status, &body).await)
-            }
-            None => Ok(()),
-        }
-    }
-
-    async fn connect(&self) -> anyhow::Result<(Url, Connection)> {
-        let admin = self.url().await?;
-        let connection =
-            Connection::connect(&admin, CONNECT_TIMEOUT).await.map_err(|reason| self.unreachable(reason))?;
-        Ok((admin, connection))
+        name: Name<'_>,
+        request: impl AsyncFnOnce(Client) -> Result<T, ClientError>,
+    ) -> anyhow::Result<T> {
+        self.with_valid_names(name, self.call(request).await).await
     }
 }
 

@@ -13,6 +13,14 @@ static ALLOCATOR: Mimalloc = Mimalloc;
 
 struct Mimalloc;
 
+/// Lets the node return freed memory to the kernel.
+pub fn register() {
+    unsafe extern "C" {
+        safe fn mi_collect(force: bool);
+    }
+    raftlet_budget::memory::set_release(|is_urgent| mi_collect(is_urgent));
+}
+
 // SAFETY: mimalloc's functions have the same contracts as these.
 unsafe impl GlobalAlloc for Mimalloc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

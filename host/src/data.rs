@@ -2,22 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Read as _, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use hyper::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
+use raftlet_admin::{BODY_BYTES_MAX, Client, ClientError, DataRequest, DisplayedEntry, Operation};
+use raftlet_contract::record_keys::from_hex;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::admin_client::AdminArgs;
 use super::block_on;
 use super::hints::Name;
-use super::outcome::partial;
+use super::hints::partial;
 use super::output::{counted, eprint_line, print_line, print_lines, table};
 
 /// The size of one request. A single line may be twice as large.
@@ -40,9 +39,9 @@ pub enum DataCommand {
 pub struct Target {
     /// Path of the module
     #[arg(long, value_name = "PATH", default_value = "/")]
-    at: String,
+    pub at: String,
     #[command(flatten)]
-    node: AdminArgs,
+    pub node: AdminArgs,
 }
 
 /// List a module's records and raw keys, in key order
@@ -141,13 +140,6 @@ pub struct DeleteArgs {
     target: Target,
 }
 
-#[derive(Deserialize)]
-struct Page {
-    entries: Vec<Box<RawValue>>,
-    next: Option<String>,
-    tables: Option<BTreeMap<String, u64>>,
-}
-
 impl DataCommand {
     pub fn run(self) -> anyhow::Result<()> {
         block_on(async {
@@ -162,39 +154,24 @@ impl DataCommand {
     }
 }
 
-type Parameters<'a> = [(&'a str, Option<&'a str>)];
-
 impl Target {
-    fn uri(&self, route: &str, parameters: &Parameters<'_>) -> String {
-        let given = parameters.iter().filter_map(|(name, value)| Some((*name, (*value)?))).chain([("at", &*self.at)]);
-        let query: Vec<_> =
-            given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))).collect();
-        format!("/_/data{route}?{}", query.join("&"))
+    pub async fn call<T>(
+        &self,
+        request: impl AsyncFnOnce(Client, &str) -> Result<T, ClientError>,
+    ) -> anyhow::Result<T> {
+        self.node.call_on(Name::Module(&self.at), async |admin| request(admin, &self.at).await).await
     }
 
-    async fn request(&self, method: Method, parameters: &Parameters<'_>, body: Bytes) -> anyhow::Result<Bytes> {
-        let (status, body) = self.node.exchange(method, &self.uri("", parameters), Default::default(), body).await?;
-        if status == 200 {
-            return Ok(body);
-        }
-        // The node has removed line breaks from the reasons of a rejected import, so each line is one of its own.
-        if let (409, Ok(problem)) = (status, serde_json::from_slice::<Value>(&body)) {
-            bail!("{}", problem["detail"].as_str().unwrap_or_default());
-        }
-        self.with_hints(Err(self.node.rejection(status, &body).await)).await
+    pub async fn download(
+        &self,
+        request: DataRequest,
+        mut write: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> anyhow::Result<()> {
+        self.call(async |admin, at| {
+            admin.download(Operation::Data { at: at.into(), request }, |chunk, _| write(chunk)).await
+        })
+        .await
     }
-
-    async fn with_hints<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
-        self.node.with_valid_names(Name::Module(&self.at), result).await
-    }
-
-    async fn page(&self, parameters: &Parameters<'_>) -> anyhow::Result<Page> {
-        Ok(serde_json::from_slice(&self.request(Method::GET, parameters, Bytes::new()).await?)?)
-    }
-}
-
-fn flag(is_set: bool) -> Option<&'static str> {
-    is_set.then_some("true")
 }
 
 /// Prints JSON as it is. Returns false if the reader has gone.
@@ -207,20 +184,23 @@ fn print_json(json: &str) -> bool {
 
 impl ListArgs {
     async fn run(self) -> anyhow::Result<()> {
-        let (mut left, mut after) = (if self.limit == 0 { u64::MAX } else { self.limit }, None);
+        let (mut left, mut after) = (if self.limit == 0 { u64::MAX } else { self.limit }, None::<String>);
         let (mut rows, mut tables) = (Vec::new(), None);
         loop {
-            let limit = left.min(PAGE_MAX).to_string();
-            let selection =
-                [("table", self.table.as_deref()), ("prefix", self.prefix.as_deref()), ("display", flag(!self.json))];
-            let page = self
-                .target
-                .page(&[&selection[..], &[("limit", Some(&limit)), ("after", after.as_deref())]].concat())
-                .await?;
+            let request = DataRequest::List {
+                table: self.table.clone(),
+                prefix: self.prefix.clone().unwrap_or_default(),
+                key: None,
+                after: after.as_deref().and_then(from_hex),
+                limit: left.min(PAGE_MAX) as usize,
+                for_display: !self.json,
+                is_stale: false,
+            };
+            let page = self.target.call(async |admin, at| admin.list_data(at, request).await).await?;
             for entry in &page.entries {
                 if !self.json {
-                    let entry: Value = serde_json::from_str(entry.get())?;
-                    rows.push(["table", "key", "value"].map(|name| entry[name].as_str().unwrap_or("-").to_owned()));
+                    let DisplayedEntry { table, key, value } = serde_json::from_str(entry.get())?;
+                    rows.push([table.unwrap_or_else(|| "-".into()), key, value]);
                 } else if !print_json(entry.get()) {
                     return Ok(());
                 }
@@ -247,7 +227,16 @@ impl ListArgs {
 
 impl GetArgs {
     async fn run(self) -> anyhow::Result<()> {
-        let page = self.target.page(&[("table", self.table.as_deref()), ("key", Some(&self.key))]).await?;
+        let request = DataRequest::List {
+            table: self.table,
+            prefix: String::new(),
+            key: Some(self.key),
+            after: None,
+            limit: 1,
+            for_display: false,
+            is_stale: false,
+        };
+        let page = self.target.call(async |admin, at| admin.list_data(at, request).await).await?;
         let line = page.entries.first().context("the node has returned no entry")?.get();
         let members: BTreeMap<String, &RawValue> = serde_json::from_str(line)?;
         let value = ["record", "json", "value"].iter().find_map(|name| members.get(*name)).filter(|_| !self.json);
@@ -260,9 +249,7 @@ impl ExportArgs {
     async fn run(self) -> anyhow::Result<()> {
         let Some(file) = self.file.as_deref().filter(|file| *file != Path::new("-")) else {
             return match self.write_to(&mut io::stdout()).await {
-                Err(error)
-                    if error.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe) =>
-                {
+                Err(error) if matches!(error.downcast_ref(), Some(ClientError::Output(e)) if e.kind() == io::ErrorKind::BrokenPipe) => {
                     Ok(())
                 }
                 result => result.map(drop),
@@ -289,15 +276,14 @@ impl ExportArgs {
             lines += chunk.iter().filter(|byte| **byte == b'\n').count() as u64;
             tail.extend(&chunk[chunk.len().saturating_sub(LAST_LINE.len() + 1)..]);
             tail.drain(..tail.len().saturating_sub(LAST_LINE.len() + 1));
-            out.write_all(chunk).context("can't write the export")
+            out.write_all(chunk)
         };
-        let uri = self.target.uri("/export", &[("table", self.table.as_deref())]);
-        self.target.with_hints(self.target.node.download(&uri, write).await).await?;
+        self.target.download(DataRequest::Export { table: self.table.clone() }, write).await?;
         ensure!(
             tail.strip_prefix(b"\n") == Some(LAST_LINE),
             "the export is incomplete, because the node has ended it early"
         );
-        if self.table.is_none() && super::sql::has_database(&self.target.node, &self.target.at).await {
+        if self.table.is_none() && super::sql::has_database(&self.target).await {
             eprint_line(
                 "warning: this export doesn't include the module's SQL database; use `raftlet sql export` for that",
             );
@@ -308,10 +294,13 @@ impl ExportArgs {
 
 impl ImportArgs {
     async fn run(self) -> anyhow::Result<()> {
-        let text = read_text(&self.file).with_context(|| format!("can't read {}", self.file.display()))?;
+        let text =
+            crate::input::open_text(&self.file).with_context(|| format!("can't read {}", self.file.display()))?;
         let mut lines = text.trim_ascii().split(|byte| *byte == b'\n');
         let is_export = lines.next().is_some_and(|first| first.windows(HEADER.len()).any(|part| part == HEADER));
-        let is_end = |line: &[u8]| serde_json::from_slice::<Value>(line).is_ok_and(|line| line["end"] == true);
+        let is_end = |line: &[u8]| {
+            line.len() < 100 && serde_json::from_slice::<Value>(line).is_ok_and(|line| line["end"] == true)
+        };
         ensure!(!is_export || self.table.is_none(), "--table is for a file of bare records, but this is an export");
         ensure!(
             !is_export || self.force || lines.next_back().is_some_and(is_end),
@@ -319,6 +308,11 @@ impl ImportArgs {
              use --force"
         );
         let parts = parts(&text);
+        if let Some((number, line)) = parts.iter().find(|(_, part)| part.len() > BODY_BYTES_MAX) {
+            let hint =
+                if line.starts_with(b"[") { "; `jq -c '.[]'` converts an array to one object per line" } else { "" };
+            bail!("line {number} exceeds the limit of {BODY_BYTES_MAX} bytes, so nothing was imported{hint}");
+        }
         // The node checks a part before it imports it. Here, that has to be done for all parts first.
         let mut changes = 0;
         for part in parts.iter().filter(|_| self.dry_run || parts.len() > 1) {
@@ -340,30 +334,15 @@ impl ImportArgs {
     }
 
     async fn send(&self, (first_line, lines): &(u64, Bytes), is_dry_run: bool) -> anyhow::Result<u64> {
-        let first_line = first_line.to_string();
-        let options = [("table", self.table.as_deref()), ("force", flag(self.force)), ("dry_run", flag(is_dry_run))];
-        let parameters = [&options[..], &[("first_line", Some(&first_line))]].concat();
-        let response: Value =
-            serde_json::from_slice(&self.target.request(Method::POST, &parameters, lines.clone()).await?)?;
-        response["changes"].as_u64().context("the node's response has no number of changes")
+        let request = DataRequest::Import {
+            lines: lines.clone(),
+            first_line: *first_line,
+            table: self.table.clone(),
+            force: self.force,
+            is_dry_run,
+        };
+        Ok(self.target.call(async |admin, at| admin.change_data(at, request).await).await?.changes)
     }
-}
-
-/// Reads a file as UTF-8. PowerShell redirects output as UTF-16.
-fn read_text(file: &Path) -> anyhow::Result<Bytes> {
-    let mut bytes = Vec::new();
-    if file == Path::new("-") {
-        io::stdin().read_to_end(&mut bytes)?;
-    } else {
-        bytes = fs::read(file)?;
-    }
-    let unit = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return Ok(bytes.into()),
-    };
-    let (units, []) = bytes[2..].as_chunks() else { bail!("the UTF-16 text is truncated") };
-    Ok(String::from_utf16(&units.iter().copied().map(unit).collect::<Vec<_>>())?.into())
 }
 
 /// Splits text at line ends, and returns each part with the number of its first line.
@@ -384,10 +363,12 @@ impl DeleteArgs {
     async fn run(self) -> anyhow::Result<()> {
         let of_table = self.table.as_ref().map(|table| format!(" from {table}")).unwrap_or_default();
         for (position, key) in self.keys.iter().enumerate() {
-            let parameters = [("table", self.table.as_deref()), ("key", Some(key))];
-            self.target.request(Method::DELETE, &parameters, Bytes::new()).await.map_err(|error| match position {
-                0 => error,
-                _ => partial(&error, format_args!("the keys before {key} were deleted")),
+            let request = DataRequest::Delete { table: self.table.clone(), key: key.clone() };
+            self.target.call(async |admin, at| admin.change_data(at, request).await).await.map_err(|error| {
+                match position {
+                    0 => error,
+                    _ => partial(&error, format_args!("the keys before {key} were deleted")),
+                }
             })?;
             print_line(format_args!("deleted {key}{of_table}"));
         }

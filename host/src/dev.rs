@@ -10,10 +10,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use hyper::{HeaderMap, Method};
+use raftlet_admin::ModuleSpec;
 use raftlet_config::BootstrapOptions;
 use raftlet_guest::native::{FUNCTIONS, exit_with_parent};
-use raftlet_http::ModuleStatus;
+use raftlet_program::RejectionCause;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::{Child, Command};
@@ -24,9 +24,10 @@ use super::admin_client::{AccessArgs, AdminArgs};
 use super::cluster::dir::ClusterDir;
 use super::cluster::ports::BasePorts;
 use super::module::logs;
-use super::module::settings::{SettingsArgs, header, to_child};
+use super::module::settings::{SettingsArgs, check_size, to_child};
 use super::output::{eprint_line, eprint_lines, print_line};
 use super::signals::ShutdownSignals;
+use crate::hints::Rejected;
 
 const TARGET: &str = "wasm32-unknown-unknown";
 const DATA: &str = ".raftlet-dev";
@@ -73,7 +74,7 @@ pub async fn run(args: DevArgs) -> anyhow::Result<()> {
     }
     let bootstrap_options = BootstrapOptions { settings: settings.read()?, is_public };
     // Reject settings that cannot be deployed before starting a cluster.
-    header(&bootstrap_options.settings)?;
+    check_size(&bootstrap_options.settings)?;
     let mut signals = ShutdownSignals::new()?;
     let data = data(&project, fresh)?;
     let js = is_js.then(JsBuilder::default);
@@ -146,9 +147,8 @@ impl Dev {
                         self.start(&module).await?;
                     }
                     if let Err(error) = self.deploy(&module, saved).await {
-                        let error = format!("{error:#}");
-                        eprint_lines(&error);
-                        if error.contains("the migration ") {
+                        eprint_lines(format_args!("{error:#}"));
+                        if let Some(Rejected { cause: RejectionCause::SqlMigration, .. }) = error.downcast_ref() {
                             eprint_line(
                                 "To delete the data and apply all migrations again, restart with `raftlet dev --fresh`",
                             );
@@ -195,11 +195,15 @@ impl Dev {
     async fn deploy(&mut self, module: &Path, saved: Option<Instant>) -> anyhow::Result<()> {
         let bytes = fs::read(module).with_context(|| format!("cannot read {}", module.display()))?;
         let BootstrapOptions { settings, is_public } = &self.bootstrap_options;
-        let public = is_public.map_or_else(String::new, |public| format!("&public={public}"));
-        let headers = if settings.is_empty() { HeaderMap::new() } else { header(settings)? };
-        let response = self.node().request(Method::POST, &format!("/_/modules?at=/{public}"), headers, bytes).await?;
+        let spec = ModuleSpec {
+            module: bytes.into(),
+            settings: settings.clone(),
+            public: *is_public,
+            ..ModuleSpec::default()
+        };
+        let response = self.node().call(async |admin| admin.deploy("/", spec).await).await?;
         self.bootstrap_options = BootstrapOptions::default();
-        let module: ModuleStatus = serde_json::from_value(response["module"].clone())?;
+        let module = response.module.context("the response names no module")?;
         let after = saved.map_or_else(String::new, |saved| format!(", {:.1?} after you saved", saved.elapsed()));
         print_line(format_args!("{} is running at http://localhost:{}{after}", module.name, self.ports.client));
         let routes: Vec<String> = module.routes.iter().map(|route| self.command(&route.method, &route.path)).collect();
@@ -238,9 +242,7 @@ impl Dev {
         unsafe { command.pre_exec(|| exit_with_parent(Signal::TERM)) };
         self.cluster = Some(command.spawn().context("cannot start the node")?);
         // The admin API responds earlier than the module does.
-        while !self.is_bootstrapped()?
-            || self.node().request(Method::GET, "/_/modules", HeaderMap::new(), Vec::new()).await.is_err()
-        {
+        while !self.is_bootstrapped()? || self.node().call(async |admin| admin.modules().await).await.is_err() {
             self.check_node()?;
             sleep(POLL_INTERVAL).await;
         }

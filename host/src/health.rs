@@ -10,7 +10,7 @@ use super::admin_client;
 use super::cluster::start::DIR;
 use super::node_status::status;
 use super::output::print_line;
-use raftlet_http::Status;
+use raftlet_admin::Status;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,7 +48,7 @@ fn check_health(status: &Status) -> anyhow::Result<String> {
 mod tests {
     use super::*;
     use crate::node_status::tests;
-    use raftlet_http::{HoldStatus, UnreadyStatus};
+    use raftlet_admin::{HoldStatus, UnreadyStatus};
 
     #[test]
     fn node_without_quorum_is_healthy() {

@@ -8,11 +8,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use hyper::{HeaderMap, Method};
+use raftlet_admin::ModuleStatus;
+use raftlet_admin::{Client, ClientError};
 use raftlet_client::http;
-use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
-use serde_json::Value;
+use raftlet_program::RejectionCause;
 
 use super::admin_client::AdminArgs;
 
@@ -20,8 +20,6 @@ use super::admin_client::AdminArgs;
 const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer lists of names are cut off.
 const NAMES_MAX: usize = 20;
-/// How many characters of a response that is not a problem document are quoted.
-const QUOTED_MAX: usize = 200;
 const CHECK_ADMIN: &str = "check that --admin is a node's --admin-listen address; for TLS, use https:// and --ca";
 const CHECK_CA: &str = "pass the cluster's current ca.pem with --ca; the CA changes with a restore or `node rekey`";
 
@@ -30,6 +28,7 @@ const CHECK_CA: &str = "pass the cluster's current ca.pem with --ca; the CA chan
 #[error("{message}")]
 pub struct Rejected {
     pub status: u16,
+    pub cause: RejectionCause,
     pub message: String,
 }
 
@@ -43,12 +42,6 @@ pub enum Name<'a> {
 }
 
 impl AdminArgs {
-    /// Sends a request without a body. If it is rejected and `name` doesn't exist, the error lists the valid names.
-    pub async fn request_with_hints(&self, name: Name<'_>, method: Method, target: &str) -> anyhow::Result<Value> {
-        let result = self.request(method, target, HeaderMap::new(), Vec::new()).await;
-        self.with_valid_names(name, result).await
-    }
-
     /// Appends the valid names to a [`Rejected`] error, unless `name` is one of them or the caller lacks permission,
     /// which no other name would change.
     pub async fn with_valid_names<T>(&self, name: Name<'_>, result: anyhow::Result<T>) -> anyhow::Result<T> {
@@ -65,21 +58,24 @@ impl AdminArgs {
 
     /// Returns `None` if `name` exists or the names can't be listed.
     async fn valid_names(&self, name: Name<'_>) -> Option<String> {
-        let get = async |target: &str| self.request(Method::GET, target, HeaderMap::new(), Vec::new()).await.ok();
+        let admin = Client::new(self.url().await.ok()?);
         if let Name::Module(at) | Name::FailedRequest { at, .. } = name {
-            let modules: Vec<ModuleStatus> = serde_json::from_value(get("/_/modules").await?).ok()?;
+            let modules = admin.modules().await.ok()?;
             if modules.iter().all(|module| module.path != at) {
                 return Some(deployed_modules(&modules));
             }
         }
-        let (title, given, names) = match name {
+        let (title, given, names): (_, _, Vec<_>) = match name {
             Name::Module(_) => return None,
-            Name::Node(id) => ("members", id.to_string(), column(&get("/_/nodes").await?, "id")?),
-            Name::Token(name) => ("tokens", name.to_owned(), column(&get("/_/tokens").await?, "name")?),
+            Name::Node(id) => {
+                ("members", id.to_string(), admin.nodes().await.ok()?.iter().map(|node| node.id.to_string()).collect())
+            }
+            Name::Token(name) => {
+                ("tokens", name.into(), admin.tokens().await.ok()?.into_iter().map(|token| token.name).collect())
+            }
             Name::FailedRequest { at, id } => {
-                let schedule = get("/_/schedule").await?;
-                let module = schedule["modules"].as_array()?.iter().find(|module| module["path"] == at)?;
-                ("failed requests", id.to_owned(), column(&module["failed"], "id")?)
+                let module = admin.schedule().await.ok()?.modules.into_iter().find(|module| module.path == at)?;
+                ("failed requests", id.into(), module.failed.into_iter().map(|failed| failed.id).collect())
             }
         };
         (!names.contains(&given)).then(|| list(title, names))
@@ -87,23 +83,28 @@ impl AdminArgs {
 
     /// The status of the module at this path, if there is one and the caller can list it.
     pub async fn module_at(&self, at: &str) -> Option<ModuleStatus> {
-        let modules = self.request(Method::GET, "/_/modules", HeaderMap::new(), Vec::new());
-        let modules = tokio::time::timeout(HINT_TIMEOUT, modules).await.ok()?.ok()?;
-        serde_json::from_value::<Vec<ModuleStatus>>(modules).ok()?.into_iter().find(|module| module.path == at)
+        let modules = tokio::time::timeout(HINT_TIMEOUT, self.call(async |admin| admin.modules().await)).await;
+        modules.ok()?.ok()?.into_iter().find(|module| module.path == at)
     }
 
-    /// The error for a response of the admin API that is not a success.
-    pub async fn rejection(&self, status: u16, body: &[u8]) -> anyhow::Error {
-        if let Err(error) = self.check_admin_port(status).await {
+    /// Adds hints to an error, and escapes the text that comes from the node.
+    pub async fn explain(&self, error: ClientError) -> anyhow::Error {
+        if let ClientError::Rejected { status, .. } | ClientError::Unexpected { status, .. } = error
+            && let Err(error) = self.check_admin_port(status).await
+        {
             return error;
         }
-        let Ok(problem) = serde_json::from_slice::<Value>(body) else {
-            let text: String = String::from_utf8_lossy(body).trim().chars().take(QUOTED_MAX).collect();
-            return self.unreachable(format_args!("unexpected response with status {status}: {}", one_line(text)));
-        };
-        let detail = one_line(problem["detail"].as_str().unwrap_or("the node gave no reason"));
-        let hint = if status == 401 && self.admin.is_some() { "\npass an admin token with --token" } else { "" };
-        Rejected { status, message: format!("{detail}{hint}") }.into()
+        match error {
+            ClientError::Rejected { status, cause, detail } => {
+                let hint =
+                    if status == 401 && self.admin.is_some() { "\npass an admin token with --token" } else { "" };
+                // The node has removed line breaks from the reasons of an import, so each line is one of its own.
+                let detail = if cause == RejectionCause::BadLines { detail } else { one_line(detail) };
+                Rejected { status, cause, message: detail + hint }.into()
+            }
+            ClientError::Unreachable(_) | ClientError::Unexpected { .. } => self.unreachable(one_line(error)),
+            other => other.into(),
+        }
     }
 
     /// Fails if a request got this status because `--admin` is a client port. Only that port serves `/_/health`.
@@ -134,10 +135,9 @@ pub fn deployed_modules(modules: &[ModuleStatus]) -> String {
     list("modules for --at", modules.iter().map(|module| format!("{} ({})", module.path, module.name)).collect())
 }
 
-/// One field of each object in a JSON array, as text.
-fn column(items: &Value, field: &str) -> Option<Vec<String>> {
-    let text = |item: &Value| item[field].as_str().map_or_else(|| item[field].to_string(), str::to_owned);
-    Some(items.as_array()?.iter().map(text).collect())
+/// The error of a command that makes several changes, after some of them were applied. `done` says which.
+pub fn partial(error: &anyhow::Error, done: impl Display) -> anyhow::Error {
+    anyhow::anyhow!("{error:#}\nthe command was partly applied: {done}")
 }
 
 fn list(title: &str, mut names: Vec<String>) -> String {

@@ -125,6 +125,7 @@ fn describe(entry: &Entry, bytes: usize, layout: EntryLayout, commands: bool) ->
         Kind::ChangeData => "data",
         Kind::TrackWrites => "tracking",
         Kind::Recovery => "recovery",
+        Kind::MemoryAlarm => "memory-alarm",
     });
     object["batch"] = json!(header.id.to_string());
     object["time"] = json!(time(header.time_ms));
@@ -144,7 +145,7 @@ fn describe(entry: &Entry, bytes: usize, layout: EntryLayout, commands: bool) ->
                 let digest = hex::encode(activation.digest);
                 object["module"] = json!({ "path": activation.path, "digest": digest, "limits": activation.limits });
             }
-            Err(e) => object["unreadable"] = json!(e),
+            Err(e) => object["unreadable"] = json!(e.to_string()),
         },
         Kind::MigrateModule => object["module"] = json!({ "path": Step::read(&proposal.bytes).map(|step| step.path) }),
         Kind::RemoveModule => object["module"] = json!({ "path": String::from_utf8_lossy(&proposal.bytes) }),
@@ -164,6 +165,7 @@ fn describe(entry: &Entry, bytes: usize, layout: EntryLayout, commands: bool) ->
         | Kind::ChangeTokens
         | Kind::Tick
         | Kind::ChangeSchedule
+        | Kind::MemoryAlarm
         | Kind::Recovery => {}
     }
     object

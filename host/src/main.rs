@@ -25,8 +25,10 @@ mod dev;
 mod etcd;
 mod health;
 mod hints;
+mod input;
 mod journal;
 mod log;
+mod log_budget;
 mod log_fields;
 mod manual;
 mod members;
@@ -34,7 +36,6 @@ mod module;
 mod new;
 mod node;
 mod node_status;
-mod outcome;
 mod output;
 mod progress;
 #[cfg(test)]
@@ -104,6 +105,7 @@ fn main() -> ExitCode {
         return raftlet_guest::native::run_worker(&arguments.collect::<Vec<_>>()).into();
     }
     raftlet_disk::failpoint::setup();
+    allocator::register();
     // Files may contain secrets, so only their owner gets access.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     // So may memory, and containers often enable core dumps. To get one: `prlimit --core=unlimited --pid PID`.

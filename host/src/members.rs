@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use hyper::{HeaderMap, Method};
-use raftlet_raft::{Listed, seed};
-use serde_json::{Value, json};
+use raftlet_admin::{Node, NodeChange};
+use raftlet_raft::seed;
+use serde_json::json;
 
 use super::admin_client::AdminArgs;
 use super::block_on;
@@ -91,9 +91,7 @@ pub struct TransferArgs {
 
 impl TransferArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        let target =
-            format!("/_/nodes/transfer-leadership{}", self.id.map(|id| format!("?to={id}")).unwrap_or_default());
-        match block_on(self.node.request(Method::POST, &target, HeaderMap::new(), Vec::new())) {
+        match change(&self.node, NodeChange::TransferLeadership(self.id)) {
             Err(error) if matches!(error.downcast_ref(), Some(Rejected { status: 405, .. })) => bail!(
                 "this node runs a release before 0.4.0, which lacks this command; a leader also hands over when it is \
                  stopped with SIGTERM"
@@ -116,7 +114,7 @@ pub struct RekeyArgs {
 
 impl RekeyArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        block_on(self.node.request(Method::POST, "/_/nodes/rekey", HeaderMap::new(), Vec::new()))?;
+        change(&self.node, NodeChange::Rekey)?;
         print_line("the cluster key has been rotated; the old key is no longer accepted");
         Ok(())
     }
@@ -125,23 +123,23 @@ impl RekeyArgs {
 impl InviteArgs {
     pub fn run(self) -> anyhow::Result<()> {
         if let Some(invitation) = &self.revoke {
-            let target = format!("/_/nodes/invite/{invitation}");
-            block_on(self.node.request(Method::DELETE, &target, HeaderMap::new(), Vec::new()))?;
+            change(&self.node, NodeChange::Uninvite(invitation.clone()))?;
             print_line("the invitation has been revoked");
             return Ok(());
         }
-        let learner = if self.learner { "&learner=true" } else { "" };
+
         block_on(async {
             let Some(address) = &self.send else {
-                return invite(&self.node, self.expires_in, learner).await.map(|text| explain(&text, self.expires_in));
+                return invite(&self.node, self.expires_in, (self.learner, None))
+                    .await
+                    .map(|text| explain(&text, self.expires_in));
             };
-            if let Some(Listed { id, .. }) = members(&self.node).await?.iter().find(|member| member.address == *address)
-            {
+            if let Some(Node { id, .. }) = members(&self.node).await?.iter().find(|member| member.address == *address) {
                 bail!(
                     "node {id} has the address {address}; if it has lost its data, run `raftlet node replace {id} --send`"
                 );
             }
-            send(&self.node, address, self.expires_in, learner).await
+            send(&self.node, address, self.expires_in, (self.learner, None)).await
         })
     }
 }
@@ -149,33 +147,39 @@ impl InviteArgs {
 impl ReplaceArgs {
     pub fn run(self) -> anyhow::Result<()> {
         block_on(async {
-            let query = |id: u64| format!("&replace={id}");
             if self.send {
                 let old = find(members(&self.node).await?, &self.id)?;
-                return send(&self.node, &old.address, self.expires_in, &query(old.id)).await;
+                return send(&self.node, &old.address, self.expires_in, (false, Some(old.id))).await;
             }
             let id = match self.id.parse() {
                 Ok(id) => id,
                 Err(_) => find(members(&self.node).await?, &self.id)?.id,
             };
-            let invited = invite(&self.node, self.expires_in, &query(id)).await;
+            let invited = invite(&self.node, self.expires_in, (false, Some(id))).await;
             self.node.with_valid_names(Name::Node(id), invited).await.map(|text| explain(&text, self.expires_in))
         })
     }
 }
 
-async fn members(node: &AdminArgs) -> anyhow::Result<Vec<Listed>> {
-    Ok(serde_json::from_value(node.request(Method::GET, "/_/nodes", HeaderMap::new(), Vec::new()).await?)?)
+async fn members(node: &AdminArgs) -> anyhow::Result<Vec<Node>> {
+    node.call(async |admin| admin.nodes().await).await
 }
 
+fn change(node: &AdminArgs, change: NodeChange) -> anyhow::Result<Vec<Node>> {
+    block_on(node.call(async |admin| admin.change_nodes(change).await))
+}
+
+/// Whether a new node stays a learner, and which voter it replaces.
+type Role = (bool, Option<u64>);
+
 /// The member with this ID, peer address or host name. Of several at one address, the first is the one to replace.
-fn find(members: Vec<Listed>, name: &str) -> anyhow::Result<Listed> {
-    let is_named = |member: &&Listed| match name.parse::<u64>() {
+fn find(members: Vec<Node>, name: &str) -> anyhow::Result<Node> {
+    let is_named = |member: &&Node| match name.parse::<u64>() {
         Ok(id) => member.id == id,
         Err(_) => member.address.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', ':'])),
     };
     match &members.iter().filter(is_named).collect::<Vec<_>>()[..] {
-        [first, rest @ ..] if rest.iter().all(|other| other.address == first.address) => Ok(Listed::clone(first)),
+        [first, rest @ ..] if rest.iter().all(|other| other.address == first.address) => Ok(Node::clone(first)),
         _ => {
             let all: Vec<String> = members.iter().map(|member| format!("{} ({})", member.id, member.address)).collect();
             bail!("{name} doesn't name exactly one member of this cluster\nmembers: {}", all.join(", "))
@@ -184,7 +188,7 @@ fn find(members: Vec<Listed>, name: &str) -> anyhow::Result<Listed> {
 }
 
 /// Invites the empty node at this peer address, and waits until it has its role.
-async fn send(node: &AdminArgs, address: &str, expires_in: Duration, extra_query: &str) -> anyhow::Result<()> {
+async fn send(node: &AdminArgs, address: &str, expires_in: Duration, role: Role) -> anyhow::Result<()> {
     let is_empty = seed::is_empty(address).await;
     ensure!(
         is_empty.with_context(|| format!(
@@ -193,31 +197,31 @@ async fn send(node: &AdminArgs, address: &str, expires_in: Duration, extra_query
         "the node at {address} is not an empty node that waits for an invitation; nothing has changed"
     );
     // The leader may be the node that has just lost its data.
-    let has_leader = |members: &[Listed]| members.iter().any(|member| member.behind.is_some());
+    let has_leader = |members: &[Node]| members.iter().any(|member| member.behind.is_some());
     let before = wait_for(node, ELECTION_TIMEOUT, has_leader).await.context(
         "the cluster has no leader, so it can't admit a node; nothing has changed\n\
          start the nodes that are down, or, if most have lost their data, use `raftlet node recover`",
     )?;
-    seed::send(address, &invite(node, expires_in, extra_query).await?).await?;
+    seed::send(address, &invite(node, expires_in, role).await?).await?;
     print_line(format_args!("The node at {address} has the invitation. Waiting until it has caught up."));
-    let is_new = |member: &Listed| member.address == address && before.iter().all(|old| old.id != member.id);
-    let is_done = |members: &[Listed]| {
-        let has_role = |member: &Listed| member.replaces.is_none() && (member.is_voter() || member.state == "learner");
+    let is_new = |member: &Node| member.address == address && before.iter().all(|old| old.id != member.id);
+    let is_done = |members: &[Node]| {
+        let has_role = |member: &Node| member.replaces.is_none() && (member.is_voter() || member.state == "learner");
         // A new member that has crashed during an earlier attempt keeps its ID.
         let at_address = || members.iter().filter(|member| member.address == address);
         at_address().count() == 1
             && at_address().all(|member| has_role(member) && (is_new(member) || was_joining(&before, member.id)))
     };
     let after = wait_for(node, expires_in, is_done).await;
-    show(json!(after.with_context(|| format!("the node at {address} hasn't joined in time; see its log"))?))
+    show(after.with_context(|| format!("the node at {address} hasn't joined in time; see its log"))?)
 }
 
-fn was_joining(members: &[Listed], id: u64) -> bool {
+fn was_joining(members: &[Node], id: u64) -> bool {
     members.iter().any(|member| member.id == id && !member.is_voter())
 }
 
 /// Polls the members until they meet a condition. Returns None after the timeout.
-async fn wait_for(node: &AdminArgs, timeout: Duration, condition: impl Fn(&[Listed]) -> bool) -> Option<Vec<Listed>> {
+async fn wait_for(node: &AdminArgs, timeout: Duration, condition: impl Fn(&[Node]) -> bool) -> Option<Vec<Node>> {
     let poll = async {
         loop {
             match members(node).await {
@@ -229,10 +233,8 @@ async fn wait_for(node: &AdminArgs, timeout: Duration, condition: impl Fn(&[List
     tokio::time::timeout(timeout, poll).await.ok()
 }
 
-async fn invite(node: &AdminArgs, expires_in: Duration, extra_query: &str) -> anyhow::Result<String> {
-    let target = format!("/_/nodes/invite?expires_in={}{extra_query}", expires_in.as_secs());
-    let response = node.request(Method::POST, &target, HeaderMap::new(), Vec::new()).await?;
-    response["invitation"].as_str().map(Into::into).context("the response contains no invitation")
+async fn invite(node: &AdminArgs, expires_in: Duration, (is_learner, replaces): Role) -> anyhow::Result<String> {
+    Ok(node.call(async |admin| admin.invite(expires_in, is_learner, replaces).await).await?.invitation)
 }
 
 fn explain(invitation: &str, expires_in: Duration) {
@@ -245,9 +247,9 @@ fn explain(invitation: &str, expires_in: Duration) {
 
 impl ListArgs {
     pub fn run(self) -> anyhow::Result<()> {
-        let nodes = block_on(self.node.request(Method::GET, "/_/nodes", HeaderMap::new(), Vec::new()))?;
+        let nodes = block_on(members(&self.node))?;
         if self.json {
-            print_line(nodes);
+            print_line(json!(nodes));
             return Ok(());
         }
         show(nodes)
@@ -255,15 +257,13 @@ impl ListArgs {
 }
 
 impl NodeIdArgs {
-    pub fn run(self, method: Method, suffix: &str) -> anyhow::Result<()> {
-        let target = format!("/_/nodes/{}{suffix}", self.id);
-        show(block_on(self.node.request_with_hints(Name::Node(self.id), method, &target))?)
+    pub fn run(self, change: fn(u64) -> NodeChange) -> anyhow::Result<()> {
+        show(block_on(self.node.call_on(Name::Node(self.id), async |admin| admin.change_nodes(change(self.id)).await))?)
     }
 }
 
-fn show(nodes: Value) -> anyhow::Result<()> {
-    let nodes: Vec<Listed> = serde_json::from_value(nodes)?;
-    let row = |node: &Listed| {
+fn show(nodes: Vec<Node>) -> anyhow::Result<()> {
+    let row = |node: &Node| {
         let state = match (node.replaces, node.answers) {
             (_, Some(false)) => format!("{}, unreachable", node.state),
             (Some(old), _) => format!("{}, replacing node {old}", node.state),

@@ -15,12 +15,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use hyper::Method;
-use hyper::header::HeaderMap;
 use indicatif::HumanBytes;
-use raftlet_http::ModuleStatus;
+use raftlet_admin::ModuleStatus;
 use raftlet_http::module_client::{Language, source};
-use serde_json::Value;
 
 use super::admin_client::AdminArgs;
 use super::block_on;
@@ -28,9 +25,12 @@ use super::hints::Name;
 use super::new::NewArgs;
 use super::output::{print_line, print_lines, table};
 use super::script::TestArgs;
+use crate::hints::Rejected;
+use raftlet_admin::{ModuleSpec, Operation};
 use raftlet_entry::LEVEL;
 use raftlet_guest::{Engine, Module, REQUIRED_EXPORTS, Worker};
 use raftlet_node::is_line_of;
+use raftlet_program::RejectionCause;
 use raftlet_program::{Compiler as _, Limits, Route};
 use report::{maintenance, print_change, print_dry_run};
 use restore::RestoreArgs;
@@ -196,22 +196,20 @@ impl ModuleCommand {
             ModuleCommand::Client(args) => args.run(),
             ModuleCommand::Deploy(args) => block_on(args.run()),
             ModuleCommand::Rollback(RollbackArgs { at, node }) => {
-                let target = format!("/_/modules/rollback?at={at}");
-                print_change(&block_on(node.request_with_hints(Name::Module(&at), Method::POST, &target))?)
+                print_change(&block_on(node.call_on(Name::Module(&at), async |admin| admin.roll_back(&at).await))?)
             }
             ModuleCommand::Restore(args) => print_change(&block_on(args.run())?),
-            ModuleCommand::Remove(RemoveArgs { at, revoke_tokens, node }) => {
-                let target = format!("/_/modules?at={at}{}", revoke_tokens_parameter(revoke_tokens));
-                print_change(&block_on(node.request_with_hints(Name::Module(&at), Method::DELETE, &target))?)
-            }
+            ModuleCommand::Remove(RemoveArgs { at, revoke_tokens, node }) => print_change(&block_on(
+                node.call_on(Name::Module(&at), async |admin| admin.remove(&at, revoke_tokens).await),
+            )?),
             ModuleCommand::Logs(LogsArgs { at, follow, node }) => block_on(logs(&node, at.as_deref(), follow)),
             ModuleCommand::List(ListArgs { json, node }) => {
-                let modules = block_on(request(&node, Method::GET, ""))?;
+                let modules = block_on(node.call(async |admin| admin.modules().await))?;
                 if json {
-                    print_line(modules);
+                    print_line(serde_json::json!(modules));
                     return Ok(());
                 }
-                list(&serde_json::from_value::<Vec<ModuleStatus>>(modules)?);
+                list(&modules);
                 Ok(())
             }
         }
@@ -242,31 +240,28 @@ impl DeployArgs {
                 file.extension().is_some_and(|extension| ["js", "mjs", "rs", "ts"].iter().any(|e| extension == *e));
             ensure!(!is_source, "{} is source code; build the project, and pass its .wasm file", file.display());
         }
-        let mut query = vec![format!("at={at}")];
-        query.extend(hosts.iter().map(|host| format!("host={host}")));
-        query.extend(host_only.map(|only| format!("host_only={only}")));
-        query.extend(public.map(|public| format!("public={public}")));
-        query.extend(limits.iter().map(|(name, value)| format!("{name}={value}")));
-        query.extend(dry_run.then(|| "dry_run=true".into()));
-        let target = format!("/_/modules?{}{}", query.join("&"), revoke_tokens_parameter(revoke_tokens));
-        let settings = settings.read()?;
-        let response = node.request(Method::POST, &target, settings::header(&settings)?, module).await;
-        let response = match &file {
-            Some(file) => response.map_err(|error| explain_occupied_path(error, file, &at))?,
-            None => node.with_valid_names(Name::Module(&at), response).await?,
+        let (settings, hosts) = (settings.read()?, Some(hosts));
+        settings::check_size(&settings)?;
+        let spec = ModuleSpec { module: module.into(), limits, settings, hosts, host_only, public, revoke_tokens };
+        let result = match dry_run {
+            true => {
+                node.call(async |admin| admin.dry_run(&at, spec).await).await.map(|report| print_dry_run(&at, &report))
+            }
+            false => {
+                node.call(async |admin| admin.deploy(&at, spec).await).await.and_then(|changed| print_change(&changed))
+            }
         };
-        if dry_run {
-            print_dry_run(&at, &response);
-            return Ok(());
+        match &file {
+            Some(file) => result.map_err(|error| explain_occupied_path(error, file, &at)),
+            None => node.with_valid_names(Name::Module(&at), result).await,
         }
-        print_change(&response)
     }
 }
 
 /// Adds the possible remedies if the deployment failed because a different module owns the path, as `kv` owns `/` in a
-/// default cluster. Matches the wording in `host/state/src/module/deploy.rs`; a system test checks that.
+/// default cluster.
 fn explain_occupied_path(error: anyhow::Error, file: &Path, at: &str) -> anyhow::Error {
-    if !error.to_string().contains(&format!("the data at {at} belongs to ")) {
+    if !matches!(error.downcast_ref(), Some(Rejected { cause: RejectionCause::OtherModule, .. })) {
         return error;
     }
     let file = file.display();
@@ -278,18 +273,9 @@ fn explain_occupied_path(error: anyhow::Error, file: &Path, at: &str) -> anyhow:
     )
 }
 
-/// The query parameter for `--revoke-tokens`. Omitted when false, because nodes before 0.4.0 reject it.
-fn revoke_tokens_parameter(revoke_tokens: bool) -> &'static str {
-    if revoke_tokens { "&revoke_tokens=true" } else { "" }
-}
-
-async fn request(node: &AdminArgs, method: Method, suffix: &str) -> anyhow::Result<Value> {
-    node.request(method, &format!("/_/modules{suffix}"), HeaderMap::new(), Vec::new()).await
-}
-
 /// The status of the module at this path. The error lists the valid paths.
 async fn deployed(node: &AdminArgs, at: &str) -> anyhow::Result<ModuleStatus> {
-    let modules: Vec<ModuleStatus> = serde_json::from_value(request(node, Method::GET, "").await?)?;
+    let modules = node.call(async |admin| admin.modules().await).await?;
     let module = modules.iter().find(|module| module.path == at).cloned();
     module.with_context(|| format!("there is no module at {at}\n{}", super::hints::deployed_modules(&modules)))
 }
@@ -300,10 +286,10 @@ pub(super) async fn logs(node: &AdminArgs, at: Option<&str>, follow: bool) -> an
     }
     // The node's own notices, such as the one about dropped lines, are in parentheses.
     let is_visible = |line: &&[u8]| at.is_none_or(|at| line.starts_with(b"(") || is_line_of(line, at));
-    let uri = if follow { "/_/modules/logs?follow" } else { "/_/modules/logs" };
+
     // A frame can end anywhere. If the rest of a line were printed as a line, a module could choose how that begins.
     let mut pending = Vec::new();
-    let print = |frame: &[u8]| {
+    let print = |frame: &[u8], _| {
         pending.extend(frame);
         if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
             for line in pending[..end].split(|byte| *byte == b'\n').filter(is_visible) {
@@ -313,7 +299,7 @@ pub(super) async fn logs(node: &AdminArgs, at: Option<&str>, follow: bool) -> an
         }
         Ok(())
     };
-    node.download(uri, print).await
+    node.call(async |admin| admin.download(Operation::ModuleLogs { follow }, print).await).await
 }
 
 fn list(modules: &[ModuleStatus]) {

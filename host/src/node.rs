@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
-use hyper::Method;
 use indicatif::HumanBytes;
+use raftlet_admin::NodeChange;
 use raftlet_log::SledLog;
 use tracing::Level;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::filter::FilterExt;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -22,6 +23,7 @@ use super::output::{counted, print_line, time};
 use super::signals::ShutdownSignals;
 use super::snapshot::BackupArgs;
 use super::{block_on, journal, members};
+use crate::log_budget::LogBudget;
 use raftlet_backup::Source;
 use raftlet_config::{ConfigError, NodeConfig};
 use raftlet_disk::make_files_for_owner;
@@ -132,9 +134,9 @@ impl NodeCommand {
             NodeCommand::List(args) => return args.run(),
             NodeCommand::Health(args) => return block_on(args.run()),
             NodeCommand::Replace(args) => return args.run(),
-            NodeCommand::Remove(args) => return args.run(Method::DELETE, ""),
-            NodeCommand::Promote(args) => return args.run(Method::POST, "/promote"),
-            NodeCommand::Demote(args) => return args.run(Method::POST, "/demote"),
+            NodeCommand::Remove(args) => return args.run(NodeChange::Remove),
+            NodeCommand::Promote(args) => return args.run(NodeChange::Promote),
+            NodeCommand::Demote(args) => return args.run(NodeChange::Demote),
             NodeCommand::TransferLeadership(args) => return args.run(),
             NodeCommand::Rekey(args) => return args.run(),
         };
@@ -149,7 +151,7 @@ impl NodeCommand {
             config.bootstrap_options = bootstrap_options.read()?;
         }
         let source = restore.map(|backup| (key.of(backup), reset_clock));
-        let log = log_to_stderr()?;
+        let log = log_to_stderr(config.settings.module_log_bytes_max)?;
         let threads = Some(config.settings.worker_threads).filter(|threads| *threads > 0).unwrap_or_else(cores);
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
         // Spawned, because the main thread's stack size depends on the shell's limit.
@@ -232,7 +234,7 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
 }
 
 /// Installs the logger. Returns a guard that flushes it when dropped, and the log buffers for the admin API.
-fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
+fn log_to_stderr(module_bytes_max: usize) -> Result<(WorkerGuard, Logs), ConfigError> {
     // openraft logs its internals at info level, and several warnings per second for each peer that is down. Raftlet
     // logs what matters to operators itself.
     let filter = std::env::var("RAFTLET_LOG").unwrap_or_else(|_| "info,openraft=error".into());
@@ -244,6 +246,7 @@ fn log_to_stderr() -> Result<(WorkerGuard, Logs), ConfigError> {
     let filter = without_attempts(filter);
     // Drop lines rather than block the node when the pipe is full.
     let (stderr, guard) = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).finish(std::io::stderr());
+    let filter = filter.and(LogBudget::new(module_bytes_max, stderr.clone()));
     let dropped = stderr.error_counter();
     std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
     // It would report a closed standard error on standard error, which panics.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
+use raftlet_admin::Status;
 use raftlet_client::{Url, http};
-use raftlet_http::Status;
 
 /// Requests `/_/status`.
 pub async fn status(url: &Url, timeout: Duration) -> anyhow::Result<Status> {
@@ -41,7 +41,7 @@ pub async fn is_ready(url: &Url, timeout: Duration) -> bool {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use raftlet_http::{Member, MemberRole, ModuleStatus};
+    use raftlet_admin::{Member, MemberRole, ModuleStatus};
 
     /// A sample status of node `id` in a three-node cluster.
     pub fn status(id: u64, leader: Option<u64>, term: u64) -> Status {

@@ -1,8 +1,7 @@
 //! `raftlet schedule`: lists and manages the scheduled requests of modules.
 
 use clap::{Args, Subcommand};
-use hyper::{HeaderMap, Method};
-use serde_json::Value;
+use raftlet_admin::{Schedule, ScheduleChanged, ScheduleRequest, Scheduled};
 
 use super::admin_client::AdminArgs;
 use super::block_on;
@@ -57,19 +56,18 @@ impl ScheduleCommand {
     pub fn run(self) -> anyhow::Result<()> {
         match self {
             ScheduleCommand::List(ListArgs { json, node }) => {
-                let schedule = block_on(node.request(Method::GET, "/_/schedule", HeaderMap::new(), Vec::new()))?;
+                let schedule = block_on(node.call(async |admin| admin.schedule().await))?;
                 if json {
-                    print_line(schedule)
+                    print_line(serde_json::json!(schedule))
                 } else {
                     show(&schedule)
                 }
                 Ok(())
             }
-            ScheduleCommand::Run(item) => item.change(Method::POST),
-            ScheduleCommand::Drop(item) => item.change(Method::DELETE),
+            ScheduleCommand::Run(item) => item.change(ScheduleRequest::Run),
+            ScheduleCommand::Drop(item) => item.change(ScheduleRequest::Drop),
             ScheduleCommand::Resume(ResumeArgs { node }) => {
-                let response =
-                    block_on(node.request(Method::POST, "/_/schedule/resume", HeaderMap::new(), Vec::new()))?;
+                let response = block_on(node.call(async |admin| admin.change_schedule(ScheduleRequest::Resume).await))?;
                 print_change(&response);
                 Ok(())
             }
@@ -78,30 +76,30 @@ impl ScheduleCommand {
 }
 
 impl ItemArgs {
-    fn change(&self, method: Method) -> anyhow::Result<()> {
+    fn change(&self, request: fn(String, String) -> ScheduleRequest) -> anyhow::Result<()> {
         let ItemArgs { id, at, node } = self;
-        let target = format!("/_/schedule/{id}?at={at}");
-        print_change(&block_on(node.request_with_hints(Name::FailedRequest { at, id }, method, &target))?);
+        let request = request(at.clone(), id.clone());
+        print_change(&block_on(
+            node.call_on(Name::FailedRequest { at, id }, async |admin| admin.change_schedule(request).await),
+        )?);
         Ok(())
     }
 }
 
-fn print_change(response: &Value) {
-    print_line(response["change"].as_str().unwrap_or("done"));
+fn print_change(response: &ScheduleChanged) {
+    print_line(response.change.as_deref().unwrap_or("done"));
 }
 
-fn show(schedule: &Value) {
-    if schedule["paused"] == true {
+fn show(schedule: &Schedule) {
+    if schedule.paused {
         eprint_line(
             "note: this cluster was restored, so scheduled requests are paused until you run `raftlet schedule resume`",
         );
     }
     let mut rows = Vec::new();
-    for module in schedule["modules"].as_array().into_iter().flatten() {
-        let text = |item: &Value, name: &str| item[name].as_str().unwrap_or_default().to_owned();
-        for item in ["failed", "pending"].iter().flat_map(|state| module[state].as_array().into_iter().flatten()) {
-            let when = item["time_ms"].as_u64().map_or_else(String::new, time);
-            rows.push([text(module, "path"), text(item, "id"), when, text(item, "name"), text(item, "error")]);
+    for module in &schedule.modules {
+        for Scheduled { id, name, time_ms, error } in module.failed.iter().chain(&module.pending).cloned() {
+            rows.push([module.path.clone(), id, time(time_ms), name, error.unwrap_or_default()]);
         }
     }
     print_lines(table(["module", "id", "when", "request", "error"], rows));

@@ -18,6 +18,7 @@ use raftlet_contract::{Batch, Header, Reply, Request, limits};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, LEVEL, Proposal};
 use raftlet_guest::Engine;
+use raftlet_program::Rejection;
 use raftlet_program::{BatchReplies, CommandReply, CompiledModule, Compiler, Limits, RequestId, Run, Settings};
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, ClusterSecret, Queries, Replica};
@@ -68,16 +69,16 @@ impl Compiler for Unsealed {
         self.0.identity(level)
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         self.0.compile(module, limits)
     }
 
-    fn seal(&self, settings: &Settings) -> Result<Vec<u8>, String> {
-        serde_json::to_vec(settings).map_err(|e| e.to_string())
+    fn seal(&self, settings: &Settings) -> Result<Vec<u8>, Rejection> {
+        serde_json::to_vec(settings).map_err(|e| e.to_string().into())
     }
 
-    fn open(&self, sealed: &[u8]) -> Result<Settings, String> {
-        serde_json::from_slice(sealed).map_err(|e| e.to_string())
+    fn open(&self, sealed: &[u8]) -> Result<Settings, Rejection> {
+        serde_json::from_slice(sealed).map_err(|e| e.to_string().into())
     }
 }
 

@@ -2,12 +2,10 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use hyper::{HeaderMap, Method};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use raftlet_admin::Token;
 use raftlet_program::{Access, Caller};
-use serde_json::Value;
 
 use super::admin_client::AdminArgs;
 use super::block_on;
@@ -85,11 +83,10 @@ impl TokenCommand {
         match self {
             TokenCommand::Create(args) => create(&args),
             TokenCommand::List(ListArgs { json, node }) => {
-                let tokens = request(&node, Method::GET, "", Vec::new())?;
+                let tokens = &block_on(node.call(async |admin| admin.tokens().await))?;
                 if json {
-                    print_line(tokens)
+                    print_line(serde_json::json!(tokens))
                 } else {
-                    let tokens = tokens.as_array().map_or(&[][..], Vec::as_slice);
                     print_lines(token_table(tokens));
                     advice(tokens)
                         .into_iter()
@@ -100,7 +97,7 @@ impl TokenCommand {
                 Ok(())
             }
             TokenCommand::Revoke(RevokeArgs { name, node }) => {
-                block_on(node.request_with_hints(Name::Token(&name), Method::DELETE, &format!("/_/tokens/{name}")))?;
+                block_on(node.call_on(Name::Token(&name), async |admin| admin.revoke_token(&name).await))?;
                 print_line(format_args!("token {name} has been revoked"));
                 Ok(())
             }
@@ -113,31 +110,24 @@ fn create(args: &CreateArgs) -> anyhow::Result<()> {
         args;
     let read = |file: &PathBuf| std::fs::read(file).with_context(|| format!("can't read {}", file.display()));
     let certificate = certificate.as_ref().or(certificate_issuer.as_ref()).map(read).transpose()?.unwrap_or_default();
-    // Validate here, because a name or path with `&` would inject another query parameter.
+
     let access = Access::from_name(role).context("--role must be read, write or admin")?;
-    let caller = Caller::new(name, access, path).and_then(|caller| caller.in_groups(groups.iter().cloned().collect()));
-    caller.map_err(|reason| anyhow!(reason))?;
-    let mut query = format!("?name={name}&role={role}&path={path}");
-    query.extend(groups.iter().map(|group| format!("&group={group}")));
-    if let Some(name) = certificate_name {
-        query += &format!("&certificate_name={}", utf8_percent_encode(name, NON_ALPHANUMERIC));
-    }
-    if certificate_issuer.is_some() {
-        query += "&certificate_issuer=body";
-    } else if *any_issuer {
-        query += "&certificate_issuer=any";
-    }
-    let response = request(node, Method::POST, &query, certificate)?;
-    if let Some(note) = response["note"].as_str() {
+    let caller = Caller::new(name, access, path)?.in_groups(groups.iter().cloned().collect())?;
+    let issuer = certificate_issuer.as_ref().map(|_| "body").or(any_issuer.then_some("any")).map(Into::into);
+    let response =
+        block_on(node.call(async |admin| {
+            admin.create_token(caller, certificate_name.clone(), issuer, certificate.into()).await
+        }))?;
+    if let Some(note) = response.note {
         eprint_line(format_args!("note: {note}"));
     }
-    if response["all"] == true {
+    if response.all {
         eprint_line(
             "note: below feature level 3 this token administers the whole cluster; --path is enforced after `raftlet \
              cluster upgrade`",
         );
     }
-    match response["token"].as_str() {
+    match response.token {
         Some(token) => {
             print_line(token);
             eprint_line("note: save this token now; it can't be shown again");
@@ -147,30 +137,25 @@ fn create(args: &CreateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn request(node: &AdminArgs, method: Method, suffix: &str, body: Vec<u8>) -> anyhow::Result<Value> {
-    block_on(node.request(method, &format!("/_/tokens{suffix}"), HeaderMap::new(), body))
-}
-
-/// Whether this is a token from an older release, whose path is a plain string prefix instead of whole segments.
-fn is_prefix(token: &Value) -> bool {
-    token["prefix"] == true
-}
-
-fn token_table(tokens: &[Value]) -> String {
-    let row = |token: &Value| {
-        let text = |name: &str| token[name].as_str().unwrap_or("?").to_owned();
-        let when = |name: &str| token[name].as_u64().map_or_else(|| "-".into(), time);
-        let mark = if is_prefix(token) { "*" } else { "" };
-        let groups = token["groups"].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
-        let groups = if groups.is_empty() { "-".into() } else { groups.join(",") };
-        [text("name"), text("role"), groups, text("path") + mark, when("created_ms"), when("used_ms")]
+fn token_table(tokens: &[Token]) -> String {
+    let row = |token: &Token| {
+        let Token { name, role, groups, path, prefix, created_ms, used_ms, .. } = token.clone();
+        let groups = if groups.is_empty() { "-".into() } else { Vec::from_iter(groups).join(",") };
+        [
+            name,
+            role,
+            groups,
+            path + if prefix { "*" } else { "" },
+            time(created_ms),
+            used_ms.map_or_else(|| "-".into(), time),
+        ]
     };
     table(["name", "role", "groups", "path", "created", "last used"], tokens.iter().map(row))
 }
 
 /// A note about prefix tokens, if there are any.
-fn advice(tokens: &[Value]) -> Option<String> {
-    let path = tokens.iter().find(|token| is_prefix(token))?["path"].as_str()?;
+fn advice(tokens: &[Token]) -> Option<String> {
+    let path = &tokens.iter().find(|token| token.prefix)?.path;
     Some(format!(
         "note: a path marked with * is from an older release and matches as a string prefix: {path} also gives access \
          to {path}0. To fix that, revoke the token and create it again"
@@ -178,38 +163,35 @@ fn advice(tokens: &[Value]) -> Option<String> {
 }
 
 /// Names the tokens that accept their certificate name from several CAs, if the node knows of any.
-fn issuer_advice(tokens: &[Value]) -> Option<String> {
-    let names = names_with(tokens, "trusts_several_cas")?;
+fn issuer_advice(tokens: &[Token]) -> Option<String> {
+    let names = names_with(tokens, |token| token.trusts_several_cas)?;
     Some(format!(
         "warning: every CA in --client-ca can issue certificates for these tokens: {names}. To restrict one to a single CA, revoke it and \
          create it again with --certificate-issuer"
     ))
 }
 
-fn any_name_advice(tokens: &[Value]) -> Option<String> {
-    let names = names_with(tokens, "any_certificate_name")?;
+fn any_name_advice(tokens: &[Token]) -> Option<String> {
+    let names = names_with(tokens, |token| token.any_certificate_name)?;
     Some(format!("note: these tokens accept every certificate of their CA: {names}"))
 }
 
 /// The names of the tokens that have this flag, if there are any.
-fn names_with(tokens: &[Value], flag: &str) -> Option<String> {
-    let mut names: Vec<&str> =
-        tokens.iter().filter(|token| token[flag] == true).filter_map(|token| token["name"].as_str()).collect();
+fn names_with(tokens: &[Token], flag: fn(&&Token) -> bool) -> Option<String> {
+    let mut names: Vec<&str> = tokens.iter().filter(flag).map(|token| &*token.name).collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn older_tokens_are_marked() {
-        let token = |path: &str, prefix: bool| json!({ "name": "ci", "role": "read", "path": path, "prefix": prefix });
+        let token = |path: &str, prefix: bool| Token { path: path.into(), prefix, ..Token::default() };
         let mut staff = token("/kv/", false);
-        staff["groups"] = json!(["refunds", "staff"]);
+        staff.groups = ["refunds".into(), "staff".into()].into();
         let new = [token("/team-1", false), staff];
         assert!(token_table(&new).contains(" refunds,staff "), "{}", token_table(&new));
         assert!(token_table(&new).contains("/team-1 ") && advice(&new).is_none());

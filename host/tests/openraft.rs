@@ -17,6 +17,7 @@ use openraft::{Raft, RaftNetworkFactory, RaftNetworkV2};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, LogId, Member, NodeId, SnapshotFile, TypeConfig, Vote, testing};
 use raftlet_log::{LogOptions, SledLog};
+use raftlet_program::Rejection;
 use raftlet_program::{BatchReplies, CompiledModule, Compiler, Limits};
 use raftlet_raft::was_never_logged;
 use raftlet_state::snapshot::Snapshots;
@@ -88,7 +89,7 @@ impl Compiler for Noop {
         "none"
     }
 
-    fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         Err("no module is activated here".into())
     }
 }

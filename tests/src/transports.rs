@@ -26,6 +26,9 @@ pub enum Transport {
     WebSocket,
     /// `application/grpc+json`, always a POST. The status is 200, and `grpc-status` is among the headers.
     Grpc,
+    /// A subscription with server-sent events. The body is the first one.
+    Events,
+    LongPoll,
 }
 
 /// A request, independent of its entrance.
@@ -74,6 +77,8 @@ impl Transport {
         Transport::Grpc,
     ];
 
+    pub const SUBSCRIPTIONS: [Transport; 2] = [Transport::Events, Transport::LongPoll];
+
     /// Sends the call on a connection of its own. In a batch, the response is that of the call, unless the batch is rejected.
     #[track_caller]
     pub fn send(self, node: SocketAddr, call: &Call) -> Response {
@@ -81,6 +86,8 @@ impl Transport {
             Transport::Http1 => http1(node, call),
             Transport::Http2 => http2(node, &call.method, call, call.body.clone().into(), None),
             Transport::Lines | Transport::Archive => batch(node, call, self == Transport::Lines),
+            Transport::Events => Transport::Http2.send(node, &call.clone().with_header("accept", "text/event-stream")),
+            Transport::LongPoll => http1(node, &call.clone().with_header("prefer", "wait=1")),
             Transport::WebSocket => websocket(node, call),
             Transport::Grpc => {
                 let message = [&[0], &(call.body.len() as u32).to_be_bytes()[..], call.body.as_bytes()].concat();
@@ -119,7 +126,16 @@ fn http2(node: SocketAddr, method: &str, call: &Call, body: Vec<u8>, content_typ
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), socket).await.expect("HTTP/2");
         tokio::spawn(connection);
-        let (head, body) = sender.send_request(request).await.expect("a response").into_parts();
+        let (head, mut body) = sender.send_request(request).await.expect("a response").into_parts();
+        if head.headers.get("content-type").is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream")) {
+            let mut event = Vec::new();
+            while !String::from_utf8_lossy(&event).contains("data:")
+                && let Some(Ok(frame)) = body.frame().await
+            {
+                event.extend(frame.into_data().unwrap_or_default());
+            }
+            return Response { status: head.status.as_u16(), headers: pairs(head.headers.iter()), body: event };
+        }
         let body = body.collect().await.expect("a whole body");
         let headers = pairs(head.headers.iter().chain(body.trailers().into_iter().flatten()));
         Response { status: head.status.as_u16(), headers, body: body.to_bytes().into() }

@@ -29,7 +29,10 @@ const EMBEDDED: [Group; 2] = [Group { is_inlined: true, ..group("guest", &["gues
 const OTHERS: [Group; 5] = [
     Group {
         is_inlined: true,
-        ..group("guest", &["counter", "counter2", "etcd-rules", "hostile", "later", "ranges", "watch"])
+        ..group(
+            "guest",
+            &["bulky", "bulky2", "counter", "counter2", "etcd-rules", "hostile", "later", "ranges", "watch"],
+        )
     },
     group("grpc", &["calls", "chat", "cron", "ledger", "limits", "lock", "queue", "seats", "seats2", "users"]),
     group("grpc auth", &["members", "shop"]),

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use age::x25519::Recipient;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile};
+use raftlet_program::Rejection;
 
 const MAGIC: &[u8] = b"age-encryption.org/";
 /// Read or written at once.
@@ -23,11 +24,11 @@ const POST_QUANTUM: [&str; 2] = ["age1pq1", "AGE-SECRET-KEY-PQ-1"];
 const KEYGEN: &str = "create one with `age-keygen -pq=false` (before age 1.3, `age-keygen`)";
 
 /// Reads the value of `--recipient`.
-pub fn recipient(text: &str) -> Result<Recipient, String> {
+pub fn recipient(text: &str) -> Result<Recipient, Rejection> {
     if text.starts_with(POST_QUANTUM[0]) {
-        return Err(format!("post-quantum keys (age1pq1...) aren't supported, only X25519 ones: {KEYGEN}"));
+        return Err(format!("post-quantum keys (age1pq1...) aren't supported, only X25519 ones: {KEYGEN}").into());
     }
-    text.parse().map_err(|reason| format!("{reason}; give an X25519 public key, age1...: {KEYGEN}"))
+    text.parse().map_err(|reason| format!("{reason}; give an X25519 public key, age1...: {KEYGEN}").into())
 }
 
 pub fn is_encrypted(file: &Path) -> io::Result<bool> {
@@ -71,7 +72,7 @@ pub fn encrypt(from: &Path, to: &File, recipients: &[Recipient]) -> io::Result<(
 ///
 /// # Errors
 /// After an error, the partial output must be discarded.
-pub fn decrypt(from: &Path, to: &File, identity: &Path) -> Result<(), String> {
+pub(crate) fn decrypt(from: &Path, to: &File, identity: &Path) -> Result<(), String> {
     let is_post_quantum = |text: String| text.lines().any(|line| line.starts_with(POST_QUANTUM[1]));
     if std::fs::read_to_string(identity).is_ok_and(is_post_quantum) {
         return Err(format!(
@@ -134,8 +135,11 @@ mod tests {
     #[test]
     fn unsupported_key_types_are_reported() {
         let error = recipient(&format!("age1pq1{}", "q".repeat(1951))).unwrap_err();
-        assert!(error.contains("post-quantum") && error.contains("age-keygen -pq=false"), "{error}");
-        assert!(recipient("age1x").unwrap_err().contains("age-keygen -pq=false"));
+        assert!(
+            error.to_string().contains("post-quantum") && error.to_string().contains("age-keygen -pq=false"),
+            "{error}"
+        );
+        assert!(recipient("age1x").unwrap_err().to_string().contains("age-keygen -pq=false"));
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         fs::write(&key, "# public key: age1pq1qqqq\nAGE-SECRET-KEY-PQ-1QQQQ\n").unwrap();

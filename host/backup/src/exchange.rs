@@ -1,5 +1,4 @@
-//! An HTTP request with a streamed response of any size. It has an idle timeout but no overall deadline. Used for
-//! downloads from nodes and for S3.
+//! An HTTP request with a streamed response of any size. It has an idle timeout but no overall deadline.  Used for S3.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! backup into a readable local file. `host/src/snapshot/save.rs` downloads backups from nodes.
 
 pub mod encryption;
-pub mod exchange;
+mod exchange;
 pub mod lineage;
 mod name;
 mod s3;
@@ -87,7 +87,7 @@ pub fn write_error(directory: &Path) -> impl FnOnce(io::Error) -> BackupError {
 /// each module's separately, and a cluster is never restored from one by mistake.
 pub fn module_location(location: &Path, at: &str) -> Result<PathBuf, BackupError> {
     raftlet_state::check_path(at)
-        .map_err(|reason| BackupError::Store { location: location.display().to_string(), reason })?;
+        .map_err(|reason| BackupError::Store { location: location.display().to_string(), reason: reason.into() })?;
     Ok(location.join(format!("modules{}", at.trim_end_matches('/'))))
 }
 

@@ -46,7 +46,7 @@ pub struct Prefix {
 
 impl Prefix {
     /// `location` is an `s3://` URL, and `variable` looks up an environment variable.
-    pub fn new(location: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Prefix, String> {
+    pub(crate) fn new(location: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Prefix, String> {
         let location = location.strip_prefix(SCHEME).unwrap_or(location);
         let (name, directory) = location.split_once('/').unwrap_or((location, ""));
         if name.is_empty() {
@@ -102,7 +102,7 @@ impl Prefix {
 
     /// Checks, without retries, that the endpoint is reachable, the bucket exists and the credentials are valid.
     /// Permission to list is not required.
-    pub async fn check(&self) -> Result<(), String> {
+    pub(crate) async fn check(&self) -> Result<(), String> {
         let mut list = ListObjectsV2::new(&self.bucket, None);
         list.with_prefix(self.prefix.as_str());
         list.with_max_keys(1);
@@ -113,7 +113,7 @@ impl Prefix {
     }
 
     /// Names and sizes of the backups directly under the prefix.
-    pub async fn list(&self) -> Result<Vec<(String, u64)>, String> {
+    pub(crate) async fn list(&self) -> Result<Vec<(String, u64)>, String> {
         let (mut found, mut tokens) = (Vec::new(), Vec::<String>::new());
         while tokens.len() < PAGES_MAX {
             let mut list = ListObjectsV2::new(&self.bucket, None);
@@ -138,7 +138,7 @@ impl Prefix {
     }
 
     /// Uploads a file atomically: after a failure, the object is absent or unchanged.
-    pub async fn put(&mut self, name: &str, file: &File) -> Result<(), String> {
+    pub(crate) async fn put(&mut self, name: &str, file: &File) -> Result<(), String> {
         let result = self.upload(name, file).await;
         if result.is_ok() {
             self.unfinished.pop();
@@ -207,14 +207,14 @@ impl Prefix {
     }
 
     /// Copies an object into a file.
-    pub async fn get(&self, name: &str, mut to: &File) -> Result<(), String> {
+    pub(crate) async fn get(&self, name: &str, mut to: &File) -> Result<(), String> {
         let key = format!("{}{name}", self.prefix);
         let get = self.bucket.get_object(None, &key);
         let take = |chunk: &[u8]| to.write_all(chunk).map_err(|e| format!("can't write the local copy: {e}"));
         read(&self.store, &get, take).await.map_err(|failure| failure.text)
     }
 
-    pub async fn delete(&self, name: &str) -> Result<(), String> {
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), String> {
         let key = format!("{}{name}", self.prefix);
         let delete = self.bucket.delete_object(None, &key);
         send(&self.store, &delete, Bytes::new(), &[]).await.map_err(|failure| failure.text)?;

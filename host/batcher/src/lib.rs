@@ -23,7 +23,6 @@ mod window;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,9 +39,9 @@ pub use mixed::MixedWindows;
 pub use pending::PendingBatches;
 pub use reads::{QueryResults, ReadPort, Reads};
 
-use budget::{Budget, Reservation};
 use pipe::Pipe;
 use queues::ModuleQueues;
+use raftlet_budget::{Budget, Permit};
 use sealer::Sealer;
 
 /// The estimated memory that a queued request takes in addition to its contents.
@@ -74,6 +73,7 @@ pub struct Batcher {
     /// Each module has its own queue, because one may be slower than the others.
     queues: Arc<ModuleQueues<Queue>>,
     budget: Arc<Budget>,
+    is_closed: tokio::sync::watch::Sender<bool>,
     pending: Arc<PendingBatches>,
     metrics: Arc<Metrics>,
 }
@@ -87,7 +87,7 @@ pub struct Waiter {
     since: Instant,
     /// See [`Propose::propose`]; 0 for a query.
     basis: u64,
-    _reservation: Reservation,
+    _reservation: Permit,
 }
 
 /// A client that is waiting for the responses to its own batch.
@@ -96,7 +96,7 @@ pub(crate) struct BatchWaiter {
     since: Instant,
     commands: usize,
     basis: u64,
-    _reservation: Reservation,
+    _reservation: Permit,
 }
 
 enum Submitted {
@@ -131,8 +131,8 @@ impl Batcher {
     ) -> Batcher {
         // Leave half of the deadline for the last attempt.
         pending.enable_requeue(deadline / 2);
-        let budget = Budget::new(queue_bytes_max);
-        let (of_pending, of_budget, of_commands) = (pending.clone(), budget.clone(), metrics.clone());
+        let (budget, is_closed) = (Budget::new(queue_bytes_max), tokio::sync::watch::Sender::new(false));
+        let (of_pending, closed, of_commands) = (pending.clone(), is_closed.clone(), metrics.clone());
         let queues = ModuleQueues::new(move |is_one_of_several| {
             let (queue, waiting) = mpsc::unbounded_channel();
             let sealer = Sealer {
@@ -142,7 +142,7 @@ impl Batcher {
                 pending: of_pending.clone(),
                 pipe: Arc::new(Pipe::new(queue.downgrade())),
                 metrics: metrics.clone(),
-                is_closed: of_budget.is_closed.subscribe(),
+                is_closed: closed.subscribe(),
                 waiting,
                 queue: VecDeque::new(),
                 bytes: 0,
@@ -154,7 +154,16 @@ impl Batcher {
             tokio::spawn(sealer.run());
             queue
         });
-        Batcher { queues: Arc::new(queues), budget, pending, metrics: of_commands }
+        Batcher { queues: Arc::new(queues), budget, is_closed, pending, metrics: of_commands }
+    }
+
+    /// Takes a part of the queue's memory, for the module with this queue key.
+    pub fn reserve(&self, bytes: usize, module: Option<u64>) -> Result<Permit, RequestError> {
+        if *self.is_closed.borrow() {
+            Err(RequestError::ShuttingDown)
+        } else {
+            budget::reserve(&self.budget, bytes, module)
+        }
     }
 
     /// The keys of all modules that have a queue.
@@ -187,7 +196,7 @@ impl Batcher {
         basis: u64,
     ) -> Result<ModuleResponse, RequestError> {
         let bytes = request_bytes(&request);
-        let reservation = self.budget.take(bytes, module)?;
+        let reservation = self.reserve(bytes, module)?;
         let (respond, response) = oneshot::channel();
         let since = Instant::now();
         let waiter = Waiter { respond, since, basis, _reservation: reservation };
@@ -218,7 +227,7 @@ impl Batcher {
         module: Option<u64>,
         basis: u64,
     ) -> Result<BatchResponse, RequestError> {
-        let reservation = self.budget.take(REQUEST_OVERHEAD_BYTES + archive.len(), module)?;
+        let reservation = self.reserve(REQUEST_OVERHEAD_BYTES + archive.len(), module)?;
         let (respond, response) = oneshot::channel();
         let since = Instant::now();
         let waiter = BatchWaiter { respond, since, commands, basis, _reservation: reservation };
@@ -234,13 +243,13 @@ impl Batcher {
 
     /// The memory used by commands that have no response yet.
     pub fn queue_bytes(&self) -> usize {
-        self.budget.used.load(Relaxed)
+        self.budget.used()
     }
 
     /// Stops accepting commands, seals the queued ones, and waits for all responses for at most `timeout`. The
     /// remaining clients are told that their outcome is unknown.
     pub async fn drain(&self, timeout: Duration) {
-        self.budget.is_closed.send_replace(true);
+        self.is_closed.send_replace(true);
         let _ = tokio::time::timeout(timeout, async {
             for queue in self.queues.all() {
                 queue.closed().await;

@@ -29,8 +29,10 @@ use self::batches::WaitingBatch;
 use self::gathering::Gathering;
 use self::large::LargeQueries;
 use self::read_index::ReadIndexes;
-use self::sources::{Shares, Sources, source};
+use self::sources::{Sources, source};
 use super::{BatchWaiter, Budget, ModuleQueues, REQUEST_OVERHEAD_BYTES, Waiter, request_bytes};
+use crate::budget::reserve;
+use raftlet_budget::owner_of;
 use raftlet_metrics::Metrics;
 use raftlet_platform::limit;
 use raftlet_program::{
@@ -89,7 +91,7 @@ struct ReadMode<P> {
     /// The source of read indices for linearizable reads, or `None` for stale reads.
     read_indexes: Option<Arc<ReadIndexes<P>>>,
     deadline: Duration,
-    large: Arc<LargeQueries>,
+    large: LargeQueries,
 }
 
 impl<P> ReadMode<P> {
@@ -126,7 +128,7 @@ pub struct Reads {
     queues: Arc<ModuleQueues<Queues>>,
     module: Arc<QueueKeyFn>,
     budget: Arc<Budget>,
-    hook_shares: Arc<Shares>,
+    hook_shares: Arc<Budget>,
 }
 
 /// One module's queues. Each pair has the linearizable queue first, and the stale one second.
@@ -154,11 +156,11 @@ impl Reads {
         metrics: Arc<Metrics>,
     ) -> Reads {
         let read_indexes = ReadIndexes::new(port.clone());
-        let (of_port, large) = (port.clone(), LargeQueries::new());
-        let queues = ModuleQueues::new(move |_| {
+        let (of_port, large) = (port.clone(), Budget::new(large::TURNS));
+        let queues = ModuleQueues::new(move |module| {
             // A module runs one client batch at a time, so that it doesn't occupy all query threads.
             let turn = Arc::new(Semaphore::new(1));
-            let large = Arc::new(large.for_module());
+            let large = LargeQueries { turns: large.clone(), module: owner_of(module) };
             let mode = |is_confirmed: bool, is_followed| {
                 let read_indexes = is_confirmed.then(|| read_indexes.clone());
                 ReadMode { is_followed, are_hooks: false, read_indexes, deadline, large: large.clone() }
@@ -183,7 +185,8 @@ impl Reads {
             }
         });
         let module = Arc::new(move |path: &str| of_port.module(path));
-        let (budget, hook_shares) = (Budget::new(queue_bytes_max), Shares::new(queue_bytes_max / HOOK_SHARES));
+        let (budget, hook_shares) =
+            (Budget::new(queue_bytes_max), Budget::with_share_max(usize::MAX, queue_bytes_max / HOOK_SHARES));
         Reads { queues: Arc::new(queues), module, budget, hook_shares }
     }
 
@@ -211,7 +214,7 @@ impl Reads {
 
     /// Runs a `before` hook, as a linearizable query.
     pub async fn hook(&self, client: SocketAddr, request: Request) -> Result<ModuleResponse, RequestError> {
-        let _share = self.hook_shares.take(source(client), request_bytes(&request))?;
+        let _share = self.hook_shares.try_take(owner_of(source(client)), request_bytes(&request))?;
         let module = (self.module)(&request.path);
         self.enqueue(client, (request, false), module, &self.queues.get(module).hooks).await
     }
@@ -239,7 +242,7 @@ impl Reads {
         module: Option<u64>,
         queue: &Queue,
     ) -> Result<ModuleResponse, RequestError> {
-        let reservation = self.budget.take(request_bytes(&request), module)?;
+        let reservation = reserve(&self.budget, request_bytes(&request), module)?;
         let (respond, response) = oneshot::channel();
         let since = Instant::now();
         let waiter = Waiter { respond, since, basis: 0, _reservation: reservation };
@@ -257,7 +260,7 @@ impl Reads {
     ) -> Result<BatchResponse, RequestError> {
         let first = Batch::access(&archive).ok().and_then(|batch| batch.commands.first());
         let module = first.and_then(|query| (self.module)(&query.path));
-        let reservation = self.budget.take(REQUEST_OVERHEAD_BYTES + archive.len(), module)?;
+        let reservation = reserve(&self.budget, REQUEST_OVERHEAD_BYTES + archive.len(), module)?;
         let (respond, response) = oneshot::channel();
         let since = Instant::now();
         let waiter = BatchWaiter { respond, since, commands: queries, basis: 0, _reservation: reservation };

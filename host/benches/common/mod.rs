@@ -77,6 +77,7 @@ pub fn apply_wasm(module: &Module, map: Map, batch: &[u8], first_command: u64) -
         level: LEVEL,
         seed: 0,
         store_bytes_max: 0,
+        alarm_bytes: None,
         secrets: None,
     };
     let batch = ValidBatch::new(batch).expect("the batch is valid");

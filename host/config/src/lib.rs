@@ -176,6 +176,15 @@ pub struct Settings {
     /// divided among the nodes of `cluster start` and `bench`
     #[arg(long, env = "RAFTLET_WORKER_THREADS", value_name = "N", default_value = "0", help_heading = "Process")]
     pub worker_threads: usize,
+    /// Memory that the node may use. At 80% of it, the cluster rejects writes that add data. 0 means the cgroup's limit, or
+    /// else the machine's RAM
+    #[arg(long = "memory-limit", env = "RAFTLET_MEMORY_LIMIT", value_name = "SIZE", default_value = "0", help_heading = "Process",
+        value_parser = or_zero(as_u64(size(128 * MIB..=usize::MAX))))]
+    pub memory_limit_bytes: u64,
+    /// How much each module may write to the node's log per minute. Further lines are dropped
+    #[arg(long, env = "RAFTLET_MODULE_LOG_BYTES_MAX", value_name = "SIZE", default_value = "8MiB", help_heading = "Process",
+        value_parser = size(KIB..=usize::MAX))]
+    pub module_log_bytes_max: usize,
 }
 
 /// Controls how commands are grouped into batches. Each batch becomes one log entry.
@@ -243,6 +252,11 @@ pub struct HttpLimits {
     #[arg(long, env = "RAFTLET_REPLIES_BYTES_MAX", value_name = "SIZE", default_value = "256MiB",
         value_parser = size(MIB..=usize::MAX))]
     pub replies_bytes_max: usize,
+    /// Maximum total size of what subscriptions remember: their cursors, and the keys that they wait for. Above it, they
+    /// wait for coarser ranges, and then get status 503
+    #[arg(long, env = "RAFTLET_SUBSCRIPTION_BYTES_MAX", value_name = "SIZE", default_value = "256MiB",
+        value_parser = size(MIB..=usize::MAX))]
+    pub subscription_bytes_max: usize,
     // Protects against DNS rebinding, where a web page points its own host name at the visitor's machine.
     /// Host names that clients may use in addition to localhost and IP addresses, or `*` for any. Other names get
     /// status 403

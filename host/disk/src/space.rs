@@ -161,13 +161,18 @@ impl Space {
     ///
     /// # Errors
     /// There is too little space. The message contains no changing measurements, so that callers can log it once.
-    pub fn check_space(&self, bytes: u64, frees_space: bool) -> Result<(), String> {
+    pub fn check_space(&self, bytes: u64, frees_space: bool) -> io::Result<()> {
         match self.state().shortage {
             Some(Shortage::Quota { used_bytes, quota_bytes })
                 if frees_space && used_bytes.saturating_add(bytes) <= quota_bytes + quota_bytes / 2 => {}
-            Some(Shortage::Disk { .. }) => return Err("the disk is nearly full (--disk-free-min)".into()),
+            Some(Shortage::Disk { .. }) => {
+                return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full (--disk-free-min)"));
+            }
             Some(Shortage::Quota { .. }) => {
-                return Err("the data directory has reached its quota (--disk-quota)".into());
+                return Err(io::Error::new(
+                    io::ErrorKind::StorageFull,
+                    "the data directory has reached its quota (--disk-quota)",
+                ));
             }
             None | Some(Shortage::Growth { .. }) => {}
         }
@@ -178,9 +183,12 @@ impl Space {
     ///
     /// # Errors
     /// As for [`Space::check_space`].
-    pub fn check_reserve(&self, bytes: u64) -> Result<(), String> {
+    pub fn check_reserve(&self, bytes: u64) -> io::Result<()> {
         if self.state().free_bytes < bytes.saturating_add(self.limits.free_min_bytes / 2) {
-            return Err(format!("writing {bytes} bytes would leave too little free disk space (--disk-free-min)"));
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("writing {bytes} bytes would leave too little free disk space (--disk-free-min)"),
+            ));
         }
         Ok(())
     }
@@ -324,9 +332,9 @@ mod tests {
         space.wait_for_shortage().await;
         let state = space.state();
         assert!(matches!(state.shortage, Some(Shortage::Quota { .. })) && state.used_bytes >= 1 << 20, "{state:?}");
-        assert!(space.check_space(1, false).unwrap_err().contains("--disk-quota"));
-        assert_eq!(space.check_space(1 << 18, true), Ok(()));
-        assert!(space.check_space(1 << 20, true).unwrap_err().contains("--disk-quota"));
+        assert!(space.check_space(1, false).unwrap_err().to_string().contains("--disk-quota"));
+        assert!(space.check_space(1 << 18, true).is_ok());
+        assert!(space.check_space(1 << 20, true).unwrap_err().to_string().contains("--disk-quota"));
         fs::remove_file(dir.path().join("deep/ballast")).unwrap();
         space.wait_for_space().await;
         assert_eq!(space.state().shortage, None);
@@ -344,7 +352,7 @@ mod tests {
             matches!(state.shortage, Some(Shortage::Growth { .. })) && state.persistent_shortage().is_none(),
             "{state:?}"
         );
-        assert_eq!(space.check_space(1 << 20, false), Ok(()), "the snapshot is what it waits for");
+        assert!(space.check_space(1 << 20, false).is_ok(), "the snapshot is what it waits for");
         log.snapshot_at(1);
         space.wait_for_space().await;
     }
@@ -360,9 +368,9 @@ mod tests {
             Space::start(dir.path(), DiskConfig { free_min_bytes, quota_bytes: 0 }, Arc::default()).unwrap()
         };
         let space = start(min);
-        assert_eq!(space.check_space(min / 2, false), Ok(()));
-        assert!(space.check_space(free - min / 4, false).unwrap_err().contains("--disk-free-min"));
+        assert!(space.check_space(min / 2, false).is_ok());
+        assert!(space.check_space(free - min / 4, false).unwrap_err().to_string().contains("--disk-free-min"));
         let full = start(u64::MAX);
-        assert!(full.check_space(0, true).unwrap_err().contains("nearly full"));
+        assert!(full.check_space(0, true).unwrap_err().to_string().contains("nearly full"));
     }
 }

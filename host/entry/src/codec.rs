@@ -126,6 +126,7 @@ fn header(kind: u8, bytes: &[u8]) -> Result<EntryHeader, DecodeError> {
         14 => Kind::TrackWrites,
         15 => Kind::Recovery,
         16 => Kind::CreateFromBackup,
+        17 => Kind::MemoryAlarm,
         other => return Err(DecodeError::Kind(other)),
     };
     let id = BatchId { node: u64_at(bytes, 32), boot: u64_at(bytes, 40), sequence: u64_at(bytes, 48) };

@@ -173,6 +173,8 @@ pub enum Kind {
     Recovery = 15,
     /// A `state::Creation`: deploys a module at an unused path and loads a backup into it. Requires feature level 4.
     CreateFromBackup = 16,
+    /// A postcard-encoded `state::AlarmChange`. Requires feature level 5.
+    MemoryAlarm = 17,
 }
 
 /// The metadata that the leader adds to a payload.

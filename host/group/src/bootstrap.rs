@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use raftlet_config::NodeConfig;
 use raftlet_entry::{LEVEL, Upgrade};
+use raftlet_program::Rejection;
 use raftlet_program::{Compiler, Description, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::identity::{Identity, random};
@@ -78,7 +79,7 @@ fn initial_level() -> u32 {
     LEVEL
 }
 
-fn check_bootstrap_settings(module: &[u8], settings: &Settings, compiler: &dyn Compiler) -> Result<(), String> {
+fn check_bootstrap_settings(module: &[u8], settings: &Settings, compiler: &dyn Compiler) -> Result<(), Rejection> {
     let compiled = compiler.compile(module, Limits::default().of_engine(compiler.identity(LEVEL)))?;
     let names: Vec<&str> = settings.keys().map(String::as_str).collect();
     for warning in check_settings(&*compiled.with_settings(settings.clone()), &names, LEVEL)? {

@@ -12,13 +12,15 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LogReader;
-use super::dry_run::{DryRun, RecentStates, Report};
+use super::dry_run::{DryRun, RecentStates};
 use super::propose::APPLY_TIMEOUT;
 use super::settings::{check_size, merge_settings};
+use crate::rehearsal::on_thread;
+use raftlet_admin::DryRunReport;
 use raftlet_contract::limits::counter_floor;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_platform::limit;
-use raftlet_platform::thread;
+use raftlet_program::Rejection;
 use raftlet_program::{
     ChangeError, CompiledModule, Compiler, Credential, DeclaredMetadata, Description, Feature, Limits, Settings,
 };
@@ -26,8 +28,8 @@ use raftlet_raft::Consensus;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::{
-    Activation, ChangeResult, Exposure, MODULE_IMPORTS, Mount, NumberBound, REHEARSAL_OUTDATED, ReachChange, Removal,
-    Retained, ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
+    Activation, ChangeResult, Exposure, MODULE_IMPORTS, Mount, NumberBound, ReachChange, Removal, Retained,
+    ScheduleChange, State, TokenChange, View, check_migrations, check_path, check_settings,
 };
 
 /// Maximum number of attempts to start or continue an upload. A leader change can lose a chunk.
@@ -75,12 +77,12 @@ pub struct CheckedSettings {
 
 /// Rejects a command number from outside that is implausibly far ahead of the cluster's and of any restore's. When its module is removed, all
 /// later modules count on from it, and their numbers must stay exact in JavaScript.
-pub(super) fn check_command_number(number: u64, of_cluster: u64) -> Result<(), String> {
+pub(super) fn check_command_number(number: u64, of_cluster: u64) -> Result<(), Rejection> {
     const LEAD_MAX: u64 = 1 << 44;
     if number.saturating_sub(of_cluster.max(counter_floor(now_ms()))) <= LEAD_MAX {
         return Ok(());
     }
-    Err(format!("its command number, {number}, is more than {LEAD_MAX} ahead of this cluster's"))
+    Err(format!("its command number, {number}, is more than {LEAD_MAX} ahead of this cluster's").into())
 }
 
 /// Whether this is the active or the previous module.
@@ -98,7 +100,7 @@ pub(super) fn check(
     state: &State,
     wanted: &Activation,
     module: &[u8],
-) -> Result<Arc<dyn CompiledModule>, String> {
+) -> Result<Arc<dyn CompiledModule>, Rejection> {
     let current = state.mount(&wanted.path).filter(|mount| mount.is_compiled());
     let DeclaredMetadata { identity, level_min, .. } = compiler.declared(module);
     state.check_level(level_min, MODULE_IMPORTS)?;
@@ -124,7 +126,7 @@ impl Deployer {
     ///
     /// # Errors
     /// The module can't be deployed at this path.
-    pub async fn dry_run(&self, new: NewModule) -> Result<Report, String> {
+    pub async fn dry_run(&self, new: NewModule) -> Result<DryRunReport, Rejection> {
         let activation = self.activation(&new)?;
         let now = self.view.borrow().clone();
         let dry_run = DryRun {
@@ -142,7 +144,7 @@ impl Deployer {
         dry_run.run().await
     }
 
-    pub(super) fn activation(&self, new: &NewModule) -> Result<Activation, String> {
+    pub(super) fn activation(&self, new: &NewModule) -> Result<Activation, Rejection> {
         let NewModule { path, module, limits, set, reach, .. } = new;
         check_path(path)?;
         let state = self.view.borrow().clone();
@@ -194,17 +196,16 @@ impl Deployer {
             activation.limits = activation.limits.at_least(&compiled.description().limits, &explicit_limits);
         }
         for _ in 0..ATTEMPTS {
-            let Some(id) = self.upload(&module, |_| {}).await? else { continue };
-            self.prepare(id, &activation, false).await?;
+            let Some(upload) = self.upload(&module, |_| {}).await? else { continue };
+            self.prepare(upload.id, &activation, false).await?;
             // As late as possible, because the module has to check the writes that follow it.
             let mut rehearsal = Vec::new();
             if self.needs_rehearsal(&activation.path, &*compiled) {
                 rehearsal = self.rehearse_deployment(activation.clone(), module.clone(), compiled).await?;
             }
             let payload = activation.to_rehearsed_payload(reach.as_ref(), &rehearsal);
-            return match self.change_at(id, Kind::ActivateModule, payload, basis).await {
+            return match upload.commit(Kind::ActivateModule, payload, basis).await {
                 Ok(deployed) => Ok(Some(deployed)),
-                Err(ChangeError::Rejected(reason)) if reason == REHEARSAL_OUTDATED => Err(ChangeError::Outdated),
                 // The entry may still be applied, and would need the tracked writes.
                 Err(unknown @ ChangeError::Unknown(_)) => Err(unknown),
                 Err(reason) => {
@@ -225,7 +226,7 @@ impl Deployer {
     ///
     /// # Errors
     /// It rejects them, or the deployment would be rejected for another reason.
-    pub async fn check_settings(&self, new: &NewModule) -> Result<CheckedSettings, String> {
+    pub async fn check_settings(&self, new: &NewModule) -> Result<CheckedSettings, Rejection> {
         if new.set.is_empty() {
             return Ok(CheckedSettings::default());
         }
@@ -234,26 +235,29 @@ impl Deployer {
         let settings = self.compiler.open(&activation.settings)?;
         let compiled = self.compile(activation, new.module.clone()).await?.with_settings(settings);
         let (set, level) = (new.set.clone(), self.view.borrow().level);
-        let checked = thread::spawn_blocking(move || {
+        let checked = on_thread(move || {
             let warnings = check_settings(&*compiled, &Vec::from_iter(set.keys().map(String::as_str)), level)?;
             Ok(CheckedSettings { warnings, _compiled: Some(compiled) })
         });
-        checked.await.map_err(|e| e.to_string())?
+        checked.await
     }
 
     /// Runs those checks of [`Deployer::deploy`] that need no log entry.
     ///
     /// # Errors
     /// The deployment would be rejected.
-    pub async fn check(&self, new: &NewModule) -> Result<(), String> {
+    pub async fn check(&self, new: &NewModule) -> Result<(), Rejection> {
         self.compile(self.activation(new)?, new.module.clone()).await.map(drop)
     }
 
-    /// Runs [`check`] on a blocking thread.
-    pub(super) async fn compile(&self, wanted: Activation, module: Bytes) -> Result<Arc<dyn CompiledModule>, String> {
+    /// Runs [`check`] on another thread.
+    pub(super) async fn compile(
+        &self,
+        wanted: Activation,
+        module: Bytes,
+    ) -> Result<Arc<dyn CompiledModule>, Rejection> {
         let (compiler, state) = (self.compiler.clone(), self.view.borrow().clone());
-        let checked = thread::spawn_blocking(move || check(&*compiler, &state, &wanted, &module));
-        checked.await.map_err(|e| e.to_string())?
+        on_thread(move || check(&*compiler, &state, &wanted, &module)).await
     }
 
     /// Waits until the module at this path has applied all changes that this node knows of, and returns the basis for
@@ -261,13 +265,14 @@ impl Deployer {
     ///
     /// # Errors
     /// The wait timed out.
-    pub async fn settled(&self, path: &str) -> Result<u64, String> {
+    pub async fn settled(&self, path: &str) -> Result<u64, Rejection> {
         let mut view = self.view.clone();
         match timeout(APPLY_TIMEOUT, view.wait_for(|state| !state.changed_since(state.basis(path), path))).await {
             Ok(Ok(state)) => Ok(state.basis(path)),
             _ => Err(format!(
                 "the module at {path} is still applying an earlier change; nothing has changed, so try again later"
-            )),
+            )
+            .into()),
         }
     }
 
@@ -324,7 +329,7 @@ impl Deployer {
 
     /// Waits until all reachable voters have compiled the module. With `by_all`, every voter must compile it; otherwise
     /// a quorum is enough after the timeout.
-    pub(super) async fn prepare(&self, id: BatchId, activation: &Activation, by_all: bool) -> Result<(), String> {
+    pub(super) async fn prepare(&self, id: BatchId, activation: &Activation, by_all: bool) -> Result<(), Rejection> {
         let until = Instant::now() + limit!(PREPARE_TIMEOUT, Duration::from_secs(1));
         loop {
             let is_ready = prepare(&*self.compiler, &self.view, id, activation);
@@ -342,7 +347,9 @@ impl Deployer {
                     tracing::warn!("{reason}; activating it anyway, because a quorum is ready");
                     return Ok(());
                 }
-                return Err(format!("{reason}; nothing has changed. Check these nodes and their logs, and try again"));
+                return Err(
+                    format!("{reason}; nothing has changed. Check these nodes and their logs, and try again").into()
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -357,7 +364,7 @@ impl Deployer {
 }
 
 /// The entry that removes the module at this path.
-fn removal(state: &State, path: &str, is_bounded: bool) -> Result<Removal, String> {
+fn removal(state: &State, path: &str, is_bounded: bool) -> Result<Removal, Rejection> {
     let mount =
         state.mount(path).ok_or_else(|| format!("no module is deployed at {path}; see `raftlet module list`"))?;
     let Activation { limits, idempotency, .. } = mount.module.active.activation;

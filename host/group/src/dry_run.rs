@@ -15,11 +15,12 @@ use super::deploy::check;
 use super::rehearsal::{finish, on_thread, replica, time_max};
 use bytes::Bytes;
 use openraft::EntryPayload;
+use raftlet_admin::{DryRunReport, Example};
 use raftlet_contract::{ArchivedReply, Batch, Method};
 use raftlet_entry::{Entry, Kind, Proposal};
+use raftlet_program::Rejection;
 use raftlet_program::{Compiler, Description, Feature, LocalFault, ReplyView, Secret};
 use raftlet_state::{Activation, Active, Backlog, ConsistentState, Loader, MigrationResult, Replica, State, View};
-use serde::Serialize;
 
 /// Interval between retained states. A copy is O(1), and uses memory only for data that is overwritten later.
 const RETAIN_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,48 +37,6 @@ const COMMON_PREFIX_SHOWN_MAX: usize = 40;
 /// Recent states of this node, oldest first. A replay starts from one of them.
 #[derive(Default)]
 pub struct RecentStates(Mutex<VecDeque<Arc<ConsistentState>>>);
-
-/// The result of a dry run.
-#[derive(Debug, Clone, Default, Serialize)]
-pub struct Report {
-    pub name: String,
-    pub version: String,
-    pub schema: u32,
-    /// How long the first migration step would block commands.
-    pub pause_ms: u64,
-    /// The number of keys that the first step changes.
-    pub keys_migrated: u64,
-    /// A sample of those keys.
-    pub keys: Vec<String>,
-    /// The SQL migrations that would be applied.
-    pub migrations: Vec<String>,
-    /// Whether more steps would follow, interleaved with commands.
-    pub more_steps: bool,
-    /// Why a later step of the migration or of index maintenance would fail, if one would.
-    pub would_get_stuck: Option<String>,
-    /// Whether those steps didn't end within the time limit, so that more may be found later.
-    pub is_incomplete: bool,
-    /// What index maintenance would do.
-    pub index_changes: Vec<String>,
-    /// What it would find and not repair, such as duplicates in a unique index.
-    pub warnings: Vec<String>,
-    /// Why `module rollback` would fail after this deployment, if it would.
-    pub no_way_back: Option<String>,
-    /// The number of commands that were replayed on both modules.
-    pub commands: u64,
-    /// The number of those commands whose responses differ.
-    pub different: u64,
-    pub examples: Vec<Example>,
-}
-
-#[derive(Debug, Clone, Serialize)]
-pub struct Example {
-    /// The request id: log index and position in the batch.
-    pub id: String,
-    pub request: String,
-    pub now: String,
-    pub then: String,
-}
 
 impl RecentStates {
     /// Background task: retains a state at regular intervals.
@@ -99,6 +58,13 @@ impl RecentStates {
         }
         if states.len() > RETAINED_STATES {
             states.pop_front();
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        let states = std::mem::take(&mut *self.0.lock());
+        if !states.is_empty() {
+            raftlet_platform::thread::spawn_blocking(move || drop(states));
         }
     }
 
@@ -126,11 +92,11 @@ pub(super) struct DryRun {
 impl DryRun {
     /// # Errors
     /// The module can't be deployed at this path.
-    pub async fn run(self) -> Result<Report, String> {
+    pub async fn run(self) -> Result<DryRunReport, Rejection> {
         on_thread(move || self.run_here()).await
     }
 
-    fn run_here(self) -> Result<Report, String> {
+    fn run_here(self) -> Result<DryRunReport, Rejection> {
         let DryRun { compiler, log, before, now, activation, module } = self;
         let (limits, path) = (activation.limits.of_engine(&activation.engine), activation.path.clone());
         check(&*compiler, &now, &activation, &module)?;
@@ -144,7 +110,7 @@ impl DryRun {
             then.try_deploy(activation.clone(), module.clone()).map_err(fault)??;
         let mount = then.state.mount(&path).expect("it has just taken over");
         let Description { name, version, schema, .. } = mount.module.compiled.description().clone();
-        let mut report = Report {
+        let mut report = DryRunReport {
             name,
             version,
             schema,
@@ -153,13 +119,13 @@ impl DryRun {
             keys: keys.iter().take(KEYS_SHOWN_MAX).map(|key| key.escape_ascii().to_string()).collect(),
             migrations: migrations.values.iter().filter_map(|name| Some(name.as_str()?.into())).collect(),
             more_steps: mount.migration.is_some(),
-            ..Report::default()
+            ..DryRunReport::default()
         };
         let has_maintenance = mount.module.compiled.description().has_maintenance && now.has(Feature::Maintenance);
         let time_max = if has_maintenance { time_max(mount.map.len()) } else { REPLAY_TIME_MAX };
         match finish(&mut then, &path, time_max)? {
             Ok(is_done) => report.is_incomplete = !is_done,
-            Err(reason) => report.would_get_stuck = Some(reason),
+            Err(reason) => report.would_get_stuck = Some(reason.into()),
         }
         if let Some(maintenance) = then.state.mount(&path).and_then(|mount| mount.maintenance()) {
             let starts = now.mount(&path).is_some_and(|mount| mount.restarts_maintenance(&activation.digest));
@@ -259,10 +225,10 @@ fn is_same(old: ReplyView<'_>, new: ReplyView<'_>) -> bool {
 }
 
 /// Tests a rollback, and returns why it would fail. `then` is a copy of the state with the new module active.
-fn no_way_back(mut then: Replica, current: &Active) -> Result<Option<String>, String> {
+fn no_way_back(mut then: Replica, current: &Active) -> Result<Option<String>, Rejection> {
     match then.try_deploy(current.activation.clone(), current.module.clone()).map_err(|fault| fault.to_string())? {
-        Ok(_) => Ok(finish(&mut then, &current.activation.path, REPLAY_TIME_MAX)?.err()),
-        Err(reason) => Ok(Some(reason)),
+        Ok(_) => Ok(finish(&mut then, &current.activation.path, REPLAY_TIME_MAX)?.err().map(String::from)),
+        Err(reason) => Ok(Some(reason.into())),
     }
 }
 
@@ -293,7 +259,7 @@ fn format_reply(reply: ReplyView<'_>, other: ReplyView<'_>) -> String {
             from = common_prefix.saturating_sub(COMMON_PREFIX_SHOWN_MAX);
         }
     }
-    let body = String::from_utf8_lossy(&reply.body[from..]);
+    let body = String::from_utf8_lossy(&reply.body[from..reply.body.len().min(from + 2 * TEXT_SHOWN_MAX)]);
     let cut = body.floor_char_boundary(TEXT_SHOWN_MAX);
     format!("{text} {}{}", if from > 0 { "…" } else { "" }, body[..cut].trim_end())
 }

@@ -8,7 +8,7 @@
 //! instantiated here, compiles in parallel with wasmtime.
 
 use std::future::Future;
-use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use futures_util::future::BoxFuture;
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
 use raftlet_batcher::{Batcher, MixedWindows, PendingBatches, ReadPort, Reads};
+use raftlet_budget::Budget;
 use raftlet_config::NodeConfig;
-use raftlet_contract::Request;
 use raftlet_disk::Space;
 use raftlet_entry::{BatchId, Entry, FIRST_LEVEL, LEVEL, LogId};
 use raftlet_log::{LogOptions, SledLog};
 use raftlet_metrics::Metrics;
 use raftlet_platform::net::Listener;
 use raftlet_platform::{mpsc, thread};
-use raftlet_program::{BatchReplies, Changed, Compiler, RequestError, SubscriptionResponse};
+use raftlet_program::{BatchReplies, Compiler, RequestError};
 use raftlet_raft::identity::{Identity, random};
 use raftlet_raft::{Consensus, Contact, InFlightProposals, Parts, SnapshotThreshold, StateSummary, quarantine};
 use raftlet_state::health::Health;
@@ -52,6 +52,7 @@ mod built_in;
 pub mod data;
 mod deploy;
 mod dry_run;
+mod memory;
 mod migrations;
 mod port;
 mod propose;
@@ -59,6 +60,7 @@ mod rehearsal;
 mod restore;
 mod settings;
 mod sql;
+mod subscriptions;
 mod ticker;
 mod upgrade;
 mod upload;
@@ -87,6 +89,8 @@ pub struct Group {
     pub deployer: Arc<Deployer>,
     pub view: View,
     subscribers: Arc<Subscribers>,
+    subscription_budget: Arc<Budget>,
+    rejects_growth: AtomicBool,
     pub gate: Arc<Gate>,
     pub log: SledLog,
     pub space: Space,
@@ -252,6 +256,8 @@ impl Group {
         let tasks = [catching_up, retaining, migrating, ticking, polling, recording_levels, freeing]
             .map(|task| task.abort_handle());
         let group = Group {
+            subscription_budget: Budget::new(config.settings.limits.subscription_bytes_max),
+            rejects_growth: AtomicBool::new(false),
             config,
             consensus,
             batcher,
@@ -281,26 +287,6 @@ impl Group {
                 reason = log.failed() => format!("the log failed: {reason}"),
             }
         }
-    }
-
-    /// Runs a query for a subscription. Returns the response, and a future that resolves when it may have changed.
-    pub async fn follow(
-        &self,
-        client: SocketAddr,
-        request: Request,
-        stale: bool,
-        is_repeat: bool,
-    ) -> Result<SubscriptionResponse, RequestError> {
-        let subscriber = self.subscribers.join();
-        let mut response = self.reads.follow(client, request, stale, is_repeat).await?;
-        let (read_sets, index) = (response.read_set.take().unwrap_or_default(), response.index);
-        let parts =
-            read_sets.parts.iter().map(|part| Box::pin(subscriber.fork().changed(part.clone(), index)) as Changed);
-        Ok(SubscriptionResponse {
-            parts: parts.collect(),
-            changed: Box::pin(subscriber.changed(read_sets.query.clone(), index)),
-            response,
-        })
     }
 
     /// Waits until a leader confirms an index that includes all acknowledged writes.

@@ -16,9 +16,13 @@ const RETRY: Duration = Duration::from_secs(10);
 /// Minimum delay between two checks while no migration is running.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The path and the next step of each module that has one.
+/// The path and the next step of each module that has one. They pause during the memory alarm.
 fn running(state: &State) -> impl Iterator<Item = (&str, u64)> {
-    state.mounts.iter().filter_map(|mount| Some((mount.path(), mount.next_step()?)))
+    state
+        .mounts
+        .iter()
+        .filter(|_| state.memory_alarm.since.is_none())
+        .filter_map(|mount| Some((mount.path(), mount.next_step()?)))
 }
 
 impl Deployer {

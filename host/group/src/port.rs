@@ -137,10 +137,11 @@ impl ReadPort for Port {
             .map_err(|_| RequestError::ShuttingDown)?
             .clone();
         let LogId { leader_id, index } = state.context_of_batch(&batch).log_id;
-        let (replies, read_sets) = self.queries.run(state, batch, run).await.map_err(|reason| {
-            tracing::error!("this node failed to run queries: {reason}");
-            RequestError::LocalFault(reason)
-        })?;
+        let (replies, read_sets) =
+            self.queries.run(state, batch, run).await.map_err(|raftlet_program::LocalFault(reason)| {
+                tracing::error!("this node failed to run queries: {reason}");
+                RequestError::LocalFault(reason)
+            })?;
         // Checked after the read, because divergence may have been detected while the queries ran.
         check_health(&self.gate)?;
         Ok(QueryResults { index, term: leader_id.term, replies, read_sets })

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftlet_budget::Job;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_platform::limit;
 use raftlet_program::ChangeError;
+use raftlet_program::Rejection;
 use raftlet_raft::{Proposed, Resolution};
 use raftlet_state::ChangeResult;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,18 +36,24 @@ impl Deployer {
         self.consensus.proposals.new_id()
     }
 
-    pub(super) async fn bootstrapped(&self) -> Result<(), String> {
+    pub(super) async fn bootstrapped(&self) -> Result<(), Rejection> {
         let mut view = self.view.clone();
         let bootstrapped = timeout(BOOTSTRAP_TIMEOUT, view.wait_for(|state| state.is_bootstrapped())).await;
-        bootstrapped.map_err(|_| STARTING)?.map(drop).map_err(|e| e.to_string())
+        bootstrapped.map_err(|_| STARTING)?.map(drop).map_err(|e| e.to_string().into())
     }
 
     /// Proposes an entry once. An error means that it wasn't submitted.
-    pub(super) async fn propose(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Proposed, String> {
+    pub(super) async fn propose(&self, id: BatchId, kind: Kind, bytes: Bytes) -> Result<Proposed, Rejection> {
         self.propose_at(id, kind, bytes, None).await
     }
 
-    async fn propose_at(&self, id: BatchId, kind: Kind, bytes: Bytes, basis: Option<u64>) -> Result<Proposed, String> {
+    async fn propose_at(
+        &self,
+        id: BatchId,
+        kind: Kind,
+        bytes: Bytes,
+        basis: Option<u64>,
+    ) -> Result<Proposed, Rejection> {
         let proposals = &self.consensus.proposals;
         match timeout(PROPOSE_TIMEOUT, proposals.propose_at(id, kind, bytes, basis)).await {
             Ok(proposed) => proposed.map_err(|_| "this node is shutting down; use another node".into()),
@@ -79,13 +87,17 @@ impl Deployer {
         };
         let mut first_lost = None;
         loop {
+            // A canceled deployment still ends its tracking.
+            if kind != Kind::TrackWrites {
+                Job::check()?;
+            }
             let proposed = self.propose_at(id, kind, bytes.clone(), basis.map(checked).transpose()?).await?;
             raftlet_platform::reached("change.proposed");
             match timeout(time_limit, proposed).await {
                 Ok(Resolution::Changed(done)) => {
                     return match &done.result {
                         Ok(_) => Ok(done),
-                        Err(reason) => Err(ChangeError::Rejected(reason.clone())),
+                        Err(reason) => Err(reason.clone().into()),
                     };
                 }
                 Ok(Resolution::Unknown(reason)) => {

@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use raftlet_budget::Job;
 use raftlet_entry::Kind;
 use raftlet_platform::thread;
-use raftlet_program::{
-    ChangeError, CompiledModule, Compiler, Feature, Limits, LocalFault, STACK_BYTES, Secret, Settings,
-};
+use raftlet_program::Rejection;
+use raftlet_program::{ChangeError, CompiledModule, Compiler, Feature, Limits, STACK_BYTES, Secret, Settings};
 use raftlet_state::{
     Activation, Active, ClusterSecret, ConsistentState, Installed, Rehearsal, Replica, RestorePayload, State,
     TrackWritesPayload,
@@ -23,8 +22,6 @@ use tokio::sync::oneshot;
 use super::Deployer;
 use super::deploy::is_known;
 
-/// How long one rehearsal runs before others get their turn.
-const TURN: Duration = Duration::from_millis(50);
 /// How many times its quota a store may have when a rehearsal is repeated.
 const QUOTA_EXCESS: u64 = 4;
 
@@ -34,11 +31,15 @@ pub(super) fn time_max(keys: u64) -> Duration {
     Duration::from_secs(60) + Duration::from_millis(keys)
 }
 
-/// Runs `work` on a thread that has enough stack for modules.
+/// Runs `work` on a thread that has enough stack for modules, as a part of the current job.
 pub(super) async fn on_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
+) -> Result<T, Rejection> {
     let (done, result) = oneshot::channel();
+    let work = Job::inherit(|| {
+        Job::check()?;
+        work().map_err(|error| Job::check().map_or_else(Into::into, |()| error))
+    });
     thread::spawn_with_stack("rehearsal", STACK_BYTES + (4 << 20), move || drop(done.send(work())))
         .map_err(|e| e.to_string())?;
     result.await.map_err(|_| "the rehearsal panicked; see the node's log".to_string())?
@@ -55,31 +56,17 @@ pub(super) fn replica(state: &State, compiler: Arc<dyn Compiler>, randomness: Se
     replica
 }
 
-/// Rehearsals take turns, so that together they use one core and one of the engine's instances.
-pub(super) fn in_turn<T>(work: impl FnOnce() -> Result<T, LocalFault>) -> Result<T, String> {
-    static TURNS: Mutex<()> = Mutex::new(());
-    let turn = TURNS.lock();
-    let result = work();
-    drop(turn);
-    // The lock isn't fair.
-    thread::sleep(TURN / 100);
-    result.map_err(|fault| fault.to_string())
-}
-
 /// Runs the module's migration and maintenance for at most this long. Returns whether they have ended. The inner error is
 /// that of a step.
-pub(super) fn finish(replica: &mut Replica, path: &str, timeout: Duration) -> Result<Result<bool, String>, String> {
-    let until = Instant::now() + timeout;
-    loop {
-        if let Err(reason) = in_turn(|| replica.migrate_all(path, Some(Instant::now() + TURN)))? {
-            return Ok(Err(reason));
-        }
-        let is_done =
-            replica.state.mount(path).is_none_or(|mount| mount.migration.is_none() && mount.next_step().is_none());
-        if is_done || Instant::now() >= until {
-            return Ok(Ok(is_done));
-        }
-    }
+pub(super) fn finish(
+    replica: &mut Replica,
+    path: &str,
+    timeout: Duration,
+) -> Result<Result<bool, Rejection>, Rejection> {
+    let result = replica.migrate_all(path, Some(Instant::now() + timeout))?;
+    Ok(result.map(|()| {
+        replica.state.mount(path).is_none_or(|mount| mount.migration.is_none() && mount.next_step().is_none())
+    }))
 }
 
 impl Deployer {
@@ -101,7 +88,7 @@ impl Deployer {
         activation: Activation,
         module: Bytes,
         compiled: Arc<dyn CompiledModule>,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, Rejection> {
         let path = activation.path.clone();
         let keys = self.view.borrow().mount(&path).map_or(0, |mount| mount.map.len());
         // The rehearsal may be repeated, and then the deployment has to be logged.
@@ -114,7 +101,7 @@ impl Deployer {
         let rehearsed = on_thread(move || {
             let begin = |excess| {
                 let mut replica = replica(&state, compiler.clone(), Secret::generate());
-                in_turn(|| replica.try_deploy(with_excess(&activation, excess), module.clone()))??;
+                replica.try_deploy(with_excess(&activation, excess), module.clone())??;
                 Ok(replica)
             };
             rehearse(&activation.path, may_get_stuck, begin)
@@ -129,18 +116,22 @@ impl Deployer {
     }
 
     /// Starts to track the writes at this path for at most this long, or stops if that is zero.
-    pub(super) async fn track_writes(&self, path: &str, duration: Duration) -> Result<(), String> {
+    pub(super) async fn track_writes(&self, path: &str, duration: Duration) -> Result<(), Rejection> {
         let payload =
             TrackWritesPayload { path: path.into(), for_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX) };
         // Tracking only prepares a deployment, and expires by itself. So whatever becomes of it, nothing is deployed.
-        self.change(self.new_id(), Kind::TrackWrites, payload.to_bytes()).await.map(drop).map_err(|error| match error {
-            ChangeError::Unknown(_) => {
-                "the cluster didn't confirm the start of the rehearsal; nothing has changed, so try \
+        self.change(self.new_id(), Kind::TrackWrites, payload.to_bytes())
+            .await
+            .map(drop)
+            .map_err(|error| match error {
+                ChangeError::Unknown(_) => {
+                    "the cluster didn't confirm the start of the rehearsal; nothing has changed, so try \
                                         again when it has a stable leader"
-                    .into()
-            }
-            rejected => rejected.to_string(),
-        })
+                        .into()
+                }
+                rejected => rejected.to_string(),
+            })
+            .map_err(Into::into)
     }
 
     /// Returns the result for the log entry, or nothing if the module has no maintenance. `created` is the module to deploy first.
@@ -149,7 +140,7 @@ impl Deployer {
         payload: RestorePayload,
         backup: Bytes,
         created: Option<(Active, Arc<dyn CompiledModule>)>,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, Rejection> {
         let (state, mut compiler) = (self.view.borrow().clone(), self.compiler.clone());
         let present = || state.mount(&payload.path).map(|mount| &mount.module.compiled);
         let compiled = created.as_ref().map(|(_, compiled)| compiled).or_else(present);
@@ -165,7 +156,7 @@ impl Deployer {
             let begin = |excess| {
                 let mut replica = replica(&state, compiler.clone(), Secret::generate());
                 if let Some((Active { activation, module }, _)) = &created {
-                    in_turn(|| replica.try_deploy(activation.clone(), module.clone()))??;
+                    replica.try_deploy(activation.clone(), module.clone())??;
                 }
                 if let Ok(at) = replica.state.find(&payload.path) {
                     let mount = &mut replica.state.mounts[at];
@@ -175,7 +166,7 @@ impl Deployer {
                     Arc::make_mut(mount).module =
                         Arc::new(Installed { active, compiled: compiled.clone(), previous: None });
                 }
-                in_turn(|| replica.try_restore(&payload, &backup))??;
+                replica.try_restore(&payload, &backup)??;
                 Ok(replica)
             };
             if !has_maintenance {
@@ -192,8 +183,8 @@ impl Deployer {
 fn rehearse(
     path: &str,
     may_get_stuck: bool,
-    begin: impl Fn(u64) -> Result<Replica, String>,
-) -> Result<Rehearsal, String> {
+    begin: impl Fn(u64) -> Result<Replica, Rejection>,
+) -> Result<Rehearsal, Rejection> {
     let mut replica = begin(1)?;
     let timeout = time_max(replica.state.mount(path).map_or(0, |mount| mount.map.len()));
     let mut result = finish(&mut replica, path, timeout)?;
@@ -201,7 +192,8 @@ fn rehearse(
         if !may_get_stuck {
             return Err(format!(
                 "the new version was tried on a copy of the data, and {reason}. Nothing has changed at {path}"
-            ));
+            )
+            .into());
         }
         // If the quota has stopped it, this finds out about the remaining indexes, so that the unchanged ones stay usable.
         if replica.state.mount(path).is_some_and(|mount| mount.module.active.activation.limits.store_bytes_max > 0) {
@@ -228,13 +220,13 @@ impl Compiler for Precompiled {
         self.others.identity(level)
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         let is_same = self.compiled.limits().without_store() == limits.without_store()
             && blake3::hash(module) == *self.compiled.digest();
         if is_same { Ok(self.compiled.clone()) } else { self.others.compile(module, limits) }
     }
 
-    fn open(&self, sealed: &[u8]) -> Result<Settings, String> {
+    fn open(&self, sealed: &[u8]) -> Result<Settings, Rejection> {
         self.others.open(sealed)
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use chacha20poly1305::aead::Aead;
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
+use raftlet_program::Rejection;
 use raftlet_program::{CompiledModule, Compiler, Limits, Settings};
 use raftlet_raft::secret::{self, Keys};
 
@@ -29,7 +30,7 @@ pub struct SealingCompiler {
 }
 
 impl SealingCompiler {
-    fn keys(&self) -> Result<Keys, String> {
+    fn keys(&self) -> Result<Keys, Rejection> {
         let keys = secret::read(&self.dir).map_err(|e| format!("can't read the cluster key: {e}"))?;
         keys.ok_or_else(|| "this node has no cluster key; copy cluster-key.json from another member".into())
     }
@@ -48,7 +49,7 @@ impl Compiler for SealingCompiler {
         self.compiler.runs_max()
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         self.compiler.compile(module, limits)
     }
 
@@ -60,15 +61,15 @@ impl Compiler for SealingCompiler {
         self.compiler.declared(module)
     }
 
-    fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
+    fn check(&self, module: &[u8], limits: Limits) -> Result<u32, Rejection> {
         self.compiler.check(module, limits)
     }
 
-    fn seal(&self, settings: &Settings) -> Result<Vec<u8>, String> {
+    fn seal(&self, settings: &Settings) -> Result<Vec<u8>, Rejection> {
         if settings.is_empty() { Ok(Vec::new()) } else { seal(&self.keys()?, settings) }
     }
 
-    fn open(&self, sealed: &[u8]) -> Result<Settings, String> {
+    fn open(&self, sealed: &[u8]) -> Result<Settings, Rejection> {
         if sealed.is_empty() {
             return Ok(Settings::new());
         }
@@ -77,7 +78,7 @@ impl Compiler for SealingCompiler {
         let (nonce, text) = sealed.split_at_checked(NONCE_BYTES).ok_or_else(wrong)?;
         let opened = |key| XChaCha20Poly1305::new(key).decrypt(XNonce::from_slice(nonce), text).ok();
         let text = self.keys()?.all().find_map(|key| opened(key.into())).ok_or_else(wrong)?;
-        serde_json::from_slice(&text).map_err(|e| e.to_string())
+        serde_json::from_slice(&text).map_err(|e| e.to_string().into())
     }
 }
 
@@ -85,11 +86,12 @@ impl Compiler for SealingCompiler {
 ///
 /// # Errors
 /// A name is reserved, or an OpenID Connect issuer's document is unusable.
-pub fn merge_settings(mut settings: Settings, set: &Settings) -> Result<Settings, String> {
+pub fn merge_settings(mut settings: Settings, set: &Settings) -> Result<Settings, Rejection> {
     if let Some(name) = set.keys().find(|name| name.starts_with(RESERVED)) {
         return Err(format!(
             "{name:?} can't be set: the prefix {RESERVED} is reserved for the host, so choose another name"
-        ));
+        )
+        .into());
     }
     settings.extend(set.clone());
     settings.retain(|_, value| !value.is_empty());
@@ -99,18 +101,20 @@ pub fn merge_settings(mut settings: Settings, set: &Settings) -> Result<Settings
 }
 
 /// Checks that a module's sealed settings may change from `before` to `after` bytes, while other modules have `others`. They may always shrink.
-pub(super) fn check_size(before: usize, after: usize, others: usize) -> Result<(), String> {
+pub(super) fn check_size(before: usize, after: usize, others: usize) -> Result<(), Rejection> {
     if after <= before {
         Ok(())
     } else if after > MODULE_BYTES_MAX {
         Err(format!(
             "the module's settings would take {after} bytes, but the limit is {MODULE_BYTES_MAX}; remove some with \
              --set NAME="
-        ))
+        )
+        .into())
     } else if after + others > CLUSTER_BYTES_MAX {
         Err(format!(
             "the settings of all modules together would exceed {CLUSTER_BYTES_MAX} bytes; remove some with --set NAME="
-        ))
+        )
+        .into())
     } else {
         Ok(())
     }
@@ -120,7 +124,7 @@ pub(super) fn check_size(before: usize, after: usize, others: usize) -> Result<(
 ///
 /// # Errors
 /// The plaintext is too long for the cipher.
-pub fn seal(keys: &Keys, settings: &Settings) -> Result<Vec<u8>, String> {
+pub fn seal(keys: &Keys, settings: &Settings) -> Result<Vec<u8>, Rejection> {
     let mut nonce = [0; NONCE_BYTES];
     getrandom::fill(&mut nonce).expect("the kernel's random generator answers");
     let text = serde_json::to_vec(settings).expect("text can be written as JSON");
@@ -139,7 +143,7 @@ mod tests {
         fn identity(&self, _: u32) -> &str {
             ""
         }
-        fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+        fn compile(&self, _: &[u8], _: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
             Err("not here".into())
         }
     }
@@ -169,8 +173,8 @@ mod tests {
     fn settings_may_grow_up_to_their_limits_and_always_shrink() {
         let others = CLUSTER_BYTES_MAX - MODULE_BYTES_MAX;
         assert_eq!(check_size(0, MODULE_BYTES_MAX, others), Ok(()));
-        assert!(check_size(0, MODULE_BYTES_MAX + 1, 0).unwrap_err().contains("the module's settings"));
-        assert!(check_size(0, MODULE_BYTES_MAX, others + 1).unwrap_err().contains("all modules"));
+        assert!(check_size(0, MODULE_BYTES_MAX + 1, 0).unwrap_err().to_string().contains("the module's settings"));
+        assert!(check_size(0, MODULE_BYTES_MAX, others + 1).unwrap_err().to_string().contains("all modules"));
         assert_eq!(check_size(CLUSTER_BYTES_MAX, CLUSTER_BYTES_MAX, CLUSTER_BYTES_MAX), Ok(()));
     }
 

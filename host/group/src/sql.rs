@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_admin::RestoreProgress;
 use raftlet_contract::sql::{Rows, Value};
 use raftlet_entry::Kind;
-use raftlet_program::{ChangeError, Randomness, RestoreProgress, Secret, Secrets, StepContext};
+use raftlet_program::{ChangeError, Randomness, Secret, Secrets, StepContext};
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{ChangeResult, DataChange, Mount, RestorePayload};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::Deployer;
 use super::rehearsal::{on_thread, replica};
@@ -29,19 +30,6 @@ fn memory_bytes(value: &Value) -> usize {
         }
 }
 
-/// Runs work that can take a core for a long time, two at once.
-async fn in_background<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    static THREADS: Semaphore = Semaphore::const_new(2);
-    let permit = THREADS.acquire().await.expect("it is never closed");
-    on_thread(move || {
-        let _permit = permit;
-        work()
-    })
-    .await
-}
-
 impl Deployer {
     /// Runs statements as one transaction, and returns the result of the last one. They are only logged if one of them writes.
     ///
@@ -51,23 +39,35 @@ impl Deployer {
         &self,
         mount: Arc<Mount>,
         (statements, may_write): (String, bool),
-        is_authorized: &(dyn Fn() -> bool + Sync),
     ) -> Result<Arc<Rows>, ChangeError> {
         mount.check_has_sql()?;
         let (path, text) = (mount.path().to_owned(), statements.clone());
         let secrets = Secrets { key: Secret::generate(), randomness: Randomness::Derived };
-        let context = StepContext { time_ms: Some(now_ms()), secrets: Some(secrets), is_local: true };
-        match in_background(move || mount.read_sql(&text, &context)).await? {
-            Ok(rows) if rows.values.iter().map(memory_bytes).sum::<usize>() > RESULT_BYTES_MAX => Err(format!(
-                "the result is larger than {} MiB; select fewer rows at a time, or use `raftlet sql export`",
-                RESULT_BYTES_MAX >> 20
-            )
-            .into()),
+        let context =
+            StepContext { time_ms: Some(now_ms()), secrets: Some(secrets), is_local: true, is_unbounded: false };
+        match on_thread(move || mount.read_sql(&text, &context)).await? {
+            Ok(rows)
+                if rows
+                    .values
+                    .iter()
+                    .map(memory_bytes)
+                    .chain(rows.columns.iter().map(|column| 6 * column.name.len()))
+                    .sum::<usize>()
+                    > RESULT_BYTES_MAX =>
+            {
+                Err(format!(
+                    "the result is larger than {} MiB; select fewer rows at a time, or use `raftlet sql export`",
+                    RESULT_BYTES_MAX >> 20
+                )
+                .into())
+            }
             Ok(rows) => Ok(Arc::new(rows)),
-            Err(error) if error.code != IS_WRITE => Err(error.message.into()),
+            Err(error) if error.code != IS_WRITE => {
+                Err(error.message[..error.message.floor_char_boundary(4 << 10)].into())
+            }
             Err(_) if !may_write => Err("this statement writes, and is only run with --write".to_owned().into()),
             Err(_) => {
-                let done = self.change_one(&path, DataChange::Sql(statements), is_authorized).await?;
+                let done = self.change_one(&path, DataChange::Sql(statements)).await?;
                 Ok(done.result.clone()?.rows)
             }
         }
@@ -89,12 +89,14 @@ impl Deployer {
         let (compiler, tried) = (self.compiler.clone(), (payload.clone(), file.clone()));
         let rehearse = move || {
             let imported = replica(&state, compiler, Secret::generate()).try_restore(&tried.0, &tried.1);
-            imported.map_err(|fault| fault.to_string())?.map_err(|reason| format!("{reason}. Nothing has changed"))
+            imported
+                .map_err(|fault| fault.to_string())?
+                .map_err(|reason| format!("{reason}. Nothing has changed").into())
         };
-        in_background(rehearse).await?;
+        on_thread(rehearse).await?;
         let (_turn, _slot) = (self.turn_to_restore(&file).await, self.upload_slot().await);
-        let id = self.upload_all(&file, reporter(progress)).await?;
-        progress.send_replace(RestoreProgress { phase: "loading", bytes: None });
-        self.change_at(id, Kind::RestoreModule, payload.to_bytes(), basis).await
+        let upload = self.upload_all(&file, reporter(progress)).await?;
+        progress.send_replace(RestoreProgress { phase: "loading".into(), bytes: None });
+        upload.commit(Kind::RestoreModule, payload.to_bytes(), basis).await
     }
 }

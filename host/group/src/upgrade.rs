@@ -7,6 +7,7 @@ use std::time::Duration;
 use raftlet_contract::CLUSTER;
 use raftlet_entry::{Kind, LEVEL, Upgrade};
 use raftlet_program::ChangeError;
+use raftlet_program::Rejection;
 use raftlet_raft::Build;
 use raftlet_state::{Activation, ChangeResult, State, generate_secret};
 use tokio::time::sleep;
@@ -50,7 +51,7 @@ impl Deployer {
 
     /// Has all voters recompile the modules for the new engine before the upgrade is logged. Otherwise they would serve
     /// nothing while they compile.
-    async fn prepare_modules(&self, engine: &str) -> Result<(), String> {
+    async fn prepare_modules(&self, engine: &str) -> Result<(), Rejection> {
         let state = self.view.borrow().clone();
         for active in state.mounts.iter().map(|mount| &mount.module.active.activation) {
             if active.limits.of_engine(engine) != active.limits.of_engine(&active.engine) {

@@ -6,8 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select_all};
+use raftlet_budget::Job;
 use raftlet_entry::{BatchId, Kind, LEVEL, NodeId};
 use raftlet_platform::limit;
+use raftlet_program::ChangeError;
+use raftlet_program::Rejection;
+use raftlet_state::ChangeResult;
 use raftlet_state::{CHUNK_BYTES, State, Uploads};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,13 +45,15 @@ impl Deployer {
         self.upload_slots.acquire_many(permits).await.expect("it is never closed")
     }
 
-    /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns the id for the entry
-    /// that will use the upload, or None if it has to start again. `report` gets the number of bytes so far.
-    pub(super) async fn upload(&self, bytes: &[u8], report: impl Fn(u64)) -> Result<Option<BatchId>, String> {
+    /// Writes the bytes to the log in chunks, and waits until this node has applied them. Returns
+    /// None if it has to start again. `report` gets the number of bytes so far.
+    pub(super) async fn upload(&self, bytes: &[u8], report: impl Fn(u64)) -> Result<Option<Upload<'_>>, Rejection> {
         let (first, count) = (self.new_id(), bytes.len().div_ceil(limit!(CHUNK_BYTES, 64)));
         let id = |chunk: usize| BatchId { sequence: first.sequence + chunk as u64, ..first };
         let (mut arrived, mut stalls, mut pacer) = (0, 0, Pacer::default());
+        let upload = Upload { deployer: self, first, id: id(count), is_abandoned: true };
         while arrived < count {
+            Job::check()?;
             let consensus = &self.consensus;
             pacer.begin_round(consensus.settled(), consensus.other_voters(), |node| consensus.settled_on(node)).await;
             let mut proposed = Vec::new();
@@ -86,7 +92,49 @@ impl Deployer {
             }
             report(bytes.len().min(arrived * limit!(CHUNK_BYTES, 64)) as u64);
         }
-        Ok(Some(id(count)))
+        Ok(Some(upload))
+    }
+}
+
+/// Bytes that all nodes hold in memory. Unless an entry uses them, dropping this discards them.
+pub(super) struct Upload<'a> {
+    deployer: &'a Deployer,
+    first: BatchId,
+    /// Of the entry that will use them.
+    pub id: BatchId,
+    /// False while such an entry may still be applied.
+    pub is_abandoned: bool,
+}
+
+impl Upload<'_> {
+    /// Logs the entry that uses the upload: see [`Deployer::change_at`].
+    pub async fn commit(
+        mut self,
+        kind: Kind,
+        payload: Bytes,
+        basis: Option<u64>,
+    ) -> Result<Arc<ChangeResult>, ChangeError> {
+        self.is_abandoned = false;
+        let result = self.deployer.change_at(self.id, kind, payload, basis).await;
+        self.is_abandoned = matches!(result, Err(ChangeError::Outdated | ChangeError::Rejected(_)));
+        result
+    }
+}
+
+impl Drop for Upload<'_> {
+    fn drop(&mut self) {
+        let arrived = self.deployer.view.borrow().uploads.arrived(self.first);
+        if self.is_abandoned
+            && arrived > 0
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            // In every release, a restore without a payload takes the upload and does nothing else.
+            let id = BatchId { sequence: self.first.sequence + arrived as u64, ..self.first };
+            let proposals = self.deployer.consensus.proposals.clone();
+            runtime.spawn(timeout(APPLY_TIMEOUT, async move {
+                drop(proposals.propose_at(id, Kind::RestoreModule, Bytes::new(), None).await)
+            }));
+        }
     }
 }
 

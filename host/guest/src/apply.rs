@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::fault::HostError;
+use crate::quota::growth_max;
+use crate::runtime::QuerySlot;
 use raftlet_contract::sql::wire::{Call, Response};
 use raftlet_contract::{Batch, Method, Request};
 use raftlet_program::database::SqlJob;
@@ -22,7 +25,7 @@ use wasmtime::AsContextMut as _;
 use super::attempt::{Attempt, AttemptOutcome};
 use super::component::{self, EntryPoint, Job};
 use super::fault::{Termination, classify};
-use super::host::{Backing, Quota};
+use super::host::Backing;
 use super::module::Module;
 use super::optional_exports::Exports;
 use super::runtime::TICK;
@@ -70,6 +73,10 @@ impl CompiledModule for Module {
         let run = positions(run, job.count)?;
         let id = RequestId::of_commands(context.log_index);
         let mut batch_run = BatchRun::new(self.apply_entry_point(), job, id, Backing::Command(store), None);
+        let _slot = self.local_slot(false);
+        if Feature::HostBounds.is_enabled_at(context.level) {
+            batch_run.reply_bytes_left = self.limits().host_bytes_max() as usize;
+        }
         let replies = batch_run.finish(run)?;
         let Backing::Command(store) = batch_run.backing else {
             return Err(LocalFault("the store was not returned after a batch".into()));
@@ -85,7 +92,7 @@ impl CompiledModule for Module {
         store: Box<dyn CommandStore>,
     ) -> StepResult<Option<Vec<u8>>> {
         let migrate = |exports: Exports<'_>| component::migrate(exports, from_schema, cursor);
-        self.apply_entry_point().step(self.configuration(), context, store, true, migrate)
+        self.step(context, store, true, migrate)
     }
 
     fn maintain(
@@ -94,18 +101,17 @@ impl CompiledModule for Module {
         context: &StepContext,
         store: Box<dyn CommandStore>,
     ) -> StepResult<Progress> {
-        self.apply_entry_point()
-            .step(self.configuration(), context, store, false, |exports| exports.maintain(call).map(Ok))
+        self.step(context, store, false, |exports| exports.maintain(call).map(Ok))
     }
 
     fn check_written(&self, keys: &[&[u8]], context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<u32> {
         let check = |exports: Exports<'_>| exports.check_written(keys).map(Ok);
-        self.apply_entry_point().step(self.configuration(), context, store, false, check)
+        self.step(context, store, false, check)
     }
 
     fn before_restore(&self, context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<Vec<u8>> {
         let call = |exports: Exports<'_>| exports.before_restore().map(Ok);
-        self.apply_entry_point().step(self.configuration(), context, store, false, call)
+        self.step(context, store, false, call)
     }
 
     fn notify(
@@ -116,7 +122,7 @@ impl CompiledModule for Module {
         store: Box<dyn CommandStore>,
     ) -> StepResult<()> {
         let call = |exports: Exports<'_>| exports.notify(notice, context).map(Ok);
-        self.apply_entry_point().step(self.configuration(), step, store, false, call)
+        self.step(step, store, false, call)
     }
 
     fn check_settings(
@@ -126,7 +132,7 @@ impl CompiledModule for Module {
         store: Box<dyn CommandStore>,
     ) -> StepResult<Vec<Finding>> {
         let call = |exports: Exports<'_>| exports.check_settings(names, context).map(Ok);
-        self.apply_entry_point().step(self.configuration(), &StepContext::default(), store, false, call)
+        self.step(&StepContext::default(), store, false, call)
     }
 
     fn change_records(
@@ -137,24 +143,24 @@ impl CompiledModule for Module {
         store: Box<dyn CommandStore>,
     ) -> StepResult<Vec<(u32, String)>> {
         let change = |exports: Exports<'_>| exports.change_records(changes, force).map(Ok);
-        self.apply_entry_point().step(self.configuration(), context, store, false, change)
+        self.step(context, store, false, change)
     }
 
     fn run_sql(&self, job: SqlJob<'_>, context: &StepContext, store: Box<dyn CommandStore>) -> StepResult<Response> {
-        let _slot = context.is_local.then(|| self.runtime().query_slot());
+        let _slot = self.local_slot(context.is_local);
         let (mut limits, settings) = self.configuration();
         let execute = |statements: &str, may_write| Call::Execute {
             statements: statements.into(),
             parameters: Vec::new(),
             may_write,
         };
-        let mut quota = Quota { bytes_before: store.bytes(), ..Quota::default() };
+        let mut bounds = (0, None);
         let call = match job {
             SqlJob::Migrate { baseline } => {
                 Call::Migrate { migrations: self.description().migrations.to_vec(), baseline }
             }
-            SqlJob::Write { statements, quota: bytes_max } => {
-                quota.bytes_max = bytes_max;
+            SqlJob::Write { statements, quota, alarm_bytes } => {
+                bounds = (quota, alarm_bytes);
                 execute(statements, true)
             }
             SqlJob::Read { statements, more_fuel } => {
@@ -163,14 +169,18 @@ impl CompiledModule for Module {
             }
         };
         self.apply_entry_point().run_step((limits, settings), context, store, false, |store| {
-            store.data_mut().quota = quota;
+            let quota = &mut store.data_mut().quota;
+            (quota.bytes_max, quota.alarm_bytes) = bounds;
             match sql::transaction(&mut store.as_context_mut(), &call) {
                 Err(error) if matches!(classify(&error), Ok(Termination::Failure(Failure::OutOfFuel))) => Ok(Err(format!(
                     "the statements need more than {} units of fuel; do less in one transaction, or deploy the module with a \
                      higher --limit fuel_per_batch",
                     limits.fuel_per_batch
                 ))),
-                Ok(Ok(_)) if store.data().check_quota().is_err() => Ok(Err(format!("the store would exceed its quota of {} bytes; raise store_bytes_max", quota.bytes_max))),
+                Ok(Ok(_)) if let Err(error) = store.data().check_quota() => Ok(Err(match error {
+                    HostError::Full => format!("the store would exceed its quota of {} bytes; raise store_bytes_max", bounds.0),
+                    other => other.to_string(),
+                })),
                 result => result.map(Ok),
             }
         })
@@ -233,6 +243,7 @@ impl Module {
             first_command: 1,
             seed: 0,
             store_bytes_max: 0,
+            alarm_bytes: None,
             secrets: None,
             level: 1,
         };
@@ -241,6 +252,22 @@ impl Module {
         let attempt =
             self.apply_entry_point().attempt(&job, &[0], Backing::Query(Box::new(EmptyStore)), u64::MAX / 4, None)?;
         Ok((attempt.used, started.elapsed()))
+    }
+
+    /// A call that only this node makes takes its instance from the queries' pool. That also runs the timer that cancels a job.
+    fn local_slot(&self, is_local: bool) -> Option<QuerySlot> {
+        (is_local || raftlet_budget::Job::is_running()).then(|| self.runtime().query_slot())
+    }
+
+    fn step<T>(
+        &self,
+        context: &StepContext,
+        store: Box<dyn CommandStore>,
+        has_backtrace: bool,
+        call: impl FnOnce(Exports<'_>) -> wasmtime::Result<Result<T, String>>,
+    ) -> StepResult<T> {
+        let _slot = self.local_slot(false);
+        self.apply_entry_point().step(self.configuration(), context, store, has_backtrace, call)
     }
 
     fn configuration(&self) -> (Limits, Arc<Settings>) {
@@ -388,7 +415,10 @@ impl<'a> BatchRun<'a> {
     /// Runs each request on its own instance, and keeps the writes of those that succeed.
     fn run_individually(&mut self, run: Vec<u32>) -> Result<(), LocalFault> {
         for position in run {
-            if self.budget == 0 || self.reply_bytes_left == 0 {
+            if self.budget == 0
+                || self.reply_bytes_left == 0
+                || self.backing.has_grown(growth_max(self.job.context, &self.job.limits))
+            {
                 self.fail(position, Failure::BatchBudget);
                 continue;
             }
@@ -447,7 +477,9 @@ impl<'a> BatchRun<'a> {
     /// Logs a failure with details for the module's author. The client's error has the same request id, but no
     /// backtrace.
     fn log_failure(&mut self, position: u32, failure: &Failure, trace: &str) {
-        if matches!(failure, Failure::IndexNotReady(_)) || self.has_less_memory && *failure == Failure::OutOfMemory {
+        if matches!(failure, Failure::IndexNotReady(_) | Failure::MemoryFull)
+            || self.has_less_memory && *failure == Failure::OutOfMemory
+        {
             return;
         }
         self.failures += 1;
@@ -457,7 +489,7 @@ impl<'a> BatchRun<'a> {
         let Job { batch, limits, .. } = &self.job;
         let request = &batch.get().commands[position as usize];
         let method = Method::from(request.method).name();
-        let path = request.path.replace(char::is_control, " ");
+        let path = request.path[..request.path.floor_char_boundary(1 << 10)].replace(char::is_control, " ");
         let id = self.id.at(batch.original_position(position as usize)).to_string();
         let limit = match failure {
             Failure::OutOfFuel => format!(" (the limit from fuel_per_command is {})", limits.fuel_per_command),

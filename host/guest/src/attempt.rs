@@ -13,6 +13,7 @@ use super::reply;
 use super::secrets::SecretSource;
 use super::sql;
 use super::sql_session::Session;
+use crate::quota::Quota;
 use raftlet_program::{
     CommandStore, Failure, Feature, Limits, LocalFault, ModuleReplies, Settings, StepContext, StepResult,
 };
@@ -57,7 +58,7 @@ impl EntryPoint {
         let mut state = HostState::new(backing, job.limits, job.settings.clone(), run.to_vec(), budget);
         state.secrets = SecretSource::new(job.context.secrets, first_command);
         state.sql = Session::new(self.sqlite.clone(), job.context.time_ms);
-        state.quota.bytes_max = job.context.store_bytes_max;
+        state.quota = Quota::of_commands(job.context, &job.limits, job.batch, run);
         state.allows_not_ready = Feature::Maintenance.is_enabled_at(job.context.level);
         state.exposes_sizes = state.allows_not_ready;
         let mut store = Store::new(self.engine(), state);
@@ -78,7 +79,7 @@ impl EntryPoint {
             Ok(_) if run.len() > 1 && store.data().sql.was_used() && store.data().meter.has_overdrawn(left) => {
                 AttemptOutcome::CommandFailed(run.len() - 1, Failure::OutOfFuel)
             }
-            Ok(archive) => self.outcome(archive, &store.data().meter, &job.limits),
+            Ok(archive) => self.outcome(archive, &store.data().meter, job),
             Err(error) => {
                 trace = trace_of(&error, store.data().last_error.as_deref());
                 attribute_failure(classify(&error)?, &store.data().meter)
@@ -131,8 +132,12 @@ impl EntryPoint {
         let fuel = limits.fuel_per_batch;
         let meter = Meter::begun(fuel);
         let limits = Limits { keys_per_command_max: u64::MAX, ..limits };
+        let mut quota = Quota::default();
+        quota.begin(&*store);
+        // One step may copy all data, as the rebuild of a table does.
+        quota.growth_max = (!context.is_unbounded).then(|| (limits.host_bytes_max() + store.bytes()) as i64);
         let mut state = HostState::new(Backing::Command(store), limits, settings, Vec::new(), fuel);
-        state.meter = meter;
+        (state.meter, state.quota) = (meter, quota);
         state.exposes_sizes = context.time_ms.is_some();
         state.secrets = SecretSource::new(context.secrets, None);
         state.sql = Session::new(self.sqlite.clone(), context.time_ms.unwrap_or(0));
@@ -154,19 +159,20 @@ impl EntryPoint {
             },
         };
         match store.into_data().backing {
-            Backing::Command(store) => Ok((result, store)),
+            Backing::Command(store) => Ok((result.map_err(|text| truncated(&text)).map_err(Into::into), store)),
             _ => Err(LocalFault("the store was not returned after a step".into())),
         }
     }
 
-    fn outcome(&self, archive: Vec<u8>, meter: &Meter, limits: &Limits) -> AttemptOutcome {
+    fn outcome(&self, archive: Vec<u8>, meter: &Meter, job: &Job<'_>) -> AttemptOutcome {
+        let is_bounded = !self.begin_required || Feature::HostBounds.is_enabled_at(job.context.level);
         let skipped_begin = meter.begun == 0 && !self.begin_required;
         if meter.begun != meter.run.len() && !meter.is_exhausted && !skipped_begin {
             return AttemptOutcome::Unattributed(Failure::InvalidReply("begin was not called for each command".into()));
         }
-        match reply::check(archive, if skipped_begin { meter.run.len() } else { meter.begun }, limits) {
+        match reply::check(archive, if skipped_begin { meter.run.len() } else { meter.begun }, &job.limits) {
             Err(failure) => AttemptOutcome::Unattributed(failure),
-            Ok(replies) => match reply::first_invalid(&replies) {
+            Ok(replies) => match reply::first_invalid(&replies, is_bounded) {
                 Some((at, failure)) => AttemptOutcome::CommandFailed(at, failure),
                 None => AttemptOutcome::Done(replies),
             },
@@ -182,7 +188,12 @@ fn trace_of(error: &wasmtime::Error, last_error: Option<&str>) -> String {
     if !names.is_empty() {
         trace += &format!("; in {}", names.join(", called by "));
     }
-    trace
+    truncated(&trace)
+}
+
+/// Only the first kilobyte of such a text is ever replicated.
+fn truncated(text: &str) -> String {
+    text[..text.floor_char_boundary(2 * host::MESSAGE_BYTES_MAX)].into()
 }
 
 fn attribute_failure(end: Termination, meter: &Meter) -> AttemptOutcome {

@@ -323,6 +323,7 @@ fn write<R>(
     let mut backing = mem::replace(&mut caller.data_mut().backing, Backing::Closed);
     let result = backing.writer().map(|store| work(caller, store));
     caller.data_mut().backing = backing;
+    caller.data().check_growth()?;
     Ok(result?)
 }
 
@@ -423,8 +424,8 @@ fn get_setting(mut caller: Caller<'_>, (name,): (WasmStr,)) -> wasmtime::Result<
     let name = name.to_str(&caller)?.into_owned();
     let state = caller.data_mut();
     let given = match name.strip_prefix(secrets::RESERVED) {
-        Some("room") if state.quota.bytes_max > 0 => {
-            Some(format!("{}/{}", state.backing.reader()?.bytes(), state.quota.bytes_max))
+        Some("room") if let Some(bytes_max) = state.quota.visible() => {
+            Some(format!("{}/{bytes_max}", state.backing.reader()?.bytes()))
         }
         Some("sizes") if state.exposes_sizes => {
             Some(format!("{}/{}", state.limits.key_bytes_max, state.limits.value_bytes_max))

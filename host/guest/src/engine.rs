@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use raftlet_program::Rejection;
 use raftlet_program::{CompiledModule, Compiler, Feature, Limits, STACK_BYTES};
 
 use super::code::LiveCode;
@@ -17,6 +18,8 @@ use super::{cache, config};
 /// How long a precompiled module is kept. It is generous because an upgrade precompiles all modules, one after the
 /// other.
 const PREPARED_TTL: Duration = Duration::from_secs(1800);
+/// Bounds what failed deployments leave behind. An evicted module is loaded from the code cache.
+const PREPARED_BYTES_MAX: usize = 128 << 20;
 
 /// The engine could not be set up on this machine.
 #[derive(Debug, thiserror::Error)]
@@ -94,11 +97,11 @@ impl Compiler for Engine {
         self.shared.runtime.pools.applies as usize
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         let digest = *blake3::hash(module).as_bytes();
         let prepared = {
             let mut all = self.prepared();
-            all.iter().position(|prepared| prepared.is(&digest, limits)).map(|at| all.swap_remove(at))
+            all.iter().position(|prepared| prepared.is(&digest, limits)).map(|at| all.remove(at))
         };
         let module = match prepared {
             // Blocks if the background thread is still compiling.
@@ -115,9 +118,14 @@ impl Compiler for Engine {
         }
         let Some(module) = module() else { return false };
         let (since, result) = (Instant::now(), OnceLock::new());
-        let prepared = Arc::new(Prepared { digest: *digest, limits, since, result });
+        let prepared = Arc::new(Prepared { digest: *digest, limits, since, result, bytes: module.len() });
         all.retain(|prepared| prepared.since.elapsed() < PREPARED_TTL);
         all.push(prepared.clone());
+        while all.iter().map(|prepared| prepared.bytes.max(1 << 20)).sum::<usize>() > PREPARED_BYTES_MAX
+            && let Some(oldest) = all.iter().position(|prepared| prepared.result.get().is_some())
+        {
+            all.remove(oldest);
+        }
         drop(all);
         let engine = self.clone();
         let work = move || {
@@ -137,10 +145,10 @@ impl Compiler for Engine {
         super::inspect::declared(module)
     }
 
-    fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
+    fn check(&self, module: &[u8], limits: Limits) -> Result<u32, Rejection> {
         let compiled = self.load(module, limits, true);
         self.trim_cache();
-        compiled.map(|module| module.level_min()).map_err(|e| e.to_string())
+        compiled.map(|module| module.level_min()).map_err(|e| e.to_string().into())
     }
 }
 
@@ -149,7 +157,8 @@ struct Prepared {
     digest: [u8; 32],
     limits: Limits,
     since: Instant,
-    result: OnceLock<Result<Module, String>>,
+    bytes: usize,
+    result: OnceLock<Result<Module, Rejection>>,
 }
 
 impl Prepared {
@@ -157,8 +166,8 @@ impl Prepared {
         self.limits == limits && self.digest == *digest
     }
 
-    fn compiled(&self, engine: &Engine, module: &[u8]) -> &Result<Module, String> {
-        self.result.get_or_init(|| engine.load(module, self.limits, false).map_err(|e| e.to_string()))
+    fn compiled(&self, engine: &Engine, module: &[u8]) -> &Result<Module, Rejection> {
+        self.result.get_or_init(|| engine.load(module, self.limits, false).map_err(|e| e.to_string().into()))
     }
 }
 

@@ -21,6 +21,10 @@ pub(super) enum HostError {
     Begin,
     #[error("the module's store is full")]
     Full,
+    #[error("{}", Failure::MemoryFull)]
+    MemoryFull,
+    #[error("{0}")]
+    Canceled(raftlet_budget::Canceled),
     #[error("{0}")]
     NotReady(String),
     #[error("call stack exhausted: the functions that have begun may take 2 MiB, as the module counts it")]
@@ -96,10 +100,11 @@ pub(super) fn classify(error: &wasmtime::Error) -> Result<Termination, LocalFaul
             HostError::Memory => Ok(Termination::Failure(Failure::OutOfMemory)),
             HostError::Full => Ok(Termination::Failure(Failure::StoreFull)),
             HostError::NotReady(reason) => Ok(Termination::Failure(Failure::IndexNotReady(reason.clone()))),
+            HostError::MemoryFull => Ok(Termination::Failure(Failure::MemoryFull)),
             HostError::Depth => Ok(trapped(&stop.to_string())),
             HostError::Begin => Ok(Termination::Unattributed(Failure::Trap(stop.to_string()))),
             HostError::Contract(what) => Ok(trapped(what)),
-            HostError::AllocationFailed(_) => Err(LocalFault(stop.to_string())),
+            HostError::AllocationFailed(_) | HostError::Canceled(_) => Err(LocalFault(stop.to_string())),
         };
     }
     if let Some(trap) = error.downcast_ref::<Trap>() {

@@ -4,9 +4,12 @@
 
 use std::sync::Arc;
 
+use wasmtime::UpdateDeadline;
 use wasmtime::component::{ComponentType, Lift, Lower};
 use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
 
+use crate::quota::Quota;
+use raftlet_budget::Job;
 use raftlet_program::schedule::RESERVED;
 use raftlet_program::{CommandStore, Context, KeyRange, Limits, ReadStore, Settings};
 
@@ -56,17 +59,6 @@ pub(super) struct HostState {
     pub memory_bytes: u64,
     /// The last error that the module logged, which is usually a panic message.
     pub last_error: Option<String>,
-}
-
-/// The store quota.
-#[derive(Default, Clone, Copy)]
-pub(super) struct Quota {
-    /// 0 means unlimited.
-    pub bytes_max: u64,
-    /// The store's size when the current command began.
-    pub bytes_before: u64,
-    /// Whether the current command's SQL statements have deleted rows, and written nothing else.
-    pub only_deletes: bool,
 }
 
 /// What is behind the `store` import.
@@ -134,12 +126,6 @@ impl From<&Context> for WasmContext {
     }
 }
 
-/// How far a request that only deletes rows may exceed this quota. A full-text index records a deletion as a new entry, and frees
-/// the space later.
-fn deletion_reserve(quota: u64) -> u64 {
-    quota / 4 + (256 << 10)
-}
-
 impl HostState {
     pub(super) fn new(backing: Backing, limits: Limits, settings: Arc<Settings>, run: Vec<u32>, budget: u64) -> Self {
         let secrets = SecretSource::new(None, None);
@@ -168,16 +154,23 @@ impl HostState {
         }
     }
 
-    /// Checks the quota after a command. A store that is already over its quota may still shrink.
+    /// Checks the quota after a command.
     pub(super) fn check_quota(&self) -> Result<(), HostError> {
-        let Quota { bytes_max, bytes_before, only_deletes } = self.quota;
-        let Backing::Command(store) = &self.backing else { return Ok(()) };
-        if bytes_max == 0 || self.meter.begun == 0 {
-            return Ok(());
+        match &self.backing {
+            Backing::Command(store) if self.meter.begun > 0 => self.quota.check(store.bytes(), self.meter.position()),
+            _ => Ok(()),
         }
-        let bytes = store.bytes();
-        let reserve = if only_deletes { deletion_reserve(bytes_max) } else { 0 };
-        if bytes > bytes_max.saturating_add(reserve) && bytes > bytes_before { Err(HostError::Full) } else { Ok(()) }
+    }
+
+    /// Checks after each write that the command's writes still fit in memory.
+    pub(super) fn check_growth(&self) -> Result<(), HostError> {
+        match (&self.backing, self.quota.growth_max) {
+            (Backing::Command(store), Some(max)) if store.growth() - self.quota.growth_before > max => {
+                self.check_quota()?;
+                Err(HostError::Contract(format!("its writes need more than {max} bytes of memory (memory_bytes_max)")))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn check_write(&self) -> Result<(), HostError> {
@@ -198,6 +191,11 @@ impl HostState {
 }
 
 impl Backing {
+    /// Whether the batch has written so much that its remaining commands must wait for the next one.
+    pub(super) fn has_grown(&self, growth_max: Option<i64>) -> bool {
+        matches!((self, growth_max), (Backing::Command(store), Some(max)) if store.growth() >= max)
+    }
+
     pub(super) fn reader(&self) -> Result<&dyn ReadStore, HostError> {
         match self {
             Backing::Command(store) => Ok(&**store),
@@ -312,6 +310,12 @@ const NEVER: u64 = u64::MAX / 2;
 pub(super) fn configure_store(store: &mut wasmtime::Store<HostState>) -> wasmtime::Result<()> {
     store.limiter(|state| state);
     store.set_epoch_deadline(NEVER);
+    if Job::is_running() {
+        store.set_epoch_deadline(0);
+        store.epoch_deadline_callback(|_| {
+            Ok(Job::check().map(|()| UpdateDeadline::Continue(1)).map_err(HostError::Canceled)?)
+        });
+    }
     let limits = store.data().limits;
     store.set_hostcall_fuel(call_bytes(&limits));
     store.set_fuel(limits.fuel_frame)
@@ -416,14 +420,15 @@ pub(super) fn begin(mut caller: Caller<'_>, (position,): (u32,)) -> wasmtime::Re
     let state = caller.data_mut();
     state.check_quota()?;
     state.last_error = None;
+    if state.meter.begun > 0 && state.backing.has_grown(state.quota.growth_max) {
+        state.meter.budget = 0;
+    }
     let fuel = state.meter.begin(position, left, &state.limits)?;
     let is_exhausted = state.meter.is_exhausted;
     match &mut state.backing {
         Backing::Command(store) if !is_exhausted => {
             store.begin();
-            if state.quota.bytes_max > 0 {
-                (state.quota.bytes_before, state.quota.only_deletes) = (store.bytes(), false);
-            }
+            state.quota.begin(&**store);
         }
         Backing::Query(store) if !is_exhausted => store.begin_query(position),
         _ => {}

@@ -30,6 +30,7 @@ mod module;
 pub mod native;
 mod optional_exports;
 mod pool;
+mod quota;
 mod reply;
 mod runtime;
 mod secrets;

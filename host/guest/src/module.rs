@@ -187,14 +187,15 @@ fn check_size(description: &Description) -> Result<(), ModuleError> {
     if routes.len() + steps.len() + limits.len() + words.len() > ROUTES_MAX {
         return Err(ModuleError::TooManyRoutes { routes: routes.len() });
     }
-    let bytes = description.migrations.iter().map(|migration| migration.name.len() + migration.sql.len()).sum();
+    let bytes =
+        description.migrations.iter().map(|migration| (migration.name.len() + migration.sql.len()).max(64)).sum();
     if bytes > MIGRATIONS_BYTES_MAX {
         return Err(ModuleError::TooLongMigrations { bytes });
     }
     let routes = routes.iter().flat_map(|route| [&route.method, &route.path, &route.summary]);
     let words = words.iter().flat_map(|(hosts, own)| [hosts, own]);
     let texts = routes.chain(words).chain(steps).chain([name, version]).chain(&**request_headers);
-    let bytes = texts.map(String::len).sum();
+    let bytes = texts.chain(limits.iter().map(|(name, _)| name)).map(|text| text.len().max(1)).sum();
     if bytes > DESCRIPTION_BYTES_MAX { Err(ModuleError::TooLongDescription { bytes }) } else { Ok(()) }
 }
 

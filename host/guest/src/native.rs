@@ -12,6 +12,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use super::depth;
 use super::error::ModuleError;
 use super::function_cache::FunctionCache;
 use super::runtime::{self, Runtime};
+use raftlet_budget::{Budget, Canceled, Job, Permit, memory};
 use raftlet_program::{Limits, LocalFault};
 
 /// The memory limit for compiling a new module. Once a module is in the log, no limit applies, because every node has
@@ -138,6 +140,7 @@ fn wait() -> Result<(), ModuleError> {
     thread::sleep(POLL_INTERVAL);
     let canceled =
         || ModuleError::Local(LocalFault("compilation was canceled because the node is shutting down".into()));
+    Job::check().map_err(|canceled| LocalFault(canceled.to_string()))?;
     if CANCELED.load(Relaxed) { Err(canceled()) } else { Ok(()) }
 }
 
@@ -160,11 +163,14 @@ impl Worker<'_> {
         command.args(self.counts_depth.then_some(COUNTING));
         command.stdin(input).stdout(output.try_clone().map_err(local)?).stderr(stderr.try_clone().map_err(local)?);
         let mut child = command.spawn().map_err(local)?;
+        let mut memory = self.is_new.then(WorkerMemory::new);
         let status = loop {
             if let Some(status) = child.try_wait().map_err(local)? {
                 break status;
             }
-            if let Err(canceled) = wait() {
+            if let Err(canceled) =
+                wait().and_then(|()| memory.as_mut().map_or(Ok(()), |memory| memory.check(child.id())))
+            {
                 child.kill().and_then(|()| child.wait()).map_err(local)?;
                 return Err(canceled);
             }
@@ -190,6 +196,30 @@ impl Worker<'_> {
         }
         let output = String::from_utf8_lossy(stderr);
         ModuleError::Local(LocalFault(format!("the compiler process failed ({status}) {}", output.trim())))
+    }
+}
+
+/// Keeps the compilers of new modules, together, within the memory that the node can spare.
+struct WorkerMemory {
+    permit: Permit,
+    /// Read at the start, because a cgroup's usage includes the compilers.
+    spare_bytes: u64,
+}
+
+static WORKERS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(usize::MAX));
+
+impl WorkerMemory {
+    fn new() -> WorkerMemory {
+        WorkerMemory { permit: WORKERS.empty(None), spare_bytes: memory::latest().spare_bytes() }
+    }
+
+    fn check(&mut self, pid: u32) -> Result<(), ModuleError> {
+        _ = self.permit.resize(memory::used_by(pid) as usize);
+        if WORKERS.used() as u64 > self.spare_bytes {
+            Err(LocalFault(Canceled::OutOfMemory.to_string()).into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -248,6 +278,8 @@ fn compile_stdin(is_bounded: bool, small: bool, counts_depth: bool) -> Result<()
     let engine = compiler(small, counts_depth, functions.clone().map(|cache| cache as _))
         .map_err(|e| machine(&format!("can't start the WebAssembly engine: {e:#}")))?;
     if is_bounded {
+        // If memory runs out anyway, the kernel should kill this process and not the node.
+        drop(std::fs::write("/proc/self/oom_score_adj", "1000"));
         for (resource, limit) in [(Resource::Cpu, seconds_max(&component)), (Resource::Data, DATA_BYTES_MAX)] {
             let hard = getrlimit(resource).maximum;
             let current = Some(hard.map_or(limit, |hard| hard.min(limit)));

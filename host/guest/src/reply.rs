@@ -5,7 +5,15 @@ use bytes::Bytes;
 use raftlet_contract::ArchivedReply;
 use raftlet_contract::HOST_HEADERS;
 
+use raftlet_contract::{ArchivedHeader, FOLLOW_PARTS};
+use raftlet_program::RESPONSE_HEADERS_MAX;
 use raftlet_program::{Failure, Limits, ModuleReplies};
+
+/// No browser accepts more.
+const SENT_HEADER_BYTES_MAX: usize = 256 << 10;
+/// These carry the cursors of subscriptions.
+const HOST_HEADER_BYTES_MAX: usize = 16 << 20;
+const PARTS_MAX: usize = 100_000;
 
 /// Validates the archive as a whole. An error here can't be attributed to one command.
 pub(super) fn check(archive: Vec<u8>, expected: usize, limits: &Limits) -> Result<ModuleReplies, Failure> {
@@ -24,10 +32,30 @@ pub(super) fn check(archive: Vec<u8>, expected: usize, limits: &Limits) -> Resul
     Ok(replies)
 }
 
-/// Returns the offset of the first response that is not valid in HTTP, and the reason.
-pub(super) fn first_invalid(replies: &ModuleReplies) -> Option<(usize, Failure)> {
+/// Returns the offset of the first response that is not valid in HTTP, or too large, and the reason.
+pub(super) fn first_invalid(replies: &ModuleReplies, is_bounded: bool) -> Option<(usize, Failure)> {
     let mut replies = replies.get().iter().enumerate();
-    replies.find_map(|(at, reply)| invalid(reply).map(|reason| (at, Failure::InvalidReply(reason))))
+    replies.find_map(|(at, reply)| {
+        invalid(reply)
+            .or_else(|| too_large(reply).filter(|_| is_bounded))
+            .map(|reason| (at, Failure::InvalidReply(reason)))
+    })
+}
+
+fn too_large(reply: &ArchivedReply) -> Option<String> {
+    let (mut sent_bytes, mut host_bytes, mut parts) = (reply.content_type.len(), 0, 0);
+    for ArchivedHeader { name, value } in reply.headers.iter() {
+        *if name.starts_with("raftlet-") { &mut host_bytes } else { &mut sent_bytes } += name.len() + value.len();
+        parts += if name == FOLLOW_PARTS { value.split(|byte| *byte == b';').count() - 1 } else { 0 };
+    }
+    let sizes = [
+        ("headers", reply.headers.len(), RESPONSE_HEADERS_MAX),
+        ("bytes of headers", sent_bytes, SENT_HEADER_BYTES_MAX),
+        ("bytes of headers for the host", host_bytes, HOST_HEADER_BYTES_MAX),
+        ("subscription parts", parts, PARTS_MAX),
+    ];
+    let (what, size, max) = sizes.into_iter().find(|(_, size, max)| size > max)?;
+    Some(format!("the response has {size} {what}, but the limit is {max}"))
 }
 
 fn invalid(reply: &ArchivedReply) -> Option<String> {
@@ -103,7 +131,7 @@ mod tests {
 
     fn validate(reply: Reply) -> Option<Failure> {
         let archive = Replies { replies: vec![reply] }.to_bytes();
-        first_invalid(&check(archive, 1, &Limits::default()).unwrap()).map(|(_, failure)| failure)
+        first_invalid(&check(archive, 1, &Limits::default()).unwrap(), true).map(|(_, failure)| failure)
     }
 
     fn reply(status: u16, name: &str, value: &[u8]) -> Reply {

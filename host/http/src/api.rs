@@ -9,7 +9,8 @@ use bytes::Bytes;
 use raftlet_contract::Request;
 use raftlet_program::{BatchResponse, ModuleResponse, RequestError, Scope, SubscriptionResponse};
 
-use crate::status::Status;
+use raftlet_admin::Status;
+use raftlet_program::Rejection;
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,8 @@ pub struct Admission {
     pub is_by_host_only: bool,
     /// The module is new and still being compiled on this node, so its routes and headers are unknown.
     pub is_compiling: bool,
+    /// Identifies the module in budgets, if there are several.
+    pub owner: raftlet_budget::Owner,
 }
 
 /// Which module has signed a login session.
@@ -167,7 +170,7 @@ pub trait Api: Send + Sync + 'static {
         Status { modules: Vec::new(), module_lag: Default::default(), ..self.status(None) }
     }
     /// The error tells operators why this node can't serve requests now.
-    fn ready(&self) -> Result<(), String>;
+    fn ready(&self) -> Result<(), Rejection>;
     /// OpenMetrics text, `# EOF` included.
     fn metrics(&self, scope: Option<&Scope>) -> String;
 }

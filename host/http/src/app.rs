@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use hyper::Version;
+use raftlet_budget::Budget;
 use raftlet_config::HttpLimits;
 use raftlet_contract::FOLLOW_PARTS;
 use raftlet_metrics::HttpMetrics;
@@ -12,7 +13,6 @@ use crate::api::Api;
 use crate::auth::authentication::Authenticator;
 use crate::listener::backpressure::UnreadResponses;
 use crate::problem::Problem;
-use crate::requests::body::BodyBudget;
 use crate::streaming::feed_parts::FeedParts;
 use crate::streaming::shared_subscription::WaitingSubscriptions;
 
@@ -21,7 +21,7 @@ pub(crate) struct App {
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) limits: HttpLimits,
     pub(crate) metrics: HttpMetrics,
-    pub(crate) bodies: Arc<BodyBudget>,
+    pub(crate) bodies: Arc<Budget>,
     pub(crate) unread: Arc<UnreadResponses>,
     pub(crate) waiting: WaitingSubscriptions,
     /// Permits for long-lived HTTP/2 streams: `connections_max` in total, across all connections.
@@ -40,7 +40,7 @@ impl App {
     ) -> Self {
         let unread = UnreadResponses::new(limits.replies_bytes_max, metrics.clone());
         let open = Arc::new(Semaphore::new(limits.connections_max.min(Semaphore::MAX_PERMITS)));
-        let (bodies, waiting) = Default::default();
+        let (bodies, waiting) = (Budget::new(limits.bodies_bytes_max), Default::default());
         App { api, authenticator, limits, metrics, bodies, unread, waiting, open, shutdown }
     }
 

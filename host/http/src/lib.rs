@@ -15,17 +15,13 @@ mod endpoints;
 mod listener;
 mod problem;
 mod requests;
-mod status;
 mod streaming;
 pub mod text;
 
 #[cfg(test)]
 mod tests;
 
-pub use admin::{
-    Admin, Backup, BackupFile, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, ModuleSpec, NodeChange,
-    ScheduleRequest, TokenRequest,
-};
+pub use admin::{Admin, Backup, BackupFile, Chunks, DataError, DataResponse, ModuleChange, ModuleLines, TokenRequest};
 pub use api::{Admission, Api, Client, Consistency, Signer};
 pub use auth::authentication::{Authenticator, TOKEN_PREFIX};
 pub use auth::client_ca::ClientCa;
@@ -34,7 +30,3 @@ pub use endpoints::module_client;
 pub use endpoints::probes::Probes;
 pub use listener::server::{LAST_REQUEST_TIMEOUT, Server};
 pub use listener::tls::{CertificateAuthority, Certificates, RENEW_AFTER, certificate_expiry};
-pub use status::{
-    DiskStatus, HoldStatus, IdempotencyStatus, MaintenanceStatus, Member, MemberRole, MigrationStatus, ModuleStatus,
-    QuarantineStatus, Status, UnreadyStatus,
-};

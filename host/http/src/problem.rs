@@ -5,9 +5,10 @@
 //! hyper itself rejects a request head that is malformed or too large, with 400, 414 or 431 and no body.
 
 use hyper::StatusCode;
-use serde::Serialize;
 
+use raftlet_admin::{InvalidRequest, ProblemDocument};
 use raftlet_contract::problems::{PROBLEMS, ProblemType};
+use raftlet_program::RejectionCause;
 use raftlet_program::{ChangeError, Failure, Outcome, RequestError, RequestId};
 
 /// An error response from the host.
@@ -16,7 +17,8 @@ pub(crate) struct Problem {
     pub(crate) status: StatusCode,
     kind: ProblemType,
     pub(crate) detail: String,
-    outcome: Outcome,
+    pub(crate) outcome: Outcome,
+    cause: RejectionCause,
     /// The request can be retried unchanged. Adds `Retry-After`.
     pub(crate) retry: bool,
     pub(crate) allow: Option<String>,
@@ -26,32 +28,33 @@ pub(crate) struct Problem {
     id: Option<String>,
 }
 
-/// The JSON form of a [`Problem`].
-#[derive(Serialize)]
-struct Document<'a> {
-    r#type: String,
-    title: &'a str,
-    status: u16,
-    detail: &'a str,
-    /// `code` and `message` repeat the error in the form that clients of a gRPC gateway expect.
-    code: u8,
-    message: &'a str,
-    outcome: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<&'a str>,
-}
-
 // gRPC status codes.
 pub(crate) const DEADLINE_EXCEEDED: u8 = 4;
 pub(crate) const UNIMPLEMENTED: u8 = 12;
 const UNAVAILABLE: u8 = 14;
+
+impl From<InvalidRequest> for Problem {
+    fn from(InvalidRequest { kind, detail, allow }: InvalidRequest) -> Self {
+        Problem { allow, ..Problem::new(kind, detail) }
+    }
+}
 
 impl Problem {
     pub(crate) fn new(kind: ProblemType, detail: impl Into<String>) -> Self {
         let status = StatusCode::from_u16(kind.status()).expect("the list has statuses of HTTP");
         let outcome = if kind.is_outcome_unknown() { Outcome::Unknown } else { Outcome::Rejected };
         let retry = status == StatusCode::SERVICE_UNAVAILABLE;
-        Problem { status, kind, detail: detail.into(), outcome, retry, allow: None, close: false, id: None }
+        Problem {
+            status,
+            kind,
+            detail: detail.into(),
+            outcome,
+            retry,
+            allow: None,
+            close: false,
+            id: None,
+            cause: RejectionCause::Other,
+        }
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
@@ -61,7 +64,9 @@ impl Problem {
     /// The node could not execute a command, or doesn't know its outcome.
     pub(crate) fn from_command_error(error: &RequestError) -> Self {
         let kind = match error {
-            RequestError::Overloaded { .. } => ProblemType::Overloaded,
+            RequestError::MemoryFull => ProblemType::StoreFull,
+            RequestError::HookTooLarge { .. } => ProblemType::TooLarge,
+            RequestError::Overloaded { .. } | RequestError::SubscriptionsFull => ProblemType::Overloaded,
             RequestError::NoLeader { .. } => ProblemType::NoLeader,
             RequestError::Bootstrapping => ProblemType::Founding,
             RequestError::NoModule => ProblemType::NoActiveModule,
@@ -122,7 +127,7 @@ impl Problem {
             Failure::SessionExpired => ProblemType::ClientSessionExpired,
             Failure::NoRoute => ProblemType::NoRoute,
             Failure::KeysFull => ProblemType::IdempotencyKeysFull,
-            Failure::StoreFull => ProblemType::StoreFull,
+            Failure::StoreFull | Failure::MemoryFull => ProblemType::StoreFull,
             Failure::IndexNotReady(_) => ProblemType::IndexNotReady,
             Failure::Skipped => ProblemType::Skipped,
             // A 504, because the client must do the same as after a timeout: retry with the same key.
@@ -159,10 +164,6 @@ impl Problem {
         Problem::new(ProblemType::TooLarge, detail)
     }
 
-    pub(crate) fn repeated_parameter(name: &str) -> Self {
-        Problem::new(ProblemType::RepeatedParameter, format!("the parameter {name:?} is given more than once"))
-    }
-
     pub(crate) fn bad_key(reason: impl Into<String>) -> Self {
         Problem::new(ProblemType::BadIdempotencyKey, reason)
     }
@@ -187,7 +188,7 @@ impl Problem {
     }
 
     pub(crate) fn too_many_bodies() -> Self {
-        let detail = "the node is receiving too many request bodies at once; retry later";
+        let detail = "the node is receiving too many request bodies at once, in total or for this module; retry later";
         Problem { close: true, ..Problem::new(ProblemType::Overloaded, detail) }
     }
 
@@ -218,9 +219,7 @@ impl Problem {
     }
 
     pub(crate) fn method_not_allowed(method: &str, allow: impl Into<String>) -> Self {
-        let allow = allow.into();
-        let detail = format!("{method} is not among the allowed methods: {allow}");
-        Problem { allow: Some(allow), ..Problem::new(ProblemType::MethodNotAllowed, detail) }
+        InvalidRequest::method_not_allowed(method, allow.into()).into()
     }
 
     pub(crate) fn no_module(path: &str) -> Self {
@@ -229,8 +228,7 @@ impl Problem {
     }
 
     pub(crate) fn not_found(path: &str) -> Self {
-        let detail = format!("{path} is not a built-in endpoint; /_/openapi.json lists them");
-        Problem::new(ProblemType::NotFound, detail)
+        InvalidRequest::not_found(path).into()
     }
 
     pub(crate) fn not_implemented(detail: &str) -> Self {
@@ -243,7 +241,7 @@ impl Problem {
     }
 
     /// The caller is authenticated, but not authorized.
-    pub(crate) fn not_allowed(reason: String) -> Self {
+    pub(crate) fn not_allowed(reason: impl Into<String>) -> Self {
         Problem::new(ProblemType::NotAllowed, reason)
     }
 
@@ -254,12 +252,12 @@ impl Problem {
     }
 
     /// A change to a module failed, and the current version stays active.
-    pub(crate) fn not_deployed(reason: String) -> Self {
+    pub(crate) fn not_deployed(reason: impl Into<String>) -> Self {
         Problem::new(ProblemType::NotDeployed, reason)
     }
 
     /// An administrative change was rejected.
-    pub(crate) fn not_changed(reason: String) -> Self {
+    pub(crate) fn not_changed(reason: impl Into<String>) -> Self {
         Problem::new(ProblemType::NotChanged, reason)
     }
 
@@ -267,11 +265,12 @@ impl Problem {
     pub(crate) fn from_change_error(error: ChangeError, rejected: fn(String) -> Problem) -> Self {
         match error {
             ChangeError::Unknown(reason) => Problem::new(ProblemType::ChangeUnconfirmed, reason),
-            ChangeError::Rejected(_) | ChangeError::Outdated => rejected(error.to_string()),
+            ChangeError::Rejected(reason) => Problem { cause: reason.cause, ..rejected(reason.message) },
+            ChangeError::Outdated => rejected(error.to_string()),
         }
     }
 
-    pub(crate) fn not_ready(reason: String) -> Self {
+    pub(crate) fn not_ready(reason: impl Into<String>) -> Self {
         Problem::new(ProblemType::NotReady, reason)
     }
 
@@ -284,24 +283,17 @@ impl Problem {
         }
     }
 
-    /// The document's `outcome` field.
-    pub(crate) fn outcome(&self) -> &'static str {
-        match self.outcome {
-            Outcome::Rejected => "rejected",
-            Outcome::Unknown => "unknown",
-        }
-    }
-
     pub(crate) fn to_json(&self) -> Vec<u8> {
-        let document = Document {
+        let document = ProblemDocument {
+            cause: self.cause,
             r#type: format!("{PROBLEMS}{}", self.kind.name()),
-            title: self.kind.title(),
+            title: self.kind.title().into(),
             status: self.status.as_u16(),
-            detail: &self.detail,
+            detail: self.detail.clone(),
             code: self.grpc_code(),
-            message: &self.detail,
-            outcome: self.outcome(),
-            id: self.id.as_deref(),
+            message: self.detail.clone(),
+            outcome: self.outcome,
+            id: self.id.clone(),
         };
         serde_json::to_vec(&document).expect("strings and a number can always be written as JSON")
     }
@@ -313,7 +305,7 @@ pub(crate) fn code(status: u16) -> u8 {
         400 | 415 | 422 => 3, // INVALID_ARGUMENT
         404 | 410 => 5,       // NOT_FOUND
         403 => 7,             // PERMISSION_DENIED
-        413 | 429 => 8,       // RESOURCE_EXHAUSTED
+        413 | 429 | 507 => 8, // RESOURCE_EXHAUSTED
         409 | 412 => 9,       // FAILED_PRECONDITION
         405 | 501 => UNIMPLEMENTED,
         500 => 13,          // INTERNAL

@@ -11,7 +11,6 @@ pub mod exposition;
 mod grpc;
 mod histogram;
 mod http;
-mod memory;
 mod peers;
 #[cfg(test)]
 mod reference_page;
@@ -27,6 +26,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+use raftlet_budget::memory;
 
 pub use grpc::{GrpcMethod, GrpcMetrics, MethodMetrics};
 pub use histogram::{ExponentialHistogram, Latency, Size};
@@ -85,7 +85,9 @@ pub struct Metrics {
     pub schedule_paused: Gauge<u64, AtomicU64>,
     pub tls_certificate_expiry: Gauge<u64, AtomicU64>,
     memory_bytes: Gauge<u64, AtomicU64>,
+    memory_used_bytes: Gauge<u64, AtomicU64>,
     memory_limit_bytes: Gauge<u64, AtomicU64>,
+    pub memory_alarm: Gauge<u64, AtomicU64>,
     pub queue_bytes: Gauge<u64, AtomicU64>,
     pub commands_failed: Counter,
     pub replays: Counter,
@@ -205,8 +207,18 @@ impl Metrics {
             ),
             (
                 "memory_limit_bytes",
-                "Memory available to the node's process in bytes: the machine's RAM or the cgroup v2 limit, whichever is lower",
+                "Memory available to the node's process in bytes: the lowest of the machine's RAM, the cgroup's limit and --memory-limit",
                 &m.memory_limit_bytes,
+            ),
+            (
+                "memory_used_bytes",
+                "Memory that counts toward that limit, in bytes. It excludes the page cache",
+                &m.memory_used_bytes,
+            ),
+            (
+                "memory_alarm",
+                "1 if writes that add data are rejected because a node is low on memory, otherwise 0",
+                &m.memory_alarm,
             ),
             (
                 "queue_bytes",
@@ -269,8 +281,9 @@ impl Metrics {
     /// Encodes all metrics as OpenMetrics text. `modules` has the path of each module that the caller may see, and its
     /// values in the order of `MODULE_GAUGES`.
     pub fn encode<'a>(&self, modules: impl Iterator<Item = (&'a str, [u64; 7])>) -> String {
-        self.memory_bytes.set(memory::used_bytes());
-        self.memory_limit_bytes.set(memory::limit_bytes());
+        self.memory_bytes.set(memory::resident_bytes());
+        self.memory_used_bytes.set(memory::latest().used_bytes);
+        self.memory_limit_bytes.set(memory::latest().limit_bytes);
         let families: [Family<ModuleLabel, Gauge<u64, AtomicU64>>; 7] = Default::default();
         let mut paths = BTreeSet::new();
         for (path, values) in modules {

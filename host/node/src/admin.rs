@@ -12,12 +12,19 @@ use raftlet_contract::{Header, Method, OPERATOR, Request};
 use raftlet_group::Group;
 use raftlet_http::{
     Admin, Api as _, Backup, BackupFile, CertificateMatch, Client, ClientCertificates, Consistency, DataError,
-    DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange, ScheduleRequest, TOKEN_PREFIX, TokenRequest,
+    DataResponse, ModuleChange, ModuleLines, TOKEN_PREFIX, TokenRequest,
 };
 
+use raftlet_admin::{
+    DataRequest, Deployed, Invitation, ModuleSchedule, ModuleStatus, Node, NodeChange, NodesChanged, Overview,
+    Schedule, ScheduleChanged, ScheduleRequest, Scheduled, StoreEntry, StorePage, Token, TokenChanged, Upgraded,
+};
+use raftlet_budget::Job;
+use raftlet_budget::memory;
 use raftlet_disk::ScratchFile;
 use raftlet_entry::{LogId, ReadAt as _};
 use raftlet_platform::thread;
+use raftlet_program::Rejection;
 use raftlet_program::schedule::{self, ScheduleKey, ScheduledRequest};
 use raftlet_program::{
     Access, Caller, ChangeError, CommandReply, Failure, Feature, KeyRange, ModuleResponse, Order, PREFIX,
@@ -26,8 +33,7 @@ use raftlet_program::{
 use raftlet_raft::identity::random;
 use raftlet_raft::{MemberChange, secret};
 use raftlet_state::snapshot::{BACKUP_BYTES_MAX, PacedFile, write_module, write_without_uploads};
-use raftlet_state::{ROOT, ScheduleChange, State, Token, TokenChange};
-use serde_json::{Value, json};
+use raftlet_state::{ROOT, ScheduleChange, State, TokenChange};
 use tokio::time::timeout;
 
 use crate::deployments::Plan;
@@ -52,32 +58,17 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// The upcoming and the failed scheduled requests of each module.
-    fn scheduled(&self) -> Value {
-        let state = self.group.view.borrow().clone();
-        let modules = state.mounts.iter().map(|mount| {
-            let pending = schedule::pending(&mount.map).take(LIST_ITEMS_MAX).map(|(place, scheduled)| scheduled_json(place, &scheduled));
-            let failed = schedule::failed(&mount.map).take(LIST_ITEMS_MAX).map(|(place, failed)| {
-                let mut item = scheduled_json(place, &failed.scheduled);
-                item["error"] = json!(failed.reason);
-                item
-            });
-            json!({ "path": mount.path(), "pending": pending.collect::<Vec<_>>(), "failed": failed.collect::<Vec<_>>() })
-        });
-        json!({ "paused": state.is_paused, "modules": modules.collect::<Vec<_>>() })
-    }
-
     /// Returns a state in which the module at this path has applied all writes that were acknowledged before the call.
-    pub(super) async fn current_state(&self, path: &str) -> Result<Arc<State>, String> {
+    pub(super) async fn current_state(&self, path: &str) -> Result<Arc<State>, Rejection> {
         // Check before waiting: a quarantined node applies nothing.
         self.group.consensus.serving.may_serve()?;
         let (index, mut view) = (self.wait_for_read_index().await?, self.group.view.clone());
         let covered = timeout(CATCH_UP_TIMEOUT, view.wait_for(|state| state.covers(&[path], index))).await;
         let state = covered.ok().and_then(Result::ok).map(|state| state.clone());
-        state.ok_or_else(|| format!("the module at {path} has not applied entry {index} in time"))
+        state.ok_or_else(|| format!("the module at {path} has not applied entry {index} in time")).map_err(Into::into)
     }
 
-    async fn backup_of(&self, path: &str) -> Result<Backup, String> {
+    async fn backup_of(&self, path: &str) -> Result<Backup, Rejection> {
         let state = self.current_state(path).await?;
         // Until its first deployment has run, a module is only an empty placeholder.
         let deployed = state.mount(path).filter(|mount| mount.is_compiled());
@@ -91,14 +82,18 @@ impl AdminService {
         &self,
         last: LogId,
         write: impl FnOnce(&mut PacedFile) -> Option<io::Result<u64>> + Send + 'static,
-    ) -> Result<Backup, String> {
+    ) -> Result<Backup, Rejection> {
         let (dir, space) = (self.service.process.config.dir.clone(), self.group.space.clone());
-        let written = thread::spawn_blocking(move || {
+        let written = thread::spawn_blocking(Job::inherit(move || {
             let file = ScratchFile::from(tempfile::tempfile_in(dir)?);
-            let written =
-                write(&mut PacedFile::new(file.try_clone()?, Box::new(move |bytes, _| space.check_reserve(bytes))));
+            let written = write(&mut PacedFile::new(
+                file.try_clone()?,
+                Box::new(move |bytes, _| {
+                    Job::check().map_err(io::Error::other).and_then(|()| space.check_reserve(bytes))
+                }),
+            ));
             written.ok_or_else(|| io::Error::other("it has no data yet"))?.map(|bytes| (file, bytes))
-        });
+        }));
         let written = written.await.map_err(|e| e.to_string())?;
         let (file, bytes) = written.map_err(|e| format!("the backup can't be written: {e}"))?;
         Ok(Backup {
@@ -111,7 +106,7 @@ impl AdminService {
     }
 
     /// Waits until this node has applied all writes that were acknowledged before the call, and returns that index.
-    async fn wait_for_read_index(&self) -> Result<u64, String> {
+    async fn wait_for_read_index(&self) -> Result<u64, Rejection> {
         let seconds = CATCH_UP_TIMEOUT.as_secs();
         let index = timeout(CATCH_UP_TIMEOUT, self.group.read_index()).await.map_err(|_| {
             format!(
@@ -125,7 +120,8 @@ impl AdminService {
             Ok(Err(_)) => Err("this node's state machine has stopped".into()),
             Err(_) => Err(format!(
                 "this node has not applied entry {index} within {seconds} s; try another node with --admin"
-            )),
+            )
+            .into()),
         }
     }
 }
@@ -135,8 +131,12 @@ const LIST_ITEMS_MAX: usize = 100;
 /// Keys and values are truncated to this many characters.
 const DISPLAY_CHARS_MAX: usize = 500;
 
-fn scheduled_json(ScheduleKey { time_ms, number }: ScheduleKey, request: &ScheduledRequest) -> Value {
-    json!({ "id": format!("{time_ms}-{number}"), "name": request.name, "time_ms": time_ms })
+fn scheduled(
+    ScheduleKey { time_ms, number }: ScheduleKey,
+    request: ScheduledRequest,
+    error: Option<String>,
+) -> Scheduled {
+    Scheduled { id: format!("{time_ms}-{number}"), name: request.name, time_ms, error }
 }
 
 /// Formats bytes for display: text with escaped control characters, or the length and start of binary data.
@@ -160,7 +160,7 @@ fn display_bytes(bytes: &[u8]) -> String {
 
 #[async_trait]
 impl Admin for AdminService {
-    async fn snapshot(&self, module: Option<&str>) -> Result<Backup, String> {
+    async fn snapshot(&self, module: Option<&str>) -> Result<Backup, Rejection> {
         if let Some(path) = module {
             return self.backup_of(path).await;
         }
@@ -189,13 +189,12 @@ impl Admin for AdminService {
         change: ModuleChange,
         tenant: Option<&Scope>,
         revoked: &mut Vec<String>,
-    ) -> Result<Vec<u8>, ChangeError> {
+    ) -> Result<Deployed, ChangeError> {
         let quota_bytes = self.service.process.config.settings.disk.quota_bytes;
-        let done = Plan { group: &self.group, quota_bytes, path, tenant }.execute(change, revoked).await?;
-        Ok(done.to_string().into_bytes())
+        Plan { group: &self.group, quota_bytes, path, tenant }.execute(change, revoked).await
     }
 
-    async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String> {
+    async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, Rejection> {
         // So that an earlier removal isn't taken for one during the restore. Without a quorum, the restore fails later.
         drop(self.wait_for_read_index().await);
         let (config, state) = (&self.service.process.config, self.group.view.borrow().clone());
@@ -205,10 +204,16 @@ impl Admin for AdminService {
             (by_level, "run `raftlet cluster upgrade`, because larger ones need feature level 4"),
             (plan.backup_bytes_max(&state)?, "it can't fit into the module's quota (store_bytes_max)"),
             (self.group.space.state().free_bytes / 2, "this node needs more free disk space to receive and log it"),
+            (
+                memory::latest().spare_bytes() / 5 * 2,
+                "this node needs 2.5 times its size in free memory (--memory-limit)",
+            ),
         ];
-        let (bytes_max, remedy) = limits.into_iter().min().expect("there are three");
+        let (bytes_max, remedy) = limits.into_iter().min().expect("there are four");
         let file = tempfile::tempfile_in(&config.dir).map_err(|e| format!("this node can't store the backup: {e}"))?;
+        let space = self.group.space.clone();
         Ok(BackupFile {
+            check_space: Box::new(move |bytes| space.check_reserve(bytes)),
             file: file.into(),
             bytes_max,
             remedy,
@@ -263,32 +268,32 @@ impl Admin for AdminService {
         Err(RequestError::Outdated)
     }
 
-    fn modules(&self, scope: Option<&Scope>) -> Vec<u8> {
+    fn modules(&self, scope: Option<&Scope>) -> Vec<ModuleStatus> {
         let state = self.group.view.borrow().clone();
         let visible = state.mounts.iter().filter(|mount| scope.is_none_or(|scope| scope.has_module(mount.path())));
         let visible = visible.filter(|mount| mount.is_compiled());
-        json!(visible.map(|mount| module_status(mount)).collect::<Vec<_>>()).to_string().into_bytes()
+        visible.map(|mount| module_status(mount)).collect()
     }
 
     fn enforces_tenant_scopes(&self) -> bool {
         self.group.view.borrow().has(Feature::TenantTokens)
     }
 
-    async fn nodes(&self) -> Vec<u8> {
-        json!(self.group.consensus.members.list_from_leader().await).to_string().into_bytes()
+    async fn nodes(&self) -> Vec<Node> {
+        self.service.nodes().await
     }
 
-    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError> {
+    async fn change_nodes(&self, change: NodeChange) -> Result<NodesChanged, ChangeError> {
         let members = &self.group.consensus.members;
         let change = match change {
             NodeChange::Invite { expires_in, is_learner, replaces } => {
                 let invitation = members.invite(expires_in, is_learner, replaces)?;
-                return Ok(json!({ "invitation": invitation }).to_string().into_bytes());
+                return Ok(NodesChanged::Invited(Invitation { invitation }));
             }
             NodeChange::Uninvite(invitation) => {
                 let (id, expires_ms) = members.verify_invitation(&invitation)?;
                 self.group.deployer.change_tokens(&TokenChange::RevokeInvitation(id, expires_ms)).await?;
-                return Ok(self.nodes().await);
+                return Ok(NodesChanged::Nodes(self.nodes().await));
             }
             NodeChange::TransferLeadership(to) => {
                 members.transfer_leadership(to).await?;
@@ -299,7 +304,7 @@ impl Admin for AdminService {
                     }
                 };
                 _ = tokio::time::timeout(Duration::from_secs(1), all_reachable).await;
-                return Ok(self.nodes().await);
+                return Ok(NodesChanged::Nodes(self.nodes().await));
             }
             NodeChange::Remove(id) => MemberChange::Remove(id),
             NodeChange::Promote(id) => MemberChange::Promote(id),
@@ -317,29 +322,32 @@ impl Admin for AdminService {
             };
             self.group.deployer.renew_secret().await.map_err(secret_error)?;
         }
-        Ok(self.nodes().await)
+        Ok(NodesChanged::Nodes(self.nodes().await))
     }
 
-    async fn upgrade(&self) -> Result<Vec<u8>, ChangeError> {
+    async fn upgrade(&self) -> Result<Upgraded, ChangeError> {
         let done = self.group.deployer.upgrade().await?;
         let level = self.group.view.borrow().level;
-        Ok(json!({ "index": done.map(|done| done.index), "level": level }).to_string().into_bytes())
+        Ok(Upgraded { index: done.map(|done| done.index), level })
     }
 
-    fn tokens(&self) -> Vec<u8> {
+    fn tokens(&self) -> Vec<Token> {
         let state = self.group.view.borrow().clone();
-        let token = |(credential, Token { caller, created_ms, used_ms }): (&_, &Token)| {
-            json!({
-                "name": caller.name, "role": caller.access.name(), "groups": caller.groups, "path": caller.path.path(),
-                "prefix": caller.path.is_prefix(), "created_ms": created_ms, "used_ms": used_ms,
-                "trusts_several_cas": self.client_certificates.trusts_several_cas(credential, caller),
-                "any_certificate_name": self.client_certificates.is_for_any_name(credential),
-            })
+        let token = |(credential, raftlet_state::Token { caller, created_ms, used_ms }): (&_, &_)| Token {
+            name: caller.name.clone(),
+            role: caller.access.name().into(),
+            groups: caller.groups.clone(),
+            path: caller.path.path().into(),
+            prefix: caller.path.is_prefix(),
+            created_ms: *created_ms,
+            used_ms: *used_ms,
+            trusts_several_cas: self.client_certificates.trusts_several_cas(credential, caller),
+            any_certificate_name: self.client_certificates.is_for_any_name(credential),
         };
-        json!(state.tokens.iter().map(token).collect::<Vec<_>>()).to_string().into_bytes()
+        state.tokens.iter().map(token).collect()
     }
 
-    async fn change_tokens(&self, request: TokenRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_tokens(&self, request: TokenRequest) -> Result<TokenChanged, ChangeError> {
         let (mut token, mut note) = (None, None);
         let is_limited = self.enforces_tenant_scopes();
         let is_for_all = |caller: &Caller| caller.access == Access::Admin && caller.path.is_restricted() && !is_limited;
@@ -356,7 +364,7 @@ impl Admin for AdminService {
                     let level = Feature::CertificateIssuers.level();
                     self.group.view.borrow().check_level(level, "tokens with a certificate issuer are")?;
                 }
-                note = self.client_certificates.check(&certificate)?;
+                note = self.client_certificates.check(&certificate)?.map(Into::into);
                 // Repeating a grant succeeds, so that scripts can run again.
                 let exists = || {
                     self.group
@@ -367,7 +375,7 @@ impl Admin for AdminService {
                         .is_some_and(|existing| existing.caller == caller)
                 };
                 if exists() && self.wait_for_read_index().await.is_ok() && exists() {
-                    return Ok(json!({ "token": null, "all": all, "note": note }).to_string().into_bytes());
+                    return Ok(TokenChanged { token, all, note });
                 }
                 let other = || {
                     let name = self.group.view.borrow().tokens.get(&certificate.credential())?.caller.name.clone();
@@ -388,29 +396,20 @@ impl Admin for AdminService {
             }
         };
         self.group.deployer.change_tokens(&change).await?;
-        Ok(json!({ "token": token, "all": all, "note": note }).to_string().into_bytes())
+        Ok(TokenChanged { token, all, note })
     }
 
-    async fn overview(&self) -> Vec<u8> {
-        let nodes = self.group.consensus.members.list_from_leader().await;
+    async fn overview(&self) -> Overview {
         let problems = self.logs.problems.read().recent;
-        let log: Vec<_> =
-            problems.iter().rev().take(LIST_ITEMS_MAX).map(|line| String::from_utf8_lossy(line)).collect();
-        let overview = json!({
-            "status": self.service.status(None),
-            "nodes": nodes,
-            "low_on_disk": self.group.consensus.low_on_disk(),
-            "schedule": self.scheduled(),
-            "log": log,
-        });
-        overview.to_string().into_bytes()
+        let log = problems.iter().rev().take(LIST_ITEMS_MAX).map(|line| String::from_utf8_lossy(line).into()).collect();
+        Overview { schedule: Some(self.schedule()), log: Some(log), ..self.service.build_overview(None).await }
     }
 
     fn metrics(&self) -> String {
         self.service.metrics(None)
     }
 
-    fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<Vec<u8>> {
+    fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<StorePage> {
         let state = self.group.view.borrow().clone();
         let store = &state.mount(path)?.map;
         let start = after.map_or_else(|| prefix.to_vec(), |after| [after, &[0]].concat());
@@ -420,25 +419,31 @@ impl Admin for AdminService {
         let next = found.next().and(page.last()).map(|(key, _)| percent_encode(key, NON_ALPHANUMERIC).to_string());
         let entries: Vec<_> = page
             .iter()
-            .map(|(key, value)| json!({ "key": display_bytes(key), "value": display_bytes(value) }))
+            .map(|(key, value)| StoreEntry { key: display_bytes(key), value: display_bytes(value) })
             .collect();
-        Some(json!({ "entries": entries, "next": next }).to_string().into_bytes())
+        Some(StorePage { entries, next })
     }
 
-    async fn data(
-        &self,
-        path: &str,
-        request: DataRequest,
-        is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<DataResponse, DataError> {
-        self.serve_data(path, request, is_authorized).await
+    async fn data(&self, path: &str, request: DataRequest) -> Result<DataResponse, DataError> {
+        self.serve_data(path, request).await
     }
 
-    fn schedule(&self) -> Vec<u8> {
-        self.scheduled().to_string().into_bytes()
+    fn schedule(&self) -> Schedule {
+        let state = self.group.view.borrow().clone();
+        let modules = state.mounts.iter().map(|mount| {
+            let pending = schedule::pending(&mount.map).map(|(key, request)| scheduled(key, request, None));
+            let failed =
+                schedule::failed(&mount.map).map(|(key, failed)| scheduled(key, failed.scheduled, Some(failed.reason)));
+            ModuleSchedule {
+                path: mount.path().into(),
+                pending: pending.take(LIST_ITEMS_MAX).collect(),
+                failed: failed.take(LIST_ITEMS_MAX).collect(),
+            }
+        });
+        Schedule { paused: state.is_paused, modules: modules.collect() }
     }
 
-    async fn change_schedule(&self, request: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_schedule(&self, request: ScheduleRequest) -> Result<ScheduleChanged, ChangeError> {
         let parse_key = |id: &str| {
             let (time_ms, number) = id.split_once('-')?;
             Some(ScheduleKey { time_ms: time_ms.parse().ok()?, number: number.parse().ok()? })
@@ -452,7 +457,7 @@ impl Admin for AdminService {
             ScheduleRequest::Drop(path, id) => ScheduleChange::Drop(path, parse_id(&id)?),
         };
         let done = self.group.deployer.change_schedule(&change).await?;
-        Ok(json!({ "change": done.result.as_ref().map(|change| &change.message).ok() }).to_string().into_bytes())
+        Ok(ScheduleChanged { change: done.result.as_ref().map(|change| change.message.clone()).ok() })
     }
 
     fn module_lines(&self) -> ModuleLines {

@@ -165,5 +165,5 @@ fn trusted(dir: &Path) -> Result<Vec<secret::Key>, String> {
 }
 
 fn authority(key: &secret::Key) -> Result<String, String> {
-    CertificateAuthority::of(key).map(|authority| authority.pem().to_owned())
+    CertificateAuthority::of(key).map(|authority| authority.pem().to_owned()).map_err(Into::into)
 }

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_admin::DataChanged;
+use raftlet_admin::DataRequest;
 use raftlet_contract::record_keys::to_hex;
 use raftlet_contract::sql::{Rows, Value};
 use raftlet_group::data::{self, Import, Page, Selection};
-use raftlet_http::{DataError, DataRequest, DataResponse};
+use raftlet_http::{DataError, DataResponse};
 use raftlet_platform::thread;
-use raftlet_program::{ChangeError, database};
+use raftlet_program::Rejection;
+use raftlet_program::database;
 use raftlet_state::Mount;
 use serde_json::json;
 
@@ -16,25 +19,20 @@ use crate::admin::AdminService;
 
 /// How many blocks of a database an export reads at once.
 const CHUNK_BLOCKS: u32 = 64;
+/// How much of a SQL result is encoded at once.
+const CHUNK_BYTES: usize = 64 << 10;
 
 impl AdminService {
-    pub(super) async fn serve_data(
-        &self,
-        path: &str,
-        request: DataRequest,
-        is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<DataResponse, DataError> {
+    pub(super) async fn serve_data(&self, path: &str, request: DataRequest) -> Result<DataResponse, DataError> {
         let is_stale = matches!(request, DataRequest::List { is_stale: true, .. });
         let state = if is_stale { Ok(self.group.view.borrow().clone()) } else { self.current_state(path).await };
         let mount = state.map_err(DataError::Unavailable)?.mount(path).filter(|mount| mount.is_compiled()).cloned();
         let (mount, deployer) = (Arc::new(mount.ok_or(DataError::NoModule)?), &self.group.deployer);
-        let changed = |count: u64| DataResponse::Json(json!({ "changes": count }).to_string().into());
+        let changed = |changes| DataResponse::Changed(DataChanged { changes });
         match request {
             DataRequest::List { table, prefix, key, after, limit, for_display, .. } => {
                 let (selection, page) = (Selection { table, prefix, key }, Page { after, limit, for_display });
-                read(mount, move |mount| data::page(&mount, &selection, &page))
-                    .await
-                    .map(|page| DataResponse::Json(page.into()))
+                read(mount, move |mount| data::page(&mount, &selection, &page)).await.map(DataResponse::Page)
             }
             DataRequest::Export { table } => {
                 let is_migrating = mount.migration.is_some();
@@ -46,20 +44,15 @@ impl AdminService {
             }
             DataRequest::Import { lines, first_line, table, force, is_dry_run } => {
                 let import = Import { lines, first_line, table, force, is_dry_run };
-                deployer.import(path, import, is_authorized).await.map(changed).map_err(DataError::Change)
+                deployer.import(path, import).await.map(changed).map_err(DataError::Change)
             }
             DataRequest::Delete { table, key } => {
                 let change = read(mount, move |mount| data::deletion(&mount, table.as_deref(), &key)).await?;
-                deployer.change_one(path, change, is_authorized).await.map(|_| changed(1)).map_err(DataError::Change)
+                deployer.change_one(path, change).await.map(|_| changed(1)).map_err(DataError::Change)
             }
             DataRequest::Sql { statements, may_write } => {
-                let rows = deployer.run_sql(mount, (statements, may_write), is_authorized).await;
-                let rows = rows.map_err(DataError::Change)?;
-                // The statements may have written, so a failure here is no rejection.
-                let encoded = thread::spawn_blocking(move || rows_json(&rows)).await;
-                let failed =
-                    |reason| DataError::Change(ChangeError::Unknown(format!("the result can't be sent: {reason}")));
-                encoded.map(DataResponse::Json).map_err(failed)
+                let rows = deployer.run_sql(mount, (statements, may_write)).await;
+                Ok(DataResponse::Rows(Box::new(rows_json(rows.map_err(DataError::Change)?))))
             }
             DataRequest::ExportDatabase => {
                 mount.check_has_sql().map_err(DataError::NotFound)?;
@@ -71,30 +64,92 @@ impl AdminService {
     }
 }
 
-fn rows_json(rows: &Rows) -> Vec<u8> {
-    let value = |value: &Value| match value {
-        Value::Null => json!(null),
-        Value::Integer(number) => json!(number),
-        Value::Real(number) if number.is_infinite() => json!(if *number > 0.0 { "Inf" } else { "-Inf" }),
-        Value::Real(number) => json!(number),
-        Value::Text(text) => json!(text),
-        Value::Blob(bytes) => json!({ "hex": to_hex(bytes) }),
+/// [`raftlet_admin::SqlRows`], in chunks. One value can span several.
+fn rows_json(rows: Arc<Rows>) -> impl Iterator<Item = Bytes> {
+    let (columns, width) = (json!(Vec::from_iter(rows.columns.iter().map(|column| &column.name))), rows.columns.len());
+    let mut text = Some(format!("{{\"columns\":{columns},\"changes\":{},\"rows\":[", rows.changes));
+    let (mut at, mut offset) = (0, 0);
+    std::iter::from_fn(move || {
+        let mut chunk = text.take()?;
+        while let Some(value) = rows.values.get(at) {
+            if offset == 0 {
+                chunk += if at == 0 {
+                    "["
+                } else if at % width == 0 {
+                    "],["
+                } else {
+                    ","
+                };
+            }
+            offset = write_value(&mut chunk, value, offset);
+            at += usize::from(offset == 0);
+            if chunk.len() >= CHUNK_BYTES {
+                text = Some(String::new());
+                return Some(chunk.into());
+            }
+        }
+        Some((chunk + if at == 0 { "]}" } else { "]]}" }).into())
+    })
+}
+
+/// Appends the part of a value that begins at `offset`. Returns the offset of the next part, or 0 after the last.
+fn write_value(to: &mut String, value: &Value, offset: usize) -> usize {
+    let ([open, close], part, end, length) = match value {
+        Value::Text(text) => {
+            let end = text.floor_char_boundary(offset + CHUNK_BYTES);
+            let quoted = json!(text[offset..end]).to_string();
+            (["\""; 2], quoted[1..quoted.len() - 1].into(), end, text.len())
+        }
+        Value::Blob(bytes) => {
+            let end = bytes.len().min(offset + CHUNK_BYTES);
+            (["{\"hex\":\"", "\"}"], to_hex(&bytes[offset..end]), end, bytes.len())
+        }
+        Value::Real(number) if number.is_infinite() => {
+            (["\""; 2], if *number > 0.0 { "Inf" } else { "-Inf" }.into(), 0, 0)
+        }
+        Value::Real(number) => ([""; 2], json!(number).to_string(), 0, 0),
+        Value::Integer(number) => ([""; 2], number.to_string(), 0, 0),
+        Value::Null => ([""; 2], "null".into(), 0, 0),
     };
-    let columns = Vec::from_iter(rows.columns.iter().map(|column| &column.name));
-    // Row by row, because a tree of JSON values would take several times the memory.
-    let mut text = format!("{{\"columns\":{},\"changes\":{},\"rows\":[", json!(columns), rows.changes);
-    for (at, row) in rows.iter().enumerate() {
-        text += if at == 0 { "" } else { "," };
-        text += &serde_json::Value::from_iter(row.iter().map(value)).to_string();
-    }
-    (text + "]}").into()
+    to.extend([if offset == 0 { open } else { "" }, &part, if end == length { close } else { "" }]);
+    if end == length { 0 } else { end }
 }
 
 /// Looking for tables can scan the whole store.
 async fn read<T: Send + 'static>(
     mount: Arc<Mount>,
-    work: impl FnOnce(Arc<Mount>) -> Result<T, String> + Send + 'static,
+    work: impl FnOnce(Arc<Mount>) -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, DataError> {
     let read = thread::spawn_blocking(move || work(mount)).await;
-    read.map_err(|reason| DataError::Unavailable(reason.to_string()))?.map_err(DataError::NotFound)
+    read.map_err(|reason| DataError::Unavailable(reason.to_string().into()))?.map_err(DataError::NotFound)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlet_contract::sql::Column;
+
+    use super::*;
+
+    #[test]
+    fn a_result_of_any_size_is_valid_json_in_small_chunks() {
+        for (count, length) in [(0, 0), (1, 0), (3, CHUNK_BYTES), (2, 3 * CHUNK_BYTES + 1), (5_000, 1)] {
+            let (text, blob) = ("\0€\"".repeat(length), vec![7; length]);
+            let row = [
+                Value::Text(text.clone()),
+                Value::Blob(blob.clone()),
+                Value::Null,
+                Value::Real(f64::INFINITY),
+                Value::Integer(-1),
+            ];
+            let columns = vec![Column { name: "c".into(), declared_type: String::new() }; row.len()];
+            let chunks = Vec::from_iter(rows_json(Arc::new(Rows {
+                columns,
+                values: vec![row; count].concat(),
+                ..Rows::default()
+            })));
+            let parsed: raftlet_admin::SqlRows = serde_json::from_slice(&chunks.concat()).unwrap();
+            assert!(json!(parsed.rows) == json!(vec![json!([text, { "hex": to_hex(&blob) }, null, "Inf", -1]); count]));
+            assert!(chunks.iter().all(|chunk| chunk.len() < 8 * CHUNK_BYTES));
+        }
+    }
 }

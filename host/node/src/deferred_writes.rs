@@ -55,7 +55,11 @@ impl Service {
             }
             (state.queue_key(&path), path, response.index)
         };
-        if self.check_accepts_commands().is_err() {
+        let limits = &self.process.config.settings.limits;
+        if self.check_accepts_commands().is_err()
+            || self.group.rejects_growth()
+            || requested.len() > limits.header_bytes_max
+        {
             return;
         }
         let key = (path.clone(), query.to_owned());

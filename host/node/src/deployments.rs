@@ -2,13 +2,17 @@
 //! Deploying, rolling back and restoring all create a module through [`Plan::new_module`].
 
 use bytes::Bytes;
+use raftlet_admin::ModuleSpec;
+use raftlet_admin::{Deployed, ModuleChanged, RestoreProgress};
 use raftlet_group::{CheckedBackup, Group, NewModule};
-use raftlet_http::{ModuleChange, ModuleSpec};
+use raftlet_http::ModuleChange;
+use raftlet_program::Rejection;
+use raftlet_program::RejectionCause;
 use raftlet_program::{ChangeError, Feature, Limits, SHARED_LIMITS, Scope};
 use raftlet_state::idempotency::IdempotencyLimits;
 use raftlet_state::snapshot::BACKUP_BYTES_MAX;
 use raftlet_state::{Exposure, ROOT, ReachChange, Retained, State, TokenChange};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::status_types::module_status;
 
@@ -28,7 +32,7 @@ pub(super) struct Plan<'a> {
 
 impl Plan<'_> {
     /// Returns the response for the operator. Adds the names of the tokens that it revokes to `revoked`.
-    pub async fn execute(&self, change: ModuleChange, revoked: &mut Vec<String>) -> Result<Value, ChangeError> {
+    pub async fn execute(&self, change: ModuleChange, revoked: &mut Vec<String>) -> Result<Deployed, ChangeError> {
         let (subject, remedy) = match change {
             ModuleChange::Rollback => {
                 ("the previous version", "deploy a build of that version whose `migrate` converts the data back")
@@ -39,18 +43,15 @@ impl Plan<'_> {
             _ => ("the new version", "correct its `migrate` function and deploy it again"),
         };
         self.change(change, revoked).await.map_err(|error| match error {
-            // Matches the wording in `raftlet-state`; the system tests of deployments check that.
-            ChangeError::Rejected(reason) => ChangeError::Rejected(match reason.strip_prefix("its migration from ") {
-                Some(rest) => {
-                    format!("{subject}'s migration from {rest}. Nothing has changed at {}; {remedy}", self.path)
-                }
-                None => reason,
-            }),
+            ChangeError::Rejected(reason) if reason.cause == RejectionCause::Migration => reason
+                .cause
+                .with(format!("{subject}'s {reason}. Nothing has changed at {}; {remedy}", self.path))
+                .into(),
             other => other,
         })
     }
 
-    async fn change(&self, change: ModuleChange, revoked: &mut Vec<String>) -> Result<Value, ChangeError> {
+    async fn change(&self, change: ModuleChange, revoked: &mut Vec<String>) -> Result<Deployed, ChangeError> {
         let (deployer, path) = (&self.group.deployer, self.path);
         // A change is logged only if the state that it was planned on is unchanged. Otherwise it could undo another
         // one that this node hasn't applied yet, and so make a module public again, or lift a tenant's limit.
@@ -69,6 +70,9 @@ impl Plan<'_> {
         let state = self.group.view.borrow().clone();
         let is_new = state.mount(path).is_none();
         let mut warnings = Vec::new();
+        if let ModuleChange::Restore { progress, .. } | ModuleChange::ImportDatabase { progress, .. } = &change {
+            progress.send_replace(RestoreProgress { phase: "verifying".into(), bytes: None });
+        }
         let is_restore = matches!(change, ModuleChange::Restore { .. });
         let done = match change {
             ModuleChange::DryRun(payload) => {
@@ -76,7 +80,7 @@ impl Plan<'_> {
                 let checked = deployer.check_settings(&new).await?;
                 let mut report = deployer.dry_run(new).await?;
                 report.warnings.extend(checked.warnings.iter().cloned());
-                return Ok(json!(report));
+                return Ok(Deployed::DryRun(Box::new(report)));
             }
             ModuleChange::Deploy(payload) => {
                 let revoke_tokens = payload.revoke_tokens && is_new;
@@ -109,20 +113,9 @@ impl Plan<'_> {
             ModuleChange::Restore { backup, revoke_tokens, progress, .. } => {
                 self.check_path(&state)?;
                 let tenant_bytes_max = self.tenant.map(|_| self.backup_bytes_max(&state)).transpose()?;
-                let CheckedBackup { payload, module, store_bytes, reach } =
-                    deployer.read_backup(path, backup.clone(), tenant_bytes_max).await?;
+                let CheckedBackup { payload, module, reach } =
+                    deployer.read_backup(path, backup.clone(), self.limits(&state, &[])?, tenant_bytes_max).await?;
                 warnings.extend(lost_hosts(&state, path, &reach).filter(|_| is_new));
-                // Before the backup is replicated, and before a module is created for it.
-                let bytes_max = self.limits(&state, &[])?.store_bytes_max;
-                if (1..store_bytes).contains(&bytes_max) {
-                    let module = if is_new { " MODULE" } else { "" };
-                    let reason = format!(
-                        "the backup has {store_bytes} bytes of data, but the module is limited to {bytes_max} \
-                         (store_bytes_max); raise store_bytes_max first, with `raftlet module deploy{module} --at {path} \
-                         --limit store_bytes_max=SIZE`"
-                    );
-                    return Err(reason.into());
-                }
                 let spec = ModuleSpec { module, ..ModuleSpec::default() };
                 let new = is_new.then(|| self.new_module(&state, spec, basis)).transpose()?;
                 let revoke = async {
@@ -146,46 +139,48 @@ impl Plan<'_> {
         }
         let is_new_or_gone = is_new || now.mount(path).is_none();
         let tokens = tokens(&now, path).into_iter().filter(|_| is_new_or_gone && self.tenant.is_none());
-        Ok(json!({
-            "index": done.as_ref().map(|done| done.index),
-            "change": change.map(|change| &change.message),
-            "keys_migrated": change.map(|change| change.keys_migrated),
-            "module": now.mount(path).map(module_status),
-            "maintenance_started": now.mount(path).is_some_and(|after| {
+        Ok(Deployed::Changed(Box::new(ModuleChanged {
+            index: done.as_ref().map(|done| done.index),
+            change: change.map(|change| change.message.clone()),
+            keys_migrated: change.map(|change| change.keys_migrated),
+            module: now.mount(path).map(module_status),
+            maintenance_started: now.mount(path).is_some_and(|after| {
                 let before = state.mount(path).filter(|before| before.restored == after.restored);
                 before.is_none_or(|before| before.restarts_maintenance(after.module.compiled.digest()))
             }),
-            "warnings": warnings,
-            "tokens": tokens.map(|(name, _)| name).collect::<Vec<_>>(),
-            "revoked_tokens": revoked,
-            "limits_retained": state.retained.contains_key(path) || now.retained.contains_key(path),
-        }))
+            warnings,
+            tokens: tokens.map(|(name, _)| name).collect(),
+            revoked_tokens: revoked.clone(),
+            limits_retained: state.retained.contains_key(path) || now.retained.contains_key(path),
+        })))
     }
 
     /// The size above which a backup can't fit into the module's quota, with and without compression.
-    pub fn backup_bytes_max(&self, state: &State) -> Result<u64, String> {
+    pub fn backup_bytes_max(&self, state: &State) -> Result<u64, Rejection> {
         let quota = self.limits(state, &[])?.store_bytes_max;
         let others = BACKUP_BYTES_MAX.saturating_add(self.idempotency_limits(state, quota).bytes_max);
         Ok(if quota == 0 { u64::MAX } else { quota.saturating_mul(2).saturating_add(others) })
     }
 
     /// Each module has its own quota, so a tenant may create a module only at its own path.
-    fn check_path(&self, state: &State) -> Result<(), String> {
+    fn check_path(&self, state: &State) -> Result<(), Rejection> {
         match self.tenant.map(Scope::module) {
             Some(tenant_path) if tenant_path != self.path && state.mount(self.path).is_none() => Err(format!(
                 "no module is deployed at {}, and only the cluster's operators can create one other than {tenant_path}",
                 self.path
-            )),
+            )
+            .into()),
             Some(_) if state.retained.get(self.path).is_some_and(|retained| retained.was_by_host_only) => Err(format!(
                 "the module that was removed at {} was deployed with --host-only, so only the cluster's operators can \
                  deploy the next one",
                 self.path
-            )),
+            )
+            .into()),
             _ => Ok(()),
         }
     }
 
-    fn new_module(&self, state: &State, spec: ModuleSpec, basis: Option<u64>) -> Result<NewModule, String> {
+    fn new_module(&self, state: &State, spec: ModuleSpec, basis: Option<u64>) -> Result<NewModule, Rejection> {
         self.check_path(state)?;
         let ModuleSpec { module, limits, settings: set, hosts, host_only, public, .. } = spec;
         let path = self.path;
@@ -208,7 +203,7 @@ impl Plan<'_> {
     }
 
     /// The module that was at the path before the present one. A rollback by the cluster's operators restores its limits, too.
-    fn previous_module(&self, state: &State, basis: Option<u64>) -> Result<NewModule, String> {
+    fn previous_module(&self, state: &State, basis: Option<u64>) -> Result<NewModule, Rejection> {
         let path = self.path;
         let mount = state.mount(path).ok_or_else(|| format!("no module is deployed at {path}"))?;
         let previous = mount
@@ -225,7 +220,7 @@ impl Plan<'_> {
     }
 
     /// The limits of the module at the path, or of the one that was removed there, or the defaults; with those in `set` replaced.
-    fn limits(&self, state: &State, set: &[(String, u64)]) -> Result<Limits, String> {
+    fn limits(&self, state: &State, set: &[(String, u64)]) -> Result<Limits, Rejection> {
         let current = state.mount(self.path).map(|mount| mount.module.active.activation.limits);
         // Without a share, one tenant could use up the disk quota, and nobody could write.
         let has_share = self.path != ROOT && state.has(Feature::StoreQuotas);
@@ -243,7 +238,7 @@ impl Plan<'_> {
             serde_json::from_value::<Limits>(limits.clone())
                 .map_err(|_| format!("{name} must be at most {}", u32::MAX))?;
         }
-        serde_json::from_value(limits).map_err(|e| format!("invalid value for a limit: {e}"))
+        serde_json::from_value(limits).map_err(|e| format!("invalid value for a limit: {e}").into())
     }
 
     /// The idempotency limits of the module at the path, or of the one that was removed there, or the defaults for this quota.

@@ -2,8 +2,9 @@
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// For peers, the log, snapshots, the runtime and operators. A cluster of seven needs less than half of it.
-const RESERVED: u64 = 200;
+/// The admin port's connections and uploads take up to 224. Peers, the log, snapshots and the runtime need fewer than 100 in a cluster
+/// of seven.
+const RESERVED: u64 = 324;
 
 /// Raises the soft limit on open files to the hard limit, and returns how many of the `wanted` client connections fit.
 pub(super) fn for_clients(wanted: usize) -> usize {
@@ -44,7 +45,7 @@ mod tests {
     fn descriptors_are_reserved_for_peers_and_files() {
         assert_eq!(fitting(None, 10_000), 10_000);
         assert_eq!(fitting(Some(1_048_576), 10_000), 10_000);
-        assert_eq!(fitting(Some(1024), 10_000), 824);
+        assert_eq!(fitting(Some(1024), 10_000), 700);
         assert_eq!(fitting(Some(256), 10_000), 128);
         assert_eq!(fitting(Some(1024), 5), 5);
     }

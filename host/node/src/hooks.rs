@@ -17,6 +17,7 @@ use raftlet_contract::{
     ArchivedReply, ArchivedRequest, BEFORE, Batch, Header, IDEMPOTENCY_KEY, Method, OMIT_HEADERS, Request, evades,
     matches_route,
 };
+use raftlet_program::ModuleReply;
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Description, Failure, Feature, ModuleResponse, PREFIX, RequestError,
     RequestId,
@@ -149,7 +150,11 @@ impl Service {
         };
         // Prefer the module's own error or redirect. Any other response would look like a successful write.
         let is_unrouted = reply.is_some_and(|reply| (300..500).contains(&reply.status.to_native()));
+        let limit_bytes = self.process.config.settings.limits.body_bytes_max;
         Ok(match (screening, marked.zip(reply)) {
+            (Interception::Hook, Some((_, reply))) if reply.status < 400 && reply.body.len() > limit_bytes => {
+                return Err(RequestError::HookTooLarge { limit_bytes, flag: "--body-bytes-max" });
+            }
             (Interception::Hook, Some((mark, reply))) if reply.status < 400 => Ok(after_hook(request, mark, reply)),
             (Interception::NoRoute, _) if !is_unrouted => {
                 response.reply = CommandReply::Failed(Failure::NoRoute);
@@ -184,6 +189,10 @@ impl Service {
             return self.submit_batch(archive, count, basis).await;
         };
         let (mut logged, mut later, mut local) = (Vec::new(), Vec::new(), LocalResponses::default());
+        let (mut logged_bytes, limit_bytes) =
+            (0, self.process.config.settings.limits.bulk_bytes_max.max(archive.len()));
+        let module = self.group.view.borrow().queue_key_of_batch(&archive);
+        let mut permit = self.group.batcher.reserve(0, module)?;
         for (at, (command, screening)) in commands.into_iter().enumerate() {
             // A read sees the writes before it.
             if screening == Some(Interception::Read) && !logged.is_empty() {
@@ -191,10 +200,24 @@ impl Service {
                 continue;
             }
             match self.before(client, command, basis).await? {
-                Ok(command) => logged.push(command),
+                Ok(command) => {
+                    logged_bytes += command.body.len()
+                        + command
+                            .headers
+                            .iter()
+                            .find(|header| header.name == CONTENT_TYPE)
+                            .map_or(0, |header| header.value.len());
+                    logged.push(command);
+                }
                 Err(response) => local.add(at, response),
             }
+            if logged_bytes > limit_bytes {
+                return Err(RequestError::HookTooLarge { limit_bytes, flag: "--bulk-bytes-max" });
+            }
+            permit.resize(logged_bytes + local.bytes)?;
         }
+        // The batcher charges the commands from here on.
+        permit.resize(local.bytes)?;
         let mut submitted = None;
         if !logged.is_empty() {
             let (count, archive) = (logged.len(), Batch { commands: logged }.to_bytes());
@@ -204,6 +227,9 @@ impl Service {
             // The writes were applied, so the batch as a whole can no longer be refused.
             let path = query.path.clone();
             match self.group.reads.hook(client, query).await {
+                Ok(response) if permit.resize(local.bytes + response.reply.bytes()).is_err() => {
+                    drop(local.replies.insert(at, CommandReply::Failed(Failure::BatchBudget)))
+                }
                 Ok(response) if !self.group.view.borrow().changed_since(basis, &path) => local.add(at, response),
                 _ => drop(local.replies.insert(at, CommandReply::Failed(Failure::QueryTimeout))),
             }
@@ -233,10 +259,17 @@ struct LocalResponses {
 impl LocalResponses {
     fn add(&mut self, at: usize, ModuleResponse { index, term, id, reply, .. }: ModuleResponse) {
         self.first.get_or_insert((index, term, id));
-        self.bytes += reply.bytes();
+        let fits = self.bytes + reply.bytes() <= REPLIES_BYTES_MAX;
+        self.bytes += if fits { reply.bytes() } else { 0 };
         let failure =
             if matches!(reply, CommandReply::Replayed(_)) { Failure::ReplayBudget } else { Failure::BatchBudget };
-        self.replies.insert(at, if self.bytes > REPLIES_BYTES_MAX { CommandReply::Failed(failure) } else { reply });
+        let reply = match reply {
+            _ if !fits => CommandReply::Failed(failure),
+            // A copy, because the original keeps the responses to other clients alive.
+            CommandReply::Module(reply) => CommandReply::Module(ModuleReply::new(reply.to_archive().into(), 0)),
+            other => other,
+        };
+        self.replies.insert(at, reply);
     }
 
     /// Puts them among the responses to the logged commands, if there were any.

@@ -180,20 +180,21 @@ impl Node {
         let process = &service.process;
         let limits = &process.config.settings.limits;
         let limits = HttpLimits { connections_max: descriptors::for_clients(limits.connections_max), ..limits.clone() };
-        let allowed_hosts = limits.allowed_hosts.clone();
+
         let callers = Callers::new(group.clone(), process.config.clone(), client_certificates);
         tasks.spawn(callers.clone().run_housekeeping());
+        tasks.spawn(group.clone().watch_memory());
         let server = Server::start(
             clients,
             callers.authenticator(address)?,
             service.clone(),
-            limits,
+            limits.clone(),
             process.metrics.http.clone(),
         );
         health.set_started(&service);
         let admin = match operators.zip(admin_address) {
             Some((listener, address)) => {
-                Some(Server::start_admin(listener, callers.authenticator(address)?, operator, allowed_hosts))
+                Some(Server::start_admin(listener, callers.authenticator(address)?, operator, limits))
             }
             None => None,
         };

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use raftlet_config::NodeConfig;
 use raftlet_http::{Api as _, Probes, Server};
+use raftlet_program::Rejection;
 
 use crate::service::Service;
 
@@ -47,7 +48,7 @@ impl Health {
 }
 
 impl Probes for Health {
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), Rejection> {
         let waiting = || self.waiting.lock().clone();
         let reason = || waiting().unwrap_or_else(|| "this node is starting or stopping".into());
         self.service().ok_or_else(reason)?.ready()

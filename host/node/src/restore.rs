@@ -17,6 +17,7 @@ use raftlet_entry::{LEVEL, Member, Vote};
 use raftlet_group::{LOG_DIR, SealingCompiler};
 use raftlet_guest::{Engine, Worker};
 use raftlet_log::{LogOptions, SledLog};
+use raftlet_program::Rejection;
 use raftlet_program::{Compiler as _, Feature, Limits, Settings};
 use raftlet_raft::Bootstrap;
 use raftlet_raft::clock::now_ms;
@@ -158,7 +159,7 @@ impl Restore {
         if is_public.is_some() && !Feature::HostNames.is_enabled_at(header.level) {
             return Err("the backup is from feature level 1, which has no public modules".into());
         }
-        raftlet_group::merge_settings(Settings::new(), settings)
+        raftlet_group::merge_settings(Settings::new(), settings).map_err(Into::into)
     }
 
     async fn fill(
@@ -206,12 +207,12 @@ impl Restore {
         let compiler = Arc::new(SealingCompiler { compiler: Arc::new(engine), dir: self.dir.clone() });
         if let Some(path) = &self.module {
             let module = raftlet_group::read_module(path).map_err(io(path))?.into_owned();
-            let rejected = |reason: String| RestoreError::Module { path: path.clone(), reason };
+            let rejected = |error: Rejection| RestoreError::Module { path: path.clone(), reason: error.message };
             compiler.check(&module, Limits::default().of_engine(compiler.identity(LEVEL))).map_err(rejected)?;
             summary = snapshot::upgrade(&temporary, compiler.clone(), module.into())?.map_err(rejected)?;
         }
-        let Notified { summary: notified, unaware } =
-            snapshot::notify_restored(&temporary, compiler, &names)?.map_err(RestoreError::BootstrapOptions)?;
+        let Notified { summary: notified, unaware } = snapshot::notify_restored(&temporary, compiler, &names)?
+            .map_err(|error| RestoreError::BootstrapOptions(error.message))?;
         let summary = notified.unwrap_or(summary);
         let last = summary.header.last;
         let final_path = snapshots.join(snapshot::file_name(last, summary.header.id));
@@ -265,7 +266,7 @@ pub fn ca_notice(dir: &Path) -> String {
     )
 }
 
-fn warnings(unaware: Vec<(String, Option<String>)>) -> Vec<String> {
+fn warnings(unaware: Vec<(String, Option<Rejection>)>) -> Vec<String> {
     let (failed, old): (Vec<_>, Vec<_>) = unaware.into_iter().partition(|(_, error)| error.is_some());
     let remedy = "To repair a module before its clients return, deploy a current version, save it with `raftlet snapshot save \
                   --at`, and restore that with `raftlet module restore`";
@@ -274,7 +275,10 @@ fn warnings(unaware: Vec<(String, Option<String>)>) -> Vec<String> {
         format!("a module that was built before 0.4.0 is not told about the restore ({paths})")
     });
     let failed = failed.into_iter().map(|(path, error)| {
-        format!("the module at {path} failed when it was told about the restore: {}", error.unwrap_or_default())
+        format!(
+            "the module at {path} failed when it was told about the restore: {}",
+            error.map(String::from).unwrap_or_default()
+        )
     });
     old.into_iter().chain(failed).map(|cause| format!("{cause}. {COUNTERS_ROLLED_BACK}. {remedy}")).collect()
 }
@@ -308,6 +312,7 @@ fn rewrite_header(header: &mut Header, node: u64, member: Member, cluster: u64) 
     header.first_command += COMMANDS_SKIPPED;
     // Pause scheduled requests, so that a copy doesn't repeat the work of the original.
     header.is_paused = true;
+    header.memory_alarm = Default::default();
     for mount in &mut header.mounts {
         mount.first_command = command_number_after_restore(mount.first_command, time_ms);
         mount.activation.cluster = cluster;

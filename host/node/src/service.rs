@@ -10,9 +10,13 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raftlet_admin::Status;
+use raftlet_contract::ArchivedBatch;
 use raftlet_contract::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOUT_LEADER};
 use raftlet_group::Group;
-use raftlet_http::{Admission, Api, Client, Consistency, Signer, Status};
+use raftlet_http::{Admission, Api, Client, Consistency, Signer};
+use raftlet_program::Rejection;
+use raftlet_program::is_cleanup;
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, RequestError, Scope, SubscriptionResponse,
 };
@@ -178,6 +182,9 @@ fn is_valid_without_leader(response: &ModuleResponse) -> bool {
 impl Api for Service {
     async fn command(&self, client: &Client, request: Request, basis: u64) -> Result<ModuleResponse, RequestError> {
         self.check_accepts_commands()?;
+        if self.group.rejects_growth() && !is_cleanup(request.method, &request.path) {
+            return Err(RequestError::MemoryFull);
+        }
         let request = match self.before(client.address, request, basis).await? {
             Ok(request) => request,
             Err(response) => return Ok(response),
@@ -208,6 +215,12 @@ impl Api for Service {
         basis: u64,
     ) -> Result<BatchResponse, RequestError> {
         self.check_accepts_commands()?;
+        let only_cleans_up = |batch: &ArchivedBatch| {
+            batch.commands.iter().all(|request| is_cleanup(request.method.into(), &request.path))
+        };
+        if self.group.rejects_growth() && !Batch::access(&archive).is_ok_and(only_cleans_up) {
+            return Err(RequestError::MemoryFull);
+        }
         self.run_batch(client.address, archive, commands, basis).await
     }
 
@@ -345,13 +358,12 @@ impl Api for Service {
             is_public: reach.is_public,
             is_by_host_only: reach.is_by_host_only(),
             is_compiling: !mount.is_compiled(),
+            owner: (state.mounts.len() > 1).then(|| mount.path()).and_then(raftlet_budget::owner_of),
         })
     }
 
     async fn overview(&self, scope: Option<&Scope>) -> Vec<u8> {
-        let nodes = self.group.consensus.members.list_from_leader().await;
-        let low_on_disk = self.group.consensus.low_on_disk();
-        json!({ "status": self.status(scope), "nodes": nodes, "low_on_disk": low_on_disk }).to_string().into_bytes()
+        json!(self.build_overview(scope).await).to_string().into_bytes()
     }
 
     fn status(&self, scope: Option<&Scope>) -> Status {
@@ -362,7 +374,7 @@ impl Api for Service {
         self.build_status(None, true)
     }
 
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), Rejection> {
         self.check_readiness()
     }
 

@@ -15,11 +15,13 @@ use tokio::sync::watch;
 
 use raftlet_config::NodeConfig;
 
+use raftlet_admin::Status;
 use raftlet_group::Storage;
-use raftlet_http::{Api, Authenticator, Client, Consistency, Server, Status};
+use raftlet_http::{Api, Authenticator, Client, Consistency, Server};
 use raftlet_log::SledLog;
 use raftlet_metrics::HttpMetrics;
 use raftlet_platform::net::Listener;
+use raftlet_program::Rejection;
 use raftlet_program::{BatchResponse, ModuleResponse, RequestError, Scope, SubscriptionResponse};
 use raftlet_raft::identity::Identity;
 use raftlet_raft::reconcile;
@@ -157,8 +159,8 @@ impl Api for Starting {
         }
     }
 
-    fn ready(&self) -> Result<(), String> {
-        Err(self.progress_rx.borrow().clone())
+    fn ready(&self) -> Result<(), Rejection> {
+        Err(self.progress_rx.borrow().clone().into())
     }
 
     fn metrics(&self, _: Option<&Scope>) -> String {

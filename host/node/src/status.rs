@@ -4,10 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use raftlet_admin::MemoryStatus;
+use raftlet_admin::{DiskStatus, MemberRole, QuarantineStatus, Status, UnreadyStatus};
+use raftlet_admin::{Node, Overview};
+use raftlet_budget::memory;
 use raftlet_entry::{Member, NodeId, Role};
-use raftlet_http::{DiskStatus, MemberRole, QuarantineStatus, Status, UnreadyStatus};
+use raftlet_program::Rejection;
 use raftlet_program::{RequestError, Scope};
 use raftlet_raft::AppliedByQuorum;
+use raftlet_raft::Listed;
 use raftlet_raft::clock::now_ms;
 use raftlet_state::{Mount, State};
 use sd_notify::NotifyState;
@@ -41,6 +46,28 @@ fn is_far_behind(state: &State, expected: &AppliedByQuorum) -> bool {
 }
 
 impl Service {
+    pub(super) async fn nodes(&self) -> Vec<Node> {
+        let node = |Listed { id, address, state, replaces, behind, answers }| Node {
+            id,
+            address,
+            state: state.into(),
+            replaces,
+            behind,
+            answers,
+        };
+        self.group.consensus.members.list_from_leader().await.into_iter().map(node).collect()
+    }
+
+    pub(super) async fn build_overview(&self, scope: Option<&Scope>) -> Overview {
+        Overview {
+            nodes: self.nodes().await,
+            status: self.build_status(scope, false),
+            low_on_disk: self.group.consensus.low_on_disk(),
+            schedule: None,
+            log: None,
+        }
+    }
+
     /// With a `scope`, lists only the modules that serve it. A brief status lists none.
     pub(super) fn build_status(&self, scope: Option<&Scope>, is_brief: bool) -> Status {
         let raft = self.group.consensus.status();
@@ -66,7 +93,7 @@ impl Service {
             // The digest is unknown while a module is lagging.
             state_digest: state.settled_digest.map_or_else(String::new, hex::encode),
             members: (raft.members.into_iter())
-                .map(|(id, member, votes)| raftlet_http::Member {
+                .map(|(id, member, votes)| raftlet_admin::Member {
                     id,
                     peer_address: member.address,
                     client_url: self.group.consensus.client_url_of(id),
@@ -95,31 +122,34 @@ impl Service {
                 time_ms: q.time_ms,
             }),
             disk: self.disk(),
+            memory: self.memory(),
             admin_address: self.process.admin_address.map(|a| a.to_string()),
         }
     }
 
     /// Returns the reason if this node cannot serve requests now.
-    pub(super) fn check_readiness(&self) -> Result<(), String> {
+    pub(super) fn check_readiness(&self) -> Result<(), Rejection> {
         let raft = self.group.consensus.status();
         if let Some(reason) = raft.failed {
-            return Err(format!("Raft has stopped on this node: {reason}"));
+            return Err(format!("Raft has stopped on this node: {reason}").into());
         }
         if raft.cluster.is_none() {
-            return Err(format!("this node has not joined a cluster yet: {}", self.group.consensus.join_status()));
+            return Err(
+                format!("this node has not joined a cluster yet: {}", self.group.consensus.join_status()).into()
+            );
         }
         if self.group.consensus.proposals.is_bootstrapping() {
-            return Err(format!("the cluster is still bootstrapping: {}", self.group.consensus.join_status()));
+            return Err(format!("the cluster is still bootstrapping: {}", self.group.consensus.join_status()).into());
         }
         self.group.gate.may_serve()?;
         if let Some(poison) = self.group.gate.health().poison {
-            return Err(poison.to_string());
+            return Err(poison.to_string().into());
         }
         if let Some(reason) = self.group.space.state().persistent_shortage() {
-            return Err(format!("the disk is nearly full, so this node serves only reads: {reason}"));
+            return Err(format!("the disk is nearly full, so this node serves only reads: {reason}").into());
         }
         if let Some(progress) = self.group.consensus.snapshot_progress() {
-            return Err(progress);
+            return Err(progress.into());
         }
         let state = self.group.view.borrow().clone();
         if !state.is_bootstrapped() {
@@ -129,21 +159,21 @@ impl Service {
             return Err("no leader is known".into());
         }
         if let Some(reason) = self.group.consensus.contact.outage() {
-            return Err(reason);
+            return Err(reason.into());
         }
         let busy_for = self.group.log.busy_for();
         if busy_for > DISK_WRITE_MAX {
-            return Err(format!("a disk write has been stalled for {} s", busy_for.as_secs()));
+            return Err(format!("a disk write has been stalled for {} s", busy_for.as_secs()).into());
         }
         if self.follows_bootstrap() {
             return Err("the cluster is still bootstrapping: the first node is waiting for the others to join".into());
         }
         if !self.group.has_caught_up() {
-            return Err(RequestError::Starting.to_string());
+            return Err(RequestError::Starting.to_string().into());
         }
         let behind = raft.committed_index.saturating_sub(state.applied_index());
         if behind > READY_LAG_MAX {
-            return Err(format!("this node has {behind} committed entries left to apply"));
+            return Err(format!("this node has {behind} committed entries left to apply").into());
         }
         let tolerance = self.process.config.settings.limits.request_timeout / 2;
         let expected = self.group.consensus.applied_by_quorum(tolerance);
@@ -152,7 +182,8 @@ impl Service {
             return Err(format!(
                 "a module on this node is more than {} behind the other nodes; see module_lag in /_/status",
                 humantime::format_duration(tolerance)
-            ));
+            )
+            .into());
         }
         // A permanent learner is ready without a vote.
         let waits = |(id, member, votes): &(NodeId, Member, bool)| {
@@ -193,6 +224,7 @@ impl Service {
         let disk = self.disk();
         m.disk_free_bytes.set(disk.free_bytes);
         m.disk_used_bytes.set(disk.used_bytes);
+        m.memory_alarm.set(u64::from(!self.memory().alarm.is_empty()));
         m.disk_low.set(u64::from(disk.low));
         m.log.tail_bytes.set(log.tail_bytes.load(Relaxed));
         m.encode(module_values)
@@ -203,7 +235,7 @@ impl Service {
         let reason = self.check_readiness().err();
         let mut since = self.unready_since.lock();
         *since = reason.is_some().then(|| since.unwrap_or_else(now_ms));
-        Some(UnreadyStatus { reason: reason?, since_ms: (*since)? })
+        Some(UnreadyStatus { reason: reason?.into(), since_ms: (*since)? })
     }
 
     /// Polls readiness forever, which keeps `unready_since` accurate, and reports changes to the log and to systemd.
@@ -221,7 +253,7 @@ impl Service {
             }
             clock_was_right = ahead <= CLOCK_AHEAD_MAX;
             let subscription_error =
-                self.group.gate.may_serve().err().or_else(|| self.group.consensus.contact.outage());
+                self.group.gate.may_serve().err().map(String::from).or_else(|| self.group.consensus.contact.outage());
             self.subscription_error.send_if_modified(|before| {
                 before.is_some() != subscription_error.is_some() && {
                     *before = subscription_error;
@@ -266,6 +298,13 @@ impl Service {
 
     fn clock_ahead(&self) -> Duration {
         Duration::from_millis(self.group.view.borrow().time_ms.saturating_sub(now_ms()))
+    }
+
+    fn memory(&self) -> MemoryStatus {
+        let memory::Usage { used_bytes, limit_bytes } = memory::latest();
+        let mut alarm = self.group.view.borrow().memory_alarm.nodes.clone();
+        alarm.extend(self.group.rejects_growth().then_some(self.process.config.id));
+        MemoryStatus { used_bytes, limit_bytes, alarm: alarm.into_iter().collect() }
     }
 
     fn disk(&self) -> DiskStatus {

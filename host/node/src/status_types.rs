@@ -1,6 +1,6 @@
 //! Converts the state of modules and of a suspended node to the types of `/_/status`.
 
-use raftlet_http::{HoldStatus, IdempotencyStatus, MaintenanceStatus, MigrationStatus, ModuleStatus};
+use raftlet_admin::{HoldStatus, IdempotencyStatus, MaintenanceStatus, MigrationStatus, ModuleStatus};
 use raftlet_program::{Description, Scope};
 use raftlet_state::health::{Health, MismatchCause};
 use raftlet_state::idempotency::IdempotencyLimits;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::Rejection;
 use serde::{Deserialize, Serialize};
 
 /// The BLAKE3 hash of what a caller presents: a token or a TLS client certificate.
@@ -128,19 +129,20 @@ impl Caller {
     ///
     /// # Errors
     /// The name or the path is invalid.
-    pub fn new(name: &str, access: Access, path: &str) -> Result<Caller, String> {
+    pub fn new(name: &str, access: Access, path: &str) -> Result<Caller, Rejection> {
         if !is_name(name) {
             return Err(
                 "a token's name must be 1 to 64 characters long and contain only letters, digits and -._@".into()
             );
         }
         if !path.starts_with('/') {
-            return Err(format!("invalid path {path:?}: a token's path must begin with /, for example /kv/ci/"));
+            return Err(format!("invalid path {path:?}: a token's path must begin with /, for example /kv/ci/").into());
         }
         if let Some(other) = path.chars().find(|c| c.is_whitespace() || c.is_control() || NOT_IN_PATHS.contains(*c)) {
             return Err(format!(
                 "a token's path can't contain {other:?}; percent-encode it as in a URL, and leave out the query string"
-            ));
+            )
+            .into());
         }
         if has_dot_dot_segment(path) {
             return Err("a token's path can't contain a .. segment".into());
@@ -152,15 +154,16 @@ impl Caller {
     ///
     /// # Errors
     /// A group name is invalid, or there are too many groups.
-    pub fn in_groups(self, groups: BTreeSet<String>) -> Result<Caller, String> {
+    pub fn in_groups(self, groups: BTreeSet<String>) -> Result<Caller, Rejection> {
         if let Some(other) = groups.iter().find(|group| !is_name(group)) {
             return Err(format!(
                 "invalid group {other:?}: a group's name must be 1 to 64 characters long and contain only letters, \
                  digits and -._@"
-            ));
+            )
+            .into());
         }
         if groups.len() > GROUPS_MAX {
-            return Err(format!("a token can belong to at most {GROUPS_MAX} groups"));
+            return Err(format!("a token can belong to at most {GROUPS_MAX} groups").into());
         }
         Ok(Caller { groups, ..self })
     }
@@ -169,10 +172,10 @@ impl Caller {
     ///
     /// # Errors
     /// The caller's role or scope doesn't allow it.
-    pub fn check(&self, is_query: bool, path: &str) -> Result<(), String> {
+    pub fn check(&self, is_query: bool, path: &str) -> Result<(), Rejection> {
         let Caller { name, access, path: allowed, .. } = self;
         if !is_query && *access < Access::Write {
-            return Err(format!("the token {name:?} is read-only; use a token with the write role"));
+            return Err(format!("the token {name:?} is read-only; use a token with the write role").into());
         }
         let more = match allowed.has(path) {
             false => "",
@@ -181,7 +184,7 @@ impl Caller {
             }
             true => return Ok(()),
         };
-        Err(format!("the token {name:?} is restricted to {}{more}", allowed.describe()))
+        Err(format!("the token {name:?} is restricted to {}{more}", allowed.describe()).into())
     }
 }
 
@@ -298,10 +301,10 @@ mod tests {
             ["", "kv/", "%2Fkv", "/a?b=1", "/a?", "/a#b", "/a#", "/a b", "/a\n", "/a&role=admin", "/a/../b", "/%2e./"]
         {
             let error = Caller::new("ci", Access::Read, path).expect_err(path);
-            assert!(error.contains("a token's path"), "{path}: {error}");
+            assert!(error.to_string().contains("a token's path"), "{path}: {error}");
         }
         for name in ["", "a b", "a&role=admin", "a/b", &"a".repeat(65)] {
-            assert!(Caller::new(name, Access::Read, "/").unwrap_err().contains("name"), "{name}");
+            assert!(Caller::new(name, Access::Read, "/").unwrap_err().to_string().contains("name"), "{name}");
         }
     }
 
@@ -311,9 +314,14 @@ mod tests {
         let with_groups = |groups: &[&str]| caller.clone().in_groups(groups.iter().copied().map(Into::into).collect());
         assert_eq!(with_groups(&["staff", "refunds"]).unwrap().groups.len(), 2);
         for group in ["", "a,b", "a b", "a&role=admin"] {
-            assert!(with_groups(&["staff", group]).unwrap_err().contains("a group's name"), "{group}");
+            assert!(with_groups(&["staff", group]).unwrap_err().to_string().contains("a group's name"), "{group}");
         }
         let many: Vec<String> = (0..=GROUPS_MAX).map(|n| n.to_string()).collect();
-        assert!(with_groups(&many.iter().map(String::as_str).collect::<Vec<_>>()).unwrap_err().contains("at most"));
+        assert!(
+            with_groups(&many.iter().map(String::as_str).collect::<Vec<_>>())
+                .unwrap_err()
+                .to_string()
+                .contains("at most")
+        );
     }
 }

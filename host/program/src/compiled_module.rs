@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raftlet_contract::sql::wire::{Migration, Response};
 use raftlet_contract::{ArchivedBatch, Batch, InvalidArchive};
 
+use crate::Rejection;
 use crate::database::SqlJob;
 use crate::{
     BatchReplies, CommandStore, Finding, LifecycleEvent, Limits, MaintenanceCall, Progress, ReadStore, RecordChange,
@@ -37,7 +38,7 @@ pub trait Compiler: Send + Sync + 'static {
     ///
     /// # Errors
     /// The module can't run on this node.
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String>;
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection>;
 
     /// Starts compiling in the background. Returns true once `compile` would return immediately. `module` is only
     /// called if compilation hasn't started yet. A result that `compile` doesn't collect expires eventually.
@@ -46,7 +47,7 @@ pub trait Compiler: Send + Sync + 'static {
     }
 
     /// Encrypts settings for the log.
-    fn seal(&self, settings: &Settings) -> Result<Vec<u8>, String> {
+    fn seal(&self, settings: &Settings) -> Result<Vec<u8>, Rejection> {
         if settings.is_empty() {
             Ok(Vec::new())
         } else {
@@ -55,7 +56,7 @@ pub trait Compiler: Send + Sync + 'static {
     }
 
     /// Decrypts the output of [`Compiler::seal`].
-    fn open(&self, sealed: &[u8]) -> Result<Settings, String> {
+    fn open(&self, sealed: &[u8]) -> Result<Settings, Rejection> {
         if sealed.is_empty() {
             Ok(Settings::new())
         } else {
@@ -69,7 +70,7 @@ pub trait Compiler: Send + Sync + 'static {
     }
 
     /// Validates a module before it is written to the log. Returns the feature level that it requires.
-    fn check(&self, module: &[u8], limits: Limits) -> Result<u32, String> {
+    fn check(&self, module: &[u8], limits: Limits) -> Result<u32, Rejection> {
         self.compile(module, limits).map(|compiled| compiled.level_min())
     }
 }
@@ -238,6 +239,8 @@ pub struct Context {
     pub seed: u64,
     /// The store quota. 0 means unlimited.
     pub store_bytes_max: u64,
+    /// While the memory alarm is raised: the store's size when it began.
+    pub alarm_bytes: Option<u64>,
     /// Not part of the contract's context: the module reads these through `settings.get`. None if the cluster has no
     /// secret yet.
     pub secrets: Option<Secrets>,

@@ -3,6 +3,7 @@
 
 use raftlet_contract::sql::wire::BLOCK_BYTES;
 
+use crate::Rejection;
 use crate::schedule::DATABASE;
 use crate::{CommandStore, KeyRange, Order, ReadStore};
 
@@ -15,8 +16,8 @@ const HEADER_BYTES: usize = 100;
 pub enum SqlJob<'a> {
     /// Applies the module's pending migrations, and returns their names. Those up to the number `baseline` are only recorded.
     Migrate { baseline: Option<u64> },
-    /// An operator's statements, as one transaction. `quota` is the store's, or 0.
-    Write { statements: &'a str, quota: u64 },
+    /// An operator's statements, as one transaction. `quota` is the store's, or 0. For `alarm_bytes`, see [`crate::Context`].
+    Write { statements: &'a str, quota: u64, alarm_bytes: Option<u64> },
     /// Statements that may only read, with this much fuel beyond a batch's.
     Read { statements: &'a str, more_fuel: u64 },
 }
@@ -58,7 +59,7 @@ pub fn read<S: ReadStore + ?Sized>(store: &S, first: u32, blocks: u32) -> Vec<u8
 ///
 /// # Errors
 /// It is no database file, or is truncated. The store may have been changed.
-pub fn replace(store: &mut dyn CommandStore, pieces: &[impl AsRef<[u8]>]) -> Result<(), String> {
+pub fn replace(store: &mut dyn CommandStore, pieces: &[impl AsRef<[u8]>]) -> Result<(), Rejection> {
     let length: u64 = pieces.iter().map(|piece| piece.as_ref().len() as u64).sum();
     let mut pieces = pieces.iter().map(AsRef::as_ref);
     let mut rest: &[u8] = &[];
@@ -91,13 +92,13 @@ pub fn replace(store: &mut dyn CommandStore, pieces: &[impl AsRef<[u8]>]) -> Res
 }
 
 /// Converts the header of a file of this length to the stored form. Returns the size of the database.
-fn normalize(header: &mut [u8], length: u64) -> Result<u64, String> {
+fn normalize(header: &mut [u8], length: u64) -> Result<u64, Rejection> {
     if length < HEADER_BYTES as u64 || !header.starts_with(MAGIC) {
         return Err("the file is not a SQLite database, or it is encrypted".into());
     }
     let page_bytes = page_bytes(header);
     if !page_bytes.is_power_of_two() || !(512..=65_536).contains(&page_bytes) {
-        return Err(format!("the file is damaged: its page size is {page_bytes}"));
+        return Err(format!("the file is damaged: its page size is {page_bytes}").into());
     }
     // SQLite before 3.7 didn't update the size in the header, and left the two counters different.
     let has_count = page_count(header) > 0 && header[24..28] == header[92..96];

@@ -66,6 +66,10 @@ pub enum Feature {
     LargeRestores,
     /// Modules may import the interface `sql`.
     Sql,
+    /// Bounds on the writes, responses, headers and cursors that the host keeps for a module.
+    HostBounds,
+    /// A node that is low on memory stops the growth of all stores.
+    MemoryAlarm,
 }
 
 impl Feature {
@@ -79,6 +83,7 @@ impl Feature {
             | LargeSnapshotHeaders | RestoreRekeys | NumberBounds | ManyUploads | FuelRetry | IdempotencyLimits
             | ClientSessions | ModuleDigests | Maintenance | StrictMigrations | DataChanges | SnapshotParts
             | Lifecycle | LargeRestores | Sql => 4,
+            HostBounds | MemoryAlarm => 5,
         }
     }
 

@@ -3,10 +3,12 @@
 //! crates avoid depending on each other. This crate does no I/O.
 
 mod caller;
+mod change_error;
 mod compiled_module;
 pub mod database;
 mod feature;
 mod limits;
+mod memory_alarm;
 mod outcome;
 mod read_set;
 mod routes;
@@ -16,15 +18,17 @@ mod step;
 mod store;
 
 pub use caller::{Access, Caller, Credential, Scope};
+pub use change_error::{ChangeError, Rejection, RejectionCause};
 pub use compiled_module::{
     ApplyOutput, CompiledModule, Compiler, Context, DeclaredMetadata, Description, LocalFault, MigrationStepResult,
     OwnedBatch, PREFIX, QueryBounds, STACK_BYTES, Settings, ValidBatch,
 };
 pub use feature::Feature;
-pub use limits::{COUNTED_ENGINE_SUFFIX, InvalidLimits, Limits, MEMORY_BYTES_CAP, SHARED_LIMITS};
+pub use limits::{COUNTED_ENGINE_SUFFIX, InvalidLimits, Limits, MEMORY_BYTES_CAP, RESPONSE_HEADERS_MAX, SHARED_LIMITS};
+pub use memory_alarm::{MEMORY_FULL, cleanup_reserve, is_cleanup, is_etcd_call};
 pub use outcome::{
-    BatchReplies, BatchResponse, ChangeError, Changed, CommandReply, Failure, ModuleReplies, ModuleReply,
-    ModuleResponse, Outcome, ReplyView, RequestError, RequestId, RestoreProgress, Run, SubscriptionResponse,
+    BatchReplies, BatchResponse, Changed, CommandReply, Failure, ModuleReplies, ModuleReply, ModuleResponse, Outcome,
+    ReplyView, RequestError, RequestId, Run, SubscriptionResponse,
 };
 pub use read_set::{ReadSet, ReadSets, RecordedReads, RecordingStore, Span};
 pub use routes::{Route, Routes};

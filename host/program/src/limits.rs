@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The highest allowed `memory_bytes_max`. The engine's pool has slots of this size.
 pub const MEMORY_BYTES_CAP: u64 = 1 << 30;
+/// The most headers in a response.
+pub const RESPONSE_HEADERS_MAX: usize = 4_096;
 
 /// A module's resource limits. One unit of fuel is about one Wasm instruction or one byte of a bulk copy, and 10⁹ units
 /// take about a second.
@@ -133,6 +135,11 @@ impl Limits {
             }
         }
         self
+    }
+
+    /// How much memory the host spends on one request's writes, and on one batch's responses (`Feature::HostBounds`).
+    pub fn host_bytes_max(&self) -> u64 {
+        self.memory_bytes_max.max(64 << 20)
     }
 
     pub fn without_store(self) -> Limits {

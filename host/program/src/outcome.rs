@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 
+use crate::MEMORY_FULL;
 use crate::ReadSets;
 use bytes::Bytes;
+use raftlet_budget::Exhausted;
 use raftlet_contract::{ArchivedReplies, ArchivedReply, InvalidArchive, Replies, Reply};
 
 /// The result of a request that was executed.
@@ -139,7 +141,11 @@ impl CommandReply {
     /// Approximate size in memory.
     pub fn bytes(&self) -> usize {
         match self {
-            CommandReply::Module(reply) => size_of::<CommandReply>() + reply.get().body.len(),
+            CommandReply::Module(reply) => {
+                let ArchivedReply { content_type, headers, body, .. } = reply.get();
+                let headers: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
+                size_of::<CommandReply>() + content_type.len() + headers + body.len()
+            }
             CommandReply::Replayed(first) => first.bytes(),
             CommandReply::Failed(_) => size_of::<CommandReply>(),
         }
@@ -182,6 +188,8 @@ pub enum Failure {
     KeysFull,
     /// The module's store has reached its limit, and the command would have made it larger.
     StoreFull,
+    /// The memory alarm is raised, and the command would have made the store larger.
+    MemoryFull,
     /// The operators skipped the entry because it crashed the nodes. The command was not run.
     Skipped,
     /// A command with this idempotency key was run, but its record can no longer be compared with this one, or decrypted.
@@ -195,55 +203,9 @@ pub enum Failure {
     IndexNotReady(String),
 }
 
-/// How far the restore of a module has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-pub struct RestoreProgress {
-    /// `receiving`, `verifying`, `replicating` or `loading`.
-    pub phase: &'static str,
-    /// How much of the backup this phase has handled, if that is known.
-    pub bytes: Option<u64>,
-}
-
-/// Why an operator's change didn't succeed. Each variant has one [`Outcome`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
-    #[error("the module was changed concurrently; this change was not applied and is safe to retry")]
-    Outdated,
-    /// The change had no effect and never will.
-    #[error("{0}")]
-    Rejected(String),
-    /// The change may have taken effect or may still do so, completely or in part.
-    #[error("{0}")]
-    Unknown(String),
-}
-
-impl ChangeError {
-    /// Rewrites the message, and keeps the outcome.
-    #[must_use]
-    pub fn map_message(self, message: impl FnOnce(String) -> String) -> Self {
-        match self {
-            ChangeError::Outdated => self,
-            ChangeError::Rejected(reason) => ChangeError::Rejected(message(reason)),
-            ChangeError::Unknown(reason) => ChangeError::Unknown(message(reason)),
-        }
-    }
-
-    /// The error of an operation whose earlier step has taken effect, as `done` says. It is never a rejection.
-    #[must_use]
-    pub fn after(self, done: &str) -> Self {
-        ChangeError::Unknown(format!("{done}, but the next step didn't complete: {self}"))
-    }
-}
-
-/// For checks that run before anything is proposed.
-impl From<String> for ChangeError {
-    fn from(reason: String) -> Self {
-        ChangeError::Rejected(reason)
-    }
-}
-
 /// What the client may conclude from a refusal (the member `outcome` of the problem document).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// The request had no effect and never will.
     Rejected,
@@ -280,6 +242,12 @@ pub enum RequestError {
     LocalFault(String),
     #[error("the disk of this node is nearly full: {0}")]
     DiskFull(String),
+    #[error("{MEMORY_FULL}")]
+    MemoryFull,
+    #[error("the result of the module's hook makes the request larger than {limit_bytes} bytes ({flag})")]
+    HookTooLarge { limit_bytes: usize, flag: &'static str },
+    #[error("the subscriptions on this node use too much memory (--subscription-bytes-max); try again later")]
+    SubscriptionsFull,
     #[error("this node is in quarantine: {0}")]
     Quarantined(String),
     #[error("this node has stopped applying log entries: {0}")]
@@ -290,6 +258,12 @@ pub enum RequestError {
     InDoubt,
     #[error("no response within {waited_ms} ms; the write may still take effect")]
     Timeout { waited_ms: u64 },
+}
+
+impl From<Exhausted> for RequestError {
+    fn from(Exhausted { used, limit }: Exhausted) -> Self {
+        RequestError::Overloaded { queued_bytes: used, limit_bytes: limit }
+    }
 }
 
 impl RequestError {
@@ -424,6 +398,7 @@ impl fmt::Display for Failure {
             Failure::NoRoute => write!(f, "the module has no route for this method and path"),
             Failure::KeysFull => write!(f, "no more idempotency keys can be kept now"),
             Failure::StoreFull => write!(f, "the module's store is full (store_bytes_max)"),
+            Failure::MemoryFull => f.write_str(MEMORY_FULL),
             Failure::Skipped => write!(f, "the entry of this command was skipped by the operators"),
             Failure::InvalidReply(reason) => write!(f, "the module's reply breaks the contract: {reason}"),
         }

@@ -1,6 +1,7 @@
 //! Read sets: the keys and ranges that a query has read. Its response can only change when one of them is written,
 //! which is how subscriptions know when to run the query again.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -11,6 +12,13 @@ use crate::{CommandReply, KeyRange, Order, ReadStore};
 
 /// Beyond this many keys, a read set replaces them with the range from the first to the last.
 const KEYS_MAX: usize = 1_000;
+/// A larger read set is merged into `MERGED_SPANS` ranges, whose ends have at most `MERGED_KEY_BYTES`. It then covers more keys,
+/// which only makes its query run more often.
+const BYTES_MAX: usize = 512 << 10;
+const MERGED_SPANS: usize = 128;
+const MERGED_KEY_BYTES: usize = 128;
+/// The memory for a key or a range, besides its bytes.
+const ITEM_BYTES: usize = 256;
 
 /// The keys and ranges that one query has read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +27,8 @@ pub struct ReadSet {
     pub module: String,
     pub keys: BTreeSet<Vec<u8>>,
     pub spans: Vec<Span>,
+    /// The approximate memory of the keys and ranges, and of their copies in the index of subscribers.
+    pub bytes: usize,
 }
 
 /// What a subscription waits for.
@@ -32,12 +42,10 @@ pub struct ReadSets {
 impl ReadSets {
     /// `recorded` is what the query has read. It also stands in for an invalid declaration.
     pub fn of(recorded: &ReadSet, reply: &CommandReply) -> ReadSets {
-        let or_recorded = |declared: Option<&str>| {
-            let declared = declared.and_then(ReadSet::parse);
-            Arc::new(
-                declared
-                    .map_or_else(|| recorded.clone(), |parsed| ReadSet { module: recorded.module.clone(), ..parsed }),
-            )
+        let shared = LazyCell::new(|| Arc::new(recorded.clone()));
+        let or_recorded = |declared: Option<&str>| match declared.and_then(ReadSet::parse) {
+            Some(parsed) => Arc::new(ReadSet { module: recorded.module.clone(), ..parsed }),
+            None => shared.clone(),
         };
         let parts = FeedPart::parse(reply.header(FOLLOW_PARTS).unwrap_or_default());
         let parts = parts.filter(|part| part.changes_with.is_some()).map(|part| or_recorded(part.changes_with));
@@ -68,24 +76,59 @@ impl ReadSet {
         for range in ranges.split(',').filter(|_| !ranges.is_empty()) {
             match range.split_once('-') {
                 None if range.is_empty() => return None,
-                None => drop(declared.keys.insert(bytes(range)?)),
-                Some((start, "")) => declared.spans.push(Span { start: bytes(start)?, end: None }),
-                Some((start, end)) => declared.spans.push(Span { start: bytes(start)?, end: Some(bytes(end)?) }),
+                None => declared.insert(bytes(range)?),
+                Some((start, "")) => declared.add_span(Span { start: bytes(start)?, end: None }),
+                Some((start, end)) => declared.add_span(Span { start: bytes(start)?, end: Some(bytes(end)?) }),
             }
         }
         Some(declared)
     }
 
     fn add(&mut self, key: &[u8]) {
-        if self.contains(key) {
-            return;
+        if !self.contains(key) {
+            self.insert(key.to_vec());
         }
-        self.keys.insert(key.to_vec());
         if self.keys.len() > KEYS_MAX {
             let keys = std::mem::take(&mut self.keys);
+            self.bytes -= keys.iter().map(|key| ITEM_BYTES + 2 * key.len()).sum::<usize>();
             let ends = keys.first().cloned().zip(keys.last().map(|last| after(last)));
-            self.spans.extend(ends.map(|(start, end)| Span { start, end: Some(end) }));
+            ends.into_iter().for_each(|(start, end)| self.add_span(Span { start, end: Some(end) }));
         }
+    }
+
+    fn insert(&mut self, key: Vec<u8>) {
+        let bytes = key.len();
+        self.keys.insert(key);
+        self.grow(bytes);
+    }
+
+    fn add_span(&mut self, span: Span) {
+        let bytes = 2 * span.start.len() + span.end.as_ref().map_or(0, Vec::len);
+        self.spans.push(span);
+        self.grow(bytes);
+    }
+
+    fn grow(&mut self, bytes: usize) {
+        self.bytes += ITEM_BYTES + 2 * bytes;
+        if self.bytes > BYTES_MAX {
+            *self = self.merged(MERGED_SPANS);
+        }
+    }
+
+    /// At most `count` short ranges that cover this read set.
+    #[must_use]
+    pub fn merged(&self, count: usize) -> ReadSet {
+        let keys = self.keys.iter().map(|key| (&key[..], Some(&key[..])));
+        let mut all: Vec<_> =
+            keys.chain(self.spans.iter().map(|span| (&span.start[..], span.end.as_deref()))).collect();
+        all.sort_unstable();
+        let mut merged = ReadSet { module: self.module.clone(), ..ReadSet::default() };
+        for group in all.chunks(all.len().div_ceil(count).max(1)) {
+            let last = group.iter().try_fold(&[][..], |last, (_, end)| end.map(|end| end.max(last)));
+            let start = group[0].0.iter().copied().take(MERGED_KEY_BYTES).collect();
+            merged.add_span(Span { start, end: last.and_then(short_key_after) });
+        }
+        merged
     }
 }
 
@@ -99,6 +142,13 @@ fn bytes(digits: &str) -> Option<Vec<u8>> {
 /// The smallest key that is greater than `key`.
 fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
+}
+
+/// A key of at most `MERGED_KEY_BYTES` that is greater than `key`, if there is one.
+fn short_key_after(key: &[u8]) -> Option<Vec<u8>> {
+    let Some(prefix) = key.get(..MERGED_KEY_BYTES) else { return Some(after(key)) };
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 /// A store wrapper that records the read set of each query in a batch.
@@ -160,7 +210,7 @@ impl<S: ReadStore> ReadStore for RecordingStore<S> {
 
     fn count(&self, range: KeyRange<'_>) -> u64 {
         let span = Span { start: range.start.unwrap_or_default().into(), end: range.end.map(Into::into) };
-        self.recorded.record(|read_set| read_set.spans.push(span));
+        self.recorded.record(|read_set| read_set.add_span(span));
         self.store.count(range)
     }
 
@@ -200,7 +250,7 @@ impl Drop for Scan<'_> {
             (false, Some(last), Order::Ascending) => Span { start: start.into(), end: Some(after(last)) },
             (false, Some(last), Order::Descending) => Span { start: last.into(), end: end.map(Into::into) },
         };
-        self.recorded.record(|read_set| read_set.spans.push(span));
+        self.recorded.record(|read_set| read_set.add_span(span));
     }
 }
 
@@ -209,6 +259,26 @@ mod tests {
     use raftlet_contract::{Header, Replies, Reply};
 
     use super::*;
+
+    #[test]
+    fn a_read_set_is_bounded_and_covers_everything_that_was_read() {
+        for seed in 0..20 {
+            let (mut rng, mut read_set, mut read) = (fastrand::Rng::with_seed(seed), ReadSet::default(), Vec::new());
+            for _ in 0..3_000 {
+                let mut key = vec![rng.u8(254..); [0, 126, 3_000][rng.usize(..=seed as usize % 3)]];
+                key.extend(rng.u32(..).to_be_bytes());
+                match rng.bool() {
+                    true => read_set.add(&key),
+                    false => read_set.add_span(Span { start: key[..key.len() - 1].into(), end: Some(after(&key)) }),
+                }
+                read.push(key);
+            }
+            let items = read_set.keys.iter().chain(read_set.spans.iter().map(|span| &span.start));
+            assert!(items.map(|key| ITEM_BYTES + key.len()).sum::<usize>() <= BYTES_MAX, "seed {seed}");
+            let hull = read_set.merged(1);
+            assert!(read.iter().all(|key| read_set.contains(key) && hull.contains(key)), "seed {seed}");
+        }
+    }
 
     struct Letters;
 
@@ -253,7 +323,7 @@ mod tests {
 
     #[test]
     fn reply_header_overrides_recorded_read_set() {
-        let read = ReadSet { module: "/a".into(), keys: [b"read".to_vec()].into(), spans: Vec::new() };
+        let read = ReadSet { module: "/a".into(), keys: [b"read".to_vec()].into(), ..ReadSet::default() };
         let after = |value: &str| {
             let headers = vec![Header { name: CHANGES_WITH.into(), value: value.into() }];
             let reply = Reply { status: 200, content_type: String::new(), headers, body: Vec::new() };

@@ -187,10 +187,38 @@ pub fn failed<S: ReadStore + ?Sized>(store: &S) -> impl Iterator<Item = (Schedul
     scan(store, &FAILED).map(|(schedule_key, failed)| (schedule_key, decode(failed)))
 }
 
-/// Removes and returns up to `count` requests that are due.
-pub fn take(store: &mut dyn CommandStore, now_ms: u64, count: usize) -> Vec<(ScheduleKey, ScheduledRequest)> {
-    let due: Vec<_> =
-        pending(&*store).take_while(|(schedule_key, _)| schedule_key.time_ms <= now_ms).take(count).collect();
+/// The pending or failed request that follows a cursor, which is empty at first. Returns the next cursor too, and the error of a
+/// failed request.
+pub fn after<S: ReadStore + ?Sized>(
+    store: &S,
+    cursor: &[u8],
+) -> Option<(Vec<u8>, ScheduleKey, ScheduledRequest, Option<String>)> {
+    [DUE.min(FAILED), DUE.max(FAILED)].iter().find_map(|kind| {
+        let (key, value) =
+            store.scan(KeyRange { start: Some(cursor.max(kind)), end: None, order: Order::Ascending }).next()?;
+        let (cursor, schedule_key) = ([key, &[0]].concat(), ScheduleKey::of(key.strip_prefix(kind)?)?);
+        if *kind == DUE {
+            return Some((cursor, schedule_key, decode(value), None));
+        }
+        let Failed { scheduled, reason } = decode(value);
+        Some((cursor, schedule_key, scheduled, Some(reason)))
+    })
+}
+
+/// Removes and returns up to `count` requests that are due. It stops once they have `bytes_max`.
+pub fn take(
+    store: &mut dyn CommandStore,
+    now_ms: u64,
+    count: usize,
+    bytes_max: usize,
+) -> Vec<(ScheduleKey, ScheduledRequest)> {
+    let mut bytes = 0;
+    let fits = |(schedule_key, scheduled): &(ScheduleKey, ScheduledRequest)| {
+        let has_room = bytes < bytes_max;
+        bytes += scheduled.bytes();
+        has_room && schedule_key.time_ms <= now_ms
+    };
+    let due: Vec<_> = pending(&*store).take_while(fits).take(count).collect();
     for (schedule_key, scheduled) in &due {
         store.delete(&schedule_key.key(DUE));
         store.delete(&name_key(&scheduled.name));

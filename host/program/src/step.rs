@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Rejection;
 use crate::{CommandStore, LocalFault, Secrets};
 
 /// The inputs of such a call, besides its arguments.
@@ -13,11 +14,13 @@ pub struct StepContext {
     pub secrets: Option<Secrets>,
     /// Only this node makes the call, so it waits for an instance as a query does. Only for SQL.
     pub is_local: bool,
+    /// Below `Feature::HostBounds`, only fuel limits the writes of a replicated call.
+    pub is_unbounded: bool,
 }
 
 /// The outer error is a local failure, after which the node must stop. The inner one is the module's: it is the same on
 /// all nodes, and the call's writes must be discarded.
-pub type StepResult<T> = Result<(Result<T, String>, Box<dyn CommandStore>), LocalFault>;
+pub type StepResult<T> = Result<(Result<T, Rejection>, Box<dyn CommandStore>), LocalFault>;
 
 /// Why maintenance starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

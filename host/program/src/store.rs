@@ -66,4 +66,9 @@ pub trait CommandStore: ReadStore {
 
     /// Undoes all writes since the store was made.
     fn discard(&mut self);
+
+    /// How much the store has grown since it was made, plus the size of the key of each write.
+    fn growth(&self) -> i64 {
+        0
+    }
 }

@@ -43,6 +43,7 @@ use raftlet_entry::{BatchId, Member, NodeId, TypeConfig};
 use raftlet_metrics::Metrics;
 use raftlet_platform::limit;
 use raftlet_platform::net::Listener;
+use raftlet_program::Rejection;
 use raftlet_state::snapshot::Snapshots;
 use raftlet_state::{Activation, Gate, Loader, StateMachine, Subscribers, View};
 use snapshots::compaction::Compaction;
@@ -150,7 +151,7 @@ pub struct Parts<L> {
     /// Returns whether this node has compiled the module that an entry will activate, and starts compiling if not.
     pub prepare: Prepare,
     /// Returns an error with the reason if this node's state must not be sent to peers or backups.
-    pub may_serve: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    pub may_serve: Box<dyn Fn() -> Result<(), Rejection> + Send + Sync>,
 }
 
 /// The Raft part of `/_/status`.
@@ -415,7 +416,7 @@ impl Consensus {
     }
 
     /// Connects to all other members and returns their current versions, or why a member is unreachable.
-    pub async fn builds(&self) -> Vec<(NodeId, Result<Build, String>)> {
+    pub async fn builds(&self) -> Vec<(NodeId, Result<Build, Rejection>)> {
         let members = self.status().members.into_iter().filter(|(id, ..)| id != self.raft.node_id());
         let members: Vec<_> = members.map(|(id, member, _)| (id, member)).collect();
         self.peers.builds_now(&members).await

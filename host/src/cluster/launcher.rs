@@ -15,9 +15,9 @@ use super::ports::Ports;
 use super::process::{DesiredState, Event, NodeSpec, supervise_node};
 use crate::config_sources::SharedSettings;
 use crate::node_status::{brief_status, is_ready, status};
+use raftlet_admin::Status;
 use raftlet_client::Url;
 use raftlet_config::BootstrapOptions;
-use raftlet_http::Status;
 
 /// How long all nodes may take to become ready.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use hyper::{HeaderMap, Method};
 
 use super::dir::{ClusterDir, Manifest};
 use super::launcher::{Cluster, Plan, START_TIMEOUT};
@@ -21,10 +20,10 @@ use crate::module::settings::BootstrapArgs;
 use crate::output::{counted, eprint_line, event, print_line, print_lines, table};
 use crate::signals::ShutdownSignals;
 use crate::snapshot::BackupArgs;
+use raftlet_admin::Status;
 use raftlet_client::Url;
 use raftlet_config::{BootstrapOptions, ConfigError};
 use raftlet_group::read_module;
-use raftlet_http::Status;
 use raftlet_node::restore::{Restore, Restored, ca_notice};
 
 /// The default size of a new cluster: the smallest that tolerates a node failure.
@@ -264,9 +263,8 @@ async fn start_all(
             .context("adding nodes needs the admin API; set --admin-port")?;
         let node =
             AdminArgs { admin: Some(admin.parse()?), dir: cluster_dir.path().into(), access: AccessArgs::default() };
-        let response = node.request(Method::POST, "/_/nodes/invite", HeaderMap::new(), Vec::new()).await?;
-        let invitation = response["invitation"].as_str().context("the response contains no invitation")?;
-        cluster.add(ports, invitation.into());
+        let response = node.call(async |admin| admin.invite(Duration::from_hours(1), false, None).await).await?;
+        cluster.add(ports, response.invitation);
         node_statuses = cluster.wait_until_ready(timeout).await?;
         cluster_dir.write_manifest(&cluster.manifest())?;
         print_line(format_args!("node {} has joined", cluster.manifest().nodes));

@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{anyhow, bail};
 use clap::Args;
 use futures_util::future::join_all;
-use hyper::{HeaderMap, Method};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
@@ -17,10 +16,11 @@ use crate::hints::Rejected;
 use crate::node_status::status;
 use crate::output::{print_line, print_lines, table};
 use crate::version::named;
+use raftlet_admin::Overview;
+use raftlet_admin::{Member, ModuleStatus, Status};
 use raftlet_client::Url;
 use raftlet_group::built_in_digest;
 use raftlet_http::text::one_line;
-use raftlet_http::{Member, ModuleStatus, Status};
 use raftlet_node::CLOCK_AHEAD_MAX;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -66,14 +66,11 @@ async fn first_status(args: &StatusArgs) -> anyhow::Result<(Status, Url)> {
     let url = match (&args.admin, &args.url) {
         (Some(admin), _) => {
             let node = AdminArgs { admin: Some(admin.clone()), dir: args.dir.clone(), access: args.access.clone() };
-            let overview = node.request(Method::GET, "/_/overview", HeaderMap::new(), Vec::new()).await;
-            let mut overview = overview.map_err(|error| match error.downcast_ref() {
+            let overview = node.call(async |admin| admin.overview().await).await;
+            let Overview { status, .. } = overview.map_err(|error| match error.downcast_ref() {
                 Some(Rejected { status: 403, .. }) => anyhow!("{error}\npass a node's client URL with --url instead"),
                 _ => error,
             })?;
-            let status = overview.get_mut("status").map(Value::take).unwrap_or_default();
-            let status: Status = serde_json::from_value(status)
-                .with_context(|| format!("{admin} returned no status; use --url with the node's client URL"))?;
             let url = client_urls(status.node_id, &[&status]).pop().unwrap_or_else(|| admin.clone());
             return Ok((status, url));
         }

@@ -1,7 +1,7 @@
 //! `raftlet cluster upgrade`: raises the cluster's feature level.
 
 use clap::Args;
-use hyper::{HeaderMap, Method};
+use raftlet_admin::Upgraded;
 
 use crate::admin_client::AdminArgs;
 use crate::output::print_line;
@@ -18,15 +18,10 @@ pub struct UpgradeArgs {
 }
 
 pub async fn run(args: UpgradeArgs) -> anyhow::Result<()> {
-    let response = args.node.request(Method::POST, "/_/upgrade", HeaderMap::new(), Vec::new()).await?;
-    match response["index"].as_u64() {
-        Some(index) => {
-            print_line(format_args!("the cluster is now at feature level {} (log entry {index})", response["level"]))
-        }
-        None => print_line(format_args!(
-            "the cluster is already at feature level {}; nothing has changed",
-            response["level"]
-        )),
-    }
+    let Upgraded { index, level } = args.node.call(async |admin| admin.upgrade().await).await?;
+    print_line(match index {
+        Some(index) => format!("the cluster is now at feature level {level} (log entry {index})"),
+        None => format!("the cluster is already at feature level {level}; nothing has changed"),
+    });
     Ok(())
 }

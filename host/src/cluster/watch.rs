@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::process::Event;
-use raftlet_http::Status;
+use raftlet_admin::Status;
 
 /// A running node is reported as lost after this many failed polls.
 const MISSES_MAX: u32 = 3;

@@ -4,11 +4,11 @@
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use indicatif::HumanBytes;
+use raftlet_admin::ModuleStatus;
 use raftlet_etcd::messages::{
     AuthUserListResponse, ImportRequest, ImportResponse, KeyValue, RangeRequest, RangeResponse,
 };
 use raftlet_etcd::snapshot::SnapshotSummary;
-use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
 
 use super::source::{RANGE, Source, SourceArgs, USERS, all_keys};

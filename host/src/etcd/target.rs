@@ -5,22 +5,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
-use hyper::{Request, StatusCode};
+use hyper::StatusCode;
 use prost::Message;
-use raftlet_client::http::{Connection, Response};
+use raftlet_admin::ModuleStatus;
+use raftlet_admin::{Client, ClientError, ProblemDocument};
 use raftlet_contract::problems::ProblemType;
 use raftlet_etcd::messages::{ImportRequest, ImportResponse};
-use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
-use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::ModuleArgs;
 use crate::hints::{Name, Rejected};
 use crate::output::eprint_line;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to retry. Longer than an election or the restart of a node.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Retries are reported after this time.
@@ -28,7 +25,7 @@ const REPORT_RETRIES_AFTER: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The method that receives imported data.
 const IMPORT: &str = "/raftlet.Import/Take";
-/// Part of the module's error for an import into a store that is in use.
+/// Part of the module's error for an import into a store that is in use. etcd's protocol identifies errors by their text.
 const NOT_EMPTY: &str = "there are keys or users already";
 
 /// The source has more data than the module's quota allows.
@@ -41,7 +38,7 @@ pub struct StoreFull(String);
 
 pub struct Target {
     module: ModuleArgs,
-    connection: Option<Connection>,
+    client: Option<Client>,
     /// Whether a node has ever responded. If not, errors are returned without retrying.
     has_responded: bool,
     /// Whether the module is closed to clients, as far as is known.
@@ -50,7 +47,7 @@ pub struct Target {
 
 impl Target {
     pub fn new(module: ModuleArgs) -> Target {
-        Target { module, connection: None, has_responded: false, is_importing: false }
+        Target { module, client: None, has_responded: false, is_importing: false }
     }
 
     pub fn at(&self) -> &str {
@@ -103,14 +100,14 @@ impl Target {
                 Ok(response) if response.status == 200 => {
                     return M::decode(response.body).context("invalid response from the module");
                 }
-                Ok(response) if is_store_full(&response) => {
+                Ok(response) if response.problem.as_ref().is_some_and(|problem| problem.is(ProblemType::StoreFull)) => {
                     let at = &self.module.at;
                     return Err(StoreFull(at.clone()).into());
                 }
                 Ok(response) if is_final(&response) => return self.explain(&response).await,
                 Ok(response) => anyhow!("{}", reason(&response)),
                 Err(cause) => {
-                    self.connection = None;
+                    self.client = None;
                     cause
                 }
             };
@@ -145,33 +142,36 @@ impl Target {
         if reason.contains(NOT_EMPTY) {
             return Err(self.not_empty());
         }
-        let error = Rejected { status: response.status, message: format!("the module at {at}: {}", reason.trim_end()) };
+        let error = Rejected {
+            status: response.status,
+            cause: Default::default(),
+            message: format!("the module at {at}: {}", reason.trim_end()),
+        };
         node.with_valid_names(Name::Module(at), Err(error.into())).await
     }
 
     async fn exchange(&mut self, method: &str, body: Bytes) -> anyhow::Result<Response> {
-        let connection = match &mut self.connection {
-            Some(connection) => connection,
-            none => {
-                let admin = self.module.node.url().await?;
-                let connected = Connection::connect(&admin, CONNECT_TIMEOUT).await;
-                // A node in --dir has just responded, but --admin may be a wrong address.
-                self.has_responded |= self.module.node.admin.is_none();
-                none.insert(connected.map_err(|cause| self.module.node.unreachable(cause))?)
-            }
+        let ModuleArgs { at, node } = &self.module;
+        let client = match &mut self.client {
+            Some(client) => client,
+            none => none.insert(Client::new(node.url().await?)),
         };
-        let request = Request::post(format!("/_/modules/ask{method}?at={}", self.module.at)).body(body.into())?;
-        let response = timeout(RESPONSE_TIMEOUT, connection.exchange(request)).await;
-        let response = response.with_context(|| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
-        let response = response.map_err(|broken| self.module.node.unreachable(broken.detail))?;
+        // A node in --dir has just responded, but --admin may be a wrong address.
+        self.has_responded |= node.admin.is_none();
+        let (status, body) = client.call_module(at, method, body).await.map_err(|error| match error {
+            ClientError::Unknown { reason, .. } => node.unreachable(reason),
+            other => node.unreachable(other),
+        })?;
         self.has_responded = true;
-        Ok(response)
+        Ok(Response { status, problem: serde_json::from_slice(&body).ok(), body: body.into() })
     }
 }
 
-fn is_store_full(response: &Response) -> bool {
-    let problem = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
-    problem["type"].as_str().is_some_and(|kind| kind.ends_with(ProblemType::StoreFull.name()))
+struct Response {
+    status: u16,
+    body: Bytes,
+    /// If it is an error of the host.
+    problem: Option<ProblemDocument>,
 }
 
 /// Whether a retry would fail in the same way.
@@ -181,7 +181,8 @@ fn is_final(response: &Response) -> bool {
 
 /// The error text: plain from the module, or the `detail` of the host's problem document.
 fn reason(response: &Response) -> String {
-    let problem = serde_json::from_slice::<Value>(&response.body).ok();
-    let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str());
-    detail.map_or_else(|| String::from_utf8_lossy(&response.body).into_owned(), Into::into)
+    response
+        .problem
+        .as_ref()
+        .map_or_else(|| String::from_utf8_lossy(&response.body).into(), |problem| problem.detail.clone())
 }

@@ -2,16 +2,16 @@
 
 use anyhow::Context as _;
 use indicatif::HumanBytes;
-use raftlet_http::{MaintenanceStatus, ModuleStatus};
-use serde_json::Value;
+use raftlet_admin::{DryRunReport, ModuleChanged};
+use raftlet_admin::{MaintenanceStatus, ModuleStatus};
 
 use crate::output::{counted, eprint_line, print_line};
 
 /// Prints the admin API's response to a module change.
-pub fn print_change(response: &Value) -> anyhow::Result<()> {
-    let module: Option<ModuleStatus> = serde_json::from_value(response["module"].clone())?;
-    texts(&response["warnings"]).for_each(|warning| eprint_line(format_args!("warning: {warning}")));
-    let Some(change) = response["change"].as_str() else {
+pub fn print_change(response: &ModuleChanged) -> anyhow::Result<()> {
+    let module = response.module.as_ref();
+    response.warnings.iter().for_each(|warning| eprint_line(format_args!("warning: {warning}")));
+    let Some(change) = &response.change else {
         let module = module.context("the response names no module")?;
         print_line(format_args!(
             "{} {} is already active at {}; nothing has changed",
@@ -19,12 +19,12 @@ pub fn print_change(response: &Value) -> anyhow::Result<()> {
         ));
         return Ok(());
     };
-    print_line(format_args!("{change} (log entry {})", response["index"]));
-    if let Some(line) = migration(response["keys_migrated"].as_u64().unwrap_or(0), module.as_ref()) {
+    print_line(format_args!("{change} (log entry {})", response.index.unwrap_or(0)));
+    if let Some(line) = migration(response.keys_migrated.unwrap_or(0), module) {
         print_line(line);
     }
     if let Some(module) = &module {
-        let is_new = response["maintenance_started"] == true;
+        let is_new = response.maintenance_started;
         let changes = module.maintenance.iter().filter(|_| is_new).flat_map(|maintenance| &maintenance.changes);
         changes.for_each(|change| print_line(format_args!("  {change}")));
         maintenance(module).iter().for_each(print_line);
@@ -37,30 +37,23 @@ pub fn print_change(response: &Value) -> anyhow::Result<()> {
             "its store ({used}) exceeds store_bytes_max ({quota}), so writes that add data are rejected"
         ));
     }
-    if response["limits_retained"] == true {
+    if response.limits_retained {
         print_line(match module {
             Some(_) => "it has the limits of the module that was removed at this path, except those given with --limit",
             None => "its limits are retained for the next module at this path",
         });
     }
-    let names = |member: &str| {
-        let names: Vec<&str> = response[member].as_array()?.iter().filter_map(Value::as_str).collect();
-        (!names.is_empty()).then(|| names.join(", "))
-    };
-    if let Some(names) = names("revoked_tokens") {
+    let names = |names: &[String]| (!names.is_empty()).then(|| names.join(", "));
+    if let Some(names) = names(&response.revoked_tokens) {
         print_line(format_args!("revoked tokens: {names}"));
     }
-    if let Some(names) = names("tokens") {
+    if let Some(names) = names(&response.tokens) {
         let which = if module.is_some() { "this module" } else { "the next module at this path" };
         print_line(format_args!(
             "these tokens give access to {which}: {names}; if no other module needs one, revoke it with `raftlet token revoke NAME`"
         ));
     }
     Ok(())
-}
-
-fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// Describes the module's index maintenance, unless it has ended without warnings.
@@ -106,49 +99,45 @@ fn migration(keys: u64, module: Option<&ModuleStatus>) -> Option<String> {
 }
 
 /// Prints the result of a dry run.
-pub fn print_dry_run(at: &str, report: &Value) {
-    let text = |name: &str| report[name].as_str().unwrap_or("?").to_owned();
-    let number = |name: &str| report[name].as_u64().unwrap_or(0);
+pub fn print_dry_run(at: &str, report: &DryRunReport) {
     print_line(format_args!(
         "dry run, nothing was changed; {} {} would be deployed at {at}",
-        text("name"),
-        text("version")
+        report.name, report.version
     ));
-    print_line(format_args!("writes would pause for about {} ms", number("pause_ms")));
-    texts(&report["migrations"]).for_each(|name| print_line(format_args!("the SQL migration {name} would be applied")));
-    let keys: Vec<&str> = texts(&report["keys"]).collect();
+    print_line(format_args!("writes would pause for about {} ms", report.pause_ms));
+    report.migrations.iter().for_each(|name| print_line(format_args!("the SQL migration {name} would be applied")));
+    let keys = &report.keys;
     if !keys.is_empty() {
-        let rest = if report["more_steps"] == true { " in its first step" } else { "" };
+        let rest = if report.more_steps { " in its first step" } else { "" };
         print_line(format_args!(
             "its migration would change {}{rest}, such as {}",
-            counted(number("keys_migrated"), "key"),
+            counted(report.keys_migrated, "key"),
             keys.join(", ")
         ));
     }
-    if texts(&report["index_changes"]).next().is_some() {
+    if !report.index_changes.is_empty() {
         print_line("its index maintenance would make these changes:");
-        texts(&report["index_changes"]).for_each(|change| print_line(format_args!("  {change}")));
+        report.index_changes.iter().for_each(|change| print_line(format_args!("  {change}")));
     }
-    texts(&report["warnings"]).for_each(|warning| print_line(format_args!("warning: {warning}")));
-    if let Some(reason) = report["would_get_stuck"].as_str() {
+    report.warnings.iter().for_each(|warning| print_line(format_args!("warning: {warning}")));
+    if let Some(reason) = &report.would_get_stuck {
         print_line(format_args!("warning: in a later step, {reason}"));
     }
-    if report["is_incomplete"] == true {
+    if report.is_incomplete {
         print_line(
             "its migration or index maintenance takes too long to be tried to the end, and a rollback wasn't tried",
         );
     }
-    if let Some(reason) = report["no_way_back"].as_str() {
+    if let Some(reason) = &report.no_way_back {
         print_line(format_args!(
             "`raftlet module rollback` couldn't undo it, because the current version would fail: {reason}"
         ));
     }
-    print_line(comparison(number("commands"), number("different")));
-    for example in report["examples"].as_array().into_iter().flatten() {
-        let text = |name: &str| example[name].as_str().unwrap_or("?").to_owned();
-        print_line(format_args!("  {} ({})", text("request"), text("id")));
-        print_line(format_args!("    current: {}", text("now")));
-        print_line(format_args!("    new:     {}", text("then")));
+    print_line(comparison(report.commands, report.different));
+    for example in &report.examples {
+        print_line(format_args!("  {} ({})", example.request, example.id));
+        print_line(format_args!("    current: {}", example.now));
+        print_line(format_args!("    new:     {}", example.then));
     }
 }
 
@@ -165,7 +154,7 @@ fn comparison(commands: u64, different: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raftlet_http::MigrationStatus;
+    use raftlet_admin::MigrationStatus;
 
     #[test]
     fn running_migration_is_not_reported_as_finished() {

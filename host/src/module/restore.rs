@@ -1,25 +1,20 @@
 //! `raftlet module restore`: finds the backup, streams it to a node, and shows the progress.
 
-use std::fs::File;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Args;
-use hyper::header::ACCEPT;
-use hyper::{Method, Request};
-use raftlet_http::ModuleStatus;
 use raftlet_http::text::one_line;
-use serde_json::Value;
 
-use super::{request, revoke_tokens_parameter};
 use crate::admin_client::AdminArgs;
 use crate::config_sources::ValueSources;
-use crate::outcome::Change;
+use crate::input;
 use crate::output::eprint_line;
 use crate::progress::Progress;
 use crate::snapshot::BackupArgs;
-use raftlet_backup::{self as backup, BackupDir, LocalBackup, fetch_local};
+use raftlet_admin::{ModuleChanged, Operation, RestoreProgress};
+use raftlet_backup::{self as backup, BackupDir, fetch_local};
 use raftlet_node::restore::COUNTERS_ROLLED_BACK;
 
 /// Replace one module's data with a backup of that module
@@ -49,11 +44,12 @@ pub struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    pub async fn run(self) -> anyhow::Result<Value> {
+    pub async fn run(self) -> anyhow::Result<ModuleChanged> {
         let RestoreArgs { sources, file, at, key, revoke_tokens, node } = self;
         raftlet_state::check_path(&at).map_err(anyhow::Error::msg)?;
         let backup = fetch_local(&key.of(resolve_location(file, &at).await?), &backup::temp_dir()).await?;
-        let content = mapped(&backup).with_context(|| format!("can't read {}", backup.original_path.display()))?;
+        let content =
+            input::open(&backup.path).with_context(|| format!("can't read {}", backup.original_path.display()))?;
         // The node reports what is wrong with an unreadable backup.
         let saved = raftlet_state::snapshot::header(&backup.path).map(|header| header.mounts).unwrap_or_default();
         ensure!(
@@ -65,19 +61,14 @@ impl RestoreArgs {
             && let [saved] = &saved[..]
             && saved.activation.path != at
         {
-            let modules: Vec<ModuleStatus> = serde_json::from_value(request(&node, Method::GET, "").await?)?;
+            let modules = node.call(async |admin| admin.modules().await).await?;
             let path = one_line(&saved.activation.path);
             ensure!(
                 modules.iter().all(|module| module.path != at),
                 "this is a backup of {path}; restore it there with --at {path}, or replace the data at / with --at /"
             );
         }
-        upload(
-            &node,
-            (Method::POST, &format!("/_/modules/restore?at={at}{}", revoke_tokens_parameter(revoke_tokens))),
-            content,
-        )
-        .await
+        upload(&node, Operation::Restore { at, revoke_tokens, reports_progress: true }, content).await
     }
 }
 
@@ -101,45 +92,17 @@ async fn resolve_location(given: PathBuf, at: &str) -> anyhow::Result<PathBuf> {
     Ok(given)
 }
 
-fn mapped(backup: &LocalBackup) -> std::io::Result<Bytes> {
-    let file = File::open(&backup.path)?;
-    if !file.metadata()?.is_file() {
-        return std::fs::read(&backup.path).map(Into::into);
-    }
-    // SAFETY: the bytes are only copied to a socket. If the file changes meanwhile, the node rejects it as damaged.
-    unsafe { memmap2::Mmap::map(&file) }.map(Bytes::from_owner)
-}
-
 /// Sends a backup or a database, and shows the progress of its restore.
-pub async fn upload(node: &AdminArgs, (method, target): (Method, &str), backup: Bytes) -> anyhow::Result<Value> {
-    let (progress, total, mut last_line) = (Progress::new(), backup.len() as u64, Vec::new());
-    let change = Change::of(&method, target);
-    let request =
-        Request::builder().method(method).uri(target).header(ACCEPT, "application/x-ndjson").body(backup.into())?;
-    let take = |chunk: &[u8]| {
-        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
-            last_line.extend_from_slice(part);
-            let line: Value = serde_json::from_slice(&last_line).unwrap_or_default();
-            if let Some(phase) = line["phase"].as_str().filter(|_| part.ends_with(b"\n")) {
-                progress.show(&one_line(phase), line["bytes"].as_u64().map(|bytes| (bytes, total)));
-                last_line.clear();
-            }
-        }
-        Ok(())
-    };
-    node.stream(request, take).await?;
-    let mut last: Value =
-        serde_json::from_slice(&last_line).map_err(|_| change.unknown("the response is incomplete"))?;
-    if let Some(reason) = last["error"].as_str().map(one_line) {
-        return Err(if last["outcome"] == "unknown" { change.unknown(reason) } else { anyhow!(reason) });
+pub async fn upload(node: &AdminArgs, operation: Operation, backup: Bytes) -> anyhow::Result<ModuleChanged> {
+    let (progress, total) = (Progress::new(), backup.len() as u64);
+    let show = |RestoreProgress { phase, bytes }| progress.show(&one_line(phase), bytes.map(|bytes| (bytes, total)));
+    let (result, is_current) = node.call(async |admin| admin.upload(operation, backup, show).await).await?;
+    if is_current {
+        return Ok(result);
     }
-    if let Some(result) = last.get_mut("result") {
-        return Ok(result.take());
-    }
-    // A node of 0.3.0 sends only the result.
     eprint_line(format_args!(
         "warning: the module was not told about the restore, because the node is older than 0.4.0. {COUNTERS_ROLLED_BACK}. To \
          prevent that, upgrade the cluster and the module, and restore again"
     ));
-    Ok(last)
+    Ok(result)
 }

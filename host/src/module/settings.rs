@@ -10,7 +10,6 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use raftlet_config::BootstrapOptions;
 
 use crate::output::eprint_line;
@@ -95,8 +94,8 @@ impl SettingsArgs {
     }
 }
 
-/// The request header that carries these settings in a deployment.
-pub fn header(settings: &BTreeMap<String, String>) -> anyhow::Result<HeaderMap> {
+/// A deployment carries its settings in a request header.
+pub fn check_size(settings: &BTreeMap<String, String>) -> anyhow::Result<()> {
     let text = serde_json::to_string(settings)?;
     ensure!(
         text.len() <= BYTES_MAX,
@@ -104,10 +103,7 @@ pub fn header(settings: &BTreeMap<String, String>) -> anyhow::Result<HeaderMap> 
          deployments, so split them over several",
         text.len()
     );
-    // DEL is the only character that JSON leaves unescaped and a header can't contain.
-    let mut value = HeaderValue::from_bytes(text.replace('\u{7f}', "\\u007f").as_bytes())?;
-    value.set_sensitive(true);
-    Ok(HeaderMap::from_iter([(HeaderName::from_static("raftlet-settings"), value)]))
+    Ok(())
 }
 
 /// Reads a setting from a file or pipe. Errors never quote the contents.
@@ -135,8 +131,7 @@ mod tests {
     fn parse_settings(texts: &[&str], files: &[String]) -> Result<BTreeMap<String, String>, String> {
         let texts = texts.iter().map(|text| (*text).to_owned()).collect();
         let args = SettingsArgs { texts, files: files.to_vec() };
-        let header = args.read().and_then(|settings| header(&settings)).map_err(|e| format!("{e:#}"))?;
-        Ok(serde_json::from_slice(header["raftlet-settings"].as_bytes()).expect("JSON"))
+        args.read().and_then(|settings| check_size(&settings).map(|()| settings)).map_err(|e| format!("{e:#}"))
     }
 
     #[test]

@@ -8,9 +8,6 @@ use std::time::{Duration, SystemTime};
 use age::x25519::Recipient;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
-use http_body_util::Full;
-use hyper::Response;
-use hyper::body::{Body as _, Incoming};
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::describe;
@@ -19,15 +16,13 @@ use crate::hints;
 use crate::output::{eprint_line, event, print_line};
 use crate::progress::Progress;
 use crate::signals::ShutdownSignals;
+use raftlet_admin::{Client, ClientError, Operation};
 use raftlet_backup::encryption::RECIPIENTS_MAX;
-use raftlet_backup::exchange::{Failure, exchange};
 use raftlet_backup::{self as backup, BackupDir, Name, Position, TempFile, encryption, write_error};
 use raftlet_client::Url;
 use raftlet_raft::identity::random;
 use raftlet_state::snapshot::{Summary, verify};
 
-/// Longer than a node may take to build a snapshot.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(660);
 /// The delay after a failed backup. It doubles with each failure, up to the backup interval.
 const BACKOFF_FIRST: Duration = Duration::from_secs(60);
 /// How often to check the wall clock while waiting.
@@ -217,8 +212,8 @@ impl SaveArgs {
     }
 
     async fn fetch(&self, admin: &Url, temp_file: &TempFile) -> anyhow::Result<Summary> {
-        let Some(at) = &self.at else { return fetch(&self.node, admin, "/_/snapshot", temp_file).await };
-        let fetched = fetch(&self.node, admin, &format!("/_/snapshot?at={at}"), temp_file).await;
+        let Some(at) = &self.at else { return fetch(&self.node, admin, Operation::DownloadCluster, temp_file).await };
+        let fetched = fetch(&self.node, admin, Operation::DownloadModule { at: at.clone() }, temp_file).await;
         self.node.with_valid_names(hints::Name::Module(at), fetched).await
     }
 }
@@ -248,22 +243,20 @@ async fn sleep_until(due: SystemTime, longest: Duration) {
 }
 
 /// Downloads a snapshot into `temp_file` and verifies it.
-async fn fetch(node: &AdminArgs, admin: &Url, target: &str, temp_file: &TempFile) -> anyhow::Result<Summary> {
+async fn fetch(node: &AdminArgs, admin: &Url, operation: Operation, temp_file: &TempFile) -> anyhow::Result<Summary> {
     let (mut out, directory) = (temp_file.file(), temp_file.directory.display());
-    let (progress, total, mut bytes) = (Progress::new(), std::cell::Cell::new(0), 0);
-    let on_head = |response: &Response<Incoming>| total.set(response.body().size_hint().exact().unwrap_or(0));
-    let on_chunk = |chunk: &[u8]| {
+    let (progress, mut bytes) = (Progress::new(), 0);
+    let on_chunk = |chunk: &[u8], total: Option<u64>| {
         bytes += chunk.len() as u64;
-        progress.show("saving", Some((bytes, total.get())));
-        out.write_all(chunk).map_err(|e| format!("can't write into {directory}: {e}"))
+        progress.show("saving", Some((bytes, total.unwrap_or(0))));
+        out.write_all(chunk)
     };
-    let request = hyper::Request::get(target).body(Full::default())?;
-    let fetched = exchange(admin, request, RESPONSE_TIMEOUT, on_head, on_chunk).await;
+    let fetched = Client::new(admin.clone()).download(operation, on_chunk).await;
     drop(progress);
     let error = match fetched {
         Ok(()) => return verify(&temp_file.path()).context("the downloaded snapshot is invalid"),
-        Err(Failure::Rejected { status, body, .. }) => node.rejection(status.as_u16(), &body).await.context(status),
-        Err(Failure::Broken(reason)) => node.unreachable(reason),
+        Err(ClientError::Output(error)) => anyhow::bail!("can't write into {directory}: {error}"),
+        Err(error) => node.explain(error).await,
     };
     Err(error.context(format!("{admin} returned no snapshot")))
 }

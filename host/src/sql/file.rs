@@ -1,16 +1,20 @@
 //! `raftlet sql export` and `import`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
-use hyper::Method;
+use raftlet_admin::{DataRequest, Operation};
 use raftlet_program::database::MAGIC;
+use serde_json::json;
 
 use super::{Target, first_row};
+use crate::input;
 use crate::module::upload;
 use crate::output::{eprint_line, print_line};
 
@@ -76,25 +80,24 @@ impl ExportArgs {
     }
 
     async fn write_to(&self, out: &mut impl io::Write) -> anyhow::Result<()> {
-        let write = |chunk: &[u8]| out.write_all(chunk).context("can't write the export");
-        self.target.with_hints(self.target.node.download(&self.target.uri("/database"), write).await).await
+        self.target.download(DataRequest::ExportDatabase, |chunk| out.write_all(chunk)).await
     }
 }
 
 impl ImportArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let database = read(&self.file).with_context(|| format!("can't import {}", self.file.display()))?;
-        let baseline = self.baseline.map(|number| format!("&baseline={number}")).unwrap_or_default();
-        let uri = self.target.uri("/database") + &baseline;
-        let response = upload(&self.target.node, (Method::PUT, &uri), database).await?;
-        print_line(response["change"].as_str().unwrap_or_default());
+        let import =
+            Operation::ImportDatabase { at: self.target.at.clone(), baseline: self.baseline, reports_progress: true };
+        print_line(upload(&self.target.node, import, database).await?.change.unwrap_or_default());
         // No reason to reject the file: SQLite doesn't enforce foreign keys by default, so many files have such rows.
-        match first_row(&self.target.node, &self.target.at, "SELECT * FROM pragma_foreign_key_check LIMIT 1").await {
-            Ok(row) if row.is_null() => {}
-            Ok(row) => eprint_line(format_args!(
+        match first_row(&self.target, "SELECT * FROM pragma_foreign_key_check LIMIT 1").await {
+            Ok(None) => {}
+            Ok(Some(row)) => eprint_line(format_args!(
                 "warning: the table {} has rows whose foreign key has no match in {}. Migrations that rebuild a table fail until \
                  they are fixed; `PRAGMA foreign_key_check` lists them",
-                row[0], row[2]
+                json!(row.first()),
+                json!(row.get(2))
             )),
             Err(error) => eprint_line(format_args!("warning: the foreign keys were not checked: {error:#}")),
         }
@@ -103,13 +106,13 @@ impl ImportArgs {
 }
 
 fn read(file: &Path) -> anyhow::Result<Bytes> {
-    let mut database = fs::read(file)?;
+    let database = input::open(file)?;
     ensure!(
         database.starts_with(MAGIC),
         "it is not a SQLite database, or it is encrypted; to run a file of statements, use `raftlet sql --write < FILE`"
     );
-    let optional = |suffix| match fs::read(sidecar_path(file, suffix)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+    let optional = |suffix| match input::open(&sidecar_path(file, suffix)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Bytes::new()),
         result => result.with_context(|| format!("can't read its file {suffix}")),
     };
     if optional("-journal")?.starts_with(JOURNAL_MAGIC) {
@@ -117,14 +120,31 @@ fn read(file: &Path) -> anyhow::Result<Bytes> {
             "it has an unfinished transaction in its -journal file; read from it once with sqlite3, which rolls that back"
         );
     }
-    apply_wal(&mut database, &optional("-wal")?).context("its -wal file doesn't belong to it, or is damaged")?;
-    Ok(database.into())
+    let wal = optional("-wal")?;
+    let Committed { pages, file_bytes } =
+        read_wal(&database, &wal).context("its -wal file doesn't belong to it, or is damaged")?;
+    if pages.is_empty() {
+        return Ok(database);
+    }
+    Ok(input::temporary(|copy| {
+        copy.write_all(&database)?;
+        pages.iter().try_for_each(|(index, page)| copy.write_all_at(page, (index * page.len()) as u64))?;
+        copy.set_len(file_bytes)
+    })?)
 }
 
-/// Copies the committed pages of a write-ahead log into the database (<https://sqlite.org/fileformat.html#the_write_ahead_log>).
+#[derive(Default)]
+struct Committed<'w> {
+    /// By their index in the database.
+    pages: BTreeMap<usize, &'w [u8]>,
+    file_bytes: u64,
+}
+
+/// Finds the committed pages of a write-ahead log (<https://sqlite.org/fileformat.html#the_write_ahead_log>).
 /// As in SQLite, the log ends at the first frame with a wrong salt or checksum.
-fn apply_wal(database: &mut Vec<u8>, wal: &[u8]) -> Option<()> {
-    let Some((header, frames)) = wal.split_at_checked(WAL_HEADER_BYTES) else { return Some(()) };
+fn read_wal<'w>(database: &[u8], wal: &'w [u8]) -> Option<Committed<'w>> {
+    let mut committed = Committed::default();
+    let Some((header, frames)) = wal.split_at_checked(WAL_HEADER_BYTES) else { return Some(committed) };
     let number = |bytes: &[u8], at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let word: fn([u8; 4]) -> u32 = match number(header, 0) {
         0x377f_0682 => u32::from_le_bytes,
@@ -151,12 +171,9 @@ fn apply_wal(database: &mut Vec<u8>, wal: &[u8]) -> Option<()> {
         }
         uncommitted.push(((number(frame, 0) as usize).checked_sub(1)?, page));
         if let pages @ 1.. = number(frame, 4) as usize {
-            database.try_reserve((pages * page_bytes).saturating_sub(database.len())).ok()?;
-            database.resize(pages * page_bytes, 0);
-            for (index, page) in uncommitted.drain(..).filter(|(index, _)| *index < pages) {
-                database[index * page_bytes..][..page_bytes].copy_from_slice(page);
-            }
+            committed.file_bytes = (pages * page_bytes) as u64;
+            committed.pages.extend(uncommitted.drain(..).filter(|(index, _)| *index < pages));
         }
     }
-    Some(())
+    Some(committed)
 }

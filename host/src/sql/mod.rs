@@ -8,17 +8,15 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum as _};
-use hyper::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use raftlet_admin::SqlValue;
 use raftlet_http::text::counted;
 
 use self::output::{Format, Rows};
 use self::statements::Splitter;
-use super::admin_client::AdminArgs;
 use super::block_on;
-use super::hints::Name;
-use super::outcome::partial;
+use super::hints::partial;
 use super::output::{eprint_line, eprint_lines};
+use crate::data::Target;
 
 const HELP: &str = "\
 .tables          list the tables and views
@@ -61,37 +59,13 @@ enum Command {
     Import(file::ImportArgs),
 }
 
-#[derive(Args, Debug)]
-struct Target {
-    /// Path of the module
-    #[arg(long, value_name = "PATH", default_value = "/")]
-    at: String,
-    #[command(flatten)]
-    node: AdminArgs,
-}
-
-fn uri(route: &str, at: &str) -> String {
-    format!("/_/sql{route}?at={}", utf8_percent_encode(at, NON_ALPHANUMERIC))
-}
-
-/// Returns the first row of a query, or null.
-async fn first_row(node: &AdminArgs, at: &str, sql: &str) -> anyhow::Result<serde_json::Value> {
-    Ok(node.request(Method::POST, &uri("", at), Default::default(), sql.into()).await?["rows"][0].clone())
+async fn first_row(target: &Target, sql: &str) -> anyhow::Result<Option<Vec<SqlValue>>> {
+    Ok(target.call(async |admin, at| admin.sql(at, sql.into(), false).await).await?.rows.into_iter().next())
 }
 
 /// Whether the module is known to have SQL tables.
-pub async fn has_database(node: &AdminArgs, at: &str) -> bool {
-    first_row(node, at, "SELECT 1 FROM sqlite_schema LIMIT 1").await.is_ok_and(|row| !row.is_null())
-}
-
-impl Target {
-    fn uri(&self, route: &str) -> String {
-        uri(route, &self.at)
-    }
-
-    async fn with_hints<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
-        self.node.with_valid_names(Name::Module(&self.at), result).await
-    }
+pub async fn has_database(target: &Target) -> bool {
+    matches!(first_row(target, "SELECT 1 FROM sqlite_schema LIMIT 1").await, Ok(Some(_)))
 }
 
 impl SqlArgs {
@@ -108,12 +82,7 @@ impl SqlArgs {
     }
 
     async fn request(&self, sql: String) -> anyhow::Result<Rows> {
-        let (node, uri) = (&self.target.node, format!("{}&write={}", self.target.uri(""), self.write));
-        let (status, body) = node.exchange(Method::POST, &uri, Default::default(), sql.into()).await?;
-        if status != 200 {
-            return self.target.with_hints(Err(node.rejection(status, &body).await)).await;
-        }
-        Ok(serde_json::from_slice(&body)?)
+        self.target.call(async |admin, at| admin.sql(at, sql, self.write).await).await.map(Rows)
     }
 
     async fn execute(&self, sql: String) -> anyhow::Result<()> {

@@ -2,9 +2,9 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
+use raftlet_admin::{SqlRows, SqlValue};
 use raftlet_http::text::one_line;
-use serde::Deserialize;
-use serde_json::Value;
+use serde_json::json;
 
 use crate::output::{counted, eprint_line, print_lines, table_of};
 
@@ -19,19 +19,14 @@ pub enum Format {
 }
 
 /// The response to `POST /_/sql`.
-#[derive(Deserialize)]
-pub struct Rows {
-    columns: Vec<String>,
-    rows: Vec<Vec<Value>>,
-    changes: u64,
-}
+pub struct Rows(pub SqlRows);
 
-fn plain(value: &Value) -> String {
+fn plain(value: &SqlValue) -> String {
     match value {
-        Value::Null => "NULL".into(),
-        Value::String(text) => text.clone(),
-        Value::Object(blob) => format!("x'{}'", blob.get("hex").and_then(Value::as_str).unwrap_or_default()),
-        number => number.to_string(),
+        SqlValue::Null => "NULL".into(),
+        SqlValue::Text(text) => text.clone(),
+        SqlValue::Blob { hex } => format!("x'{hex}'"),
+        SqlValue::Number(number) => number.to_string(),
     }
 }
 
@@ -42,10 +37,10 @@ fn csv_field(text: String) -> String {
 
 impl Rows {
     pub fn print(&self, format: Format) -> anyhow::Result<()> {
-        if self.changes > 0 {
-            eprint_line(format_args!("changed {}", counted(self.changes, "row")));
+        if self.0.changes > 0 {
+            eprint_line(format_args!("changed {}", counted(self.0.changes, "row")));
         }
-        if self.columns.is_empty() {
+        if self.0.columns.is_empty() {
             return Ok(());
         }
         let text = self.formatted(format);
@@ -62,23 +57,25 @@ impl Rows {
 
     /// Prints the values as they are, for `.tables` and `.schema`.
     pub fn print_lines(&self) {
-        self.rows.iter().flatten().for_each(|value| print_lines(plain(value)));
+        self.0.rows.iter().flatten().for_each(|value| print_lines(plain(value)));
     }
 
     fn formatted(&self, format: Format) -> String {
-        let Rows { columns, rows, .. } = self;
+        let SqlRows { columns, rows, .. } = &self.0;
         match format {
             Format::Table => table_of(columns.iter().map(one_line), rows.iter().map(|row| row.iter().map(plain))),
             Format::Csv => {
-                let field = |value: &Value| if value.is_null() { String::new() } else { csv_field(plain(value)) };
+                let field = |value: &SqlValue| {
+                    if matches!(value, SqlValue::Null) { String::new() } else { csv_field(plain(value)) }
+                };
                 let rows = rows.iter().map(|row| Vec::from_iter(row.iter().map(field)).join(","));
                 let header = Vec::from_iter(columns.iter().cloned().map(csv_field)).join(",");
                 Vec::from_iter([header].into_iter().chain(rows)).join("\n")
             }
             Format::Json => {
                 // Not a map, which would reorder the columns and drop those with the same name.
-                let member = |(name, value): (&String, &Value)| format!("{}:{value}", Value::from(&**name));
-                let object = |row: &Vec<Value>| Vec::from_iter(columns.iter().zip(row).map(member)).join(",");
+                let member = |(name, value): (&String, &SqlValue)| format!("{}:{}", json!(name), json!(value));
+                let object = |row: &Vec<SqlValue>| Vec::from_iter(columns.iter().zip(row).map(member)).join(",");
                 format!("[{}]", Vec::from_iter(rows.iter().map(|row| format!("{{{}}}", object(row)))).join(",\n"))
             }
         }

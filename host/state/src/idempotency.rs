@@ -24,6 +24,7 @@ use self::record::{Fingerprint, Record, kind};
 pub use self::session::SessionRules;
 use self::session::is_session_record;
 use super::map::{Entry, Map};
+use raftlet_program::Rejection;
 use raftlet_program::{CommandReply, Secret};
 
 impl IdempotencyLimits {
@@ -110,19 +111,19 @@ impl IdempotencyTable {
     ///
     /// # Errors
     /// A key or a record is invalid.
-    pub fn restore(records: Map) -> Result<IdempotencyTable, String> {
+    pub fn restore(records: Map) -> Result<IdempotencyTable, Rejection> {
         let mut table = IdempotencyTable { records: records.clone(), ..IdempotencyTable::default() };
         for entry in records.iter() {
             let key = entry.key();
             let of = |reason: String| format!("the idempotency key {:?}: {reason}", key.escape_ascii().to_string());
             if !plan::is_key(key) && !is_session_record(key) {
-                return Err(of("it is not a valid key".into()));
+                return Err(of("it is not a valid key".into()).into());
             }
             let record = Record::read(entry.value()).map_err(of)?;
             if is_session_record(key) { table.check_session_record(key, &record) } else { record.check() }
                 .map_err(of)?;
             if !table.index(key, &record) {
-                return Err(of(format!("command {} already has another key", record.number)));
+                return Err(of(format!("command {} already has another key", record.number)).into());
             }
         }
         Ok(table)
@@ -133,7 +134,7 @@ impl IdempotencyTable {
     ///
     /// # Errors
     /// A key or a record is invalid.
-    pub fn restore_backup(records: &Map, has_sessions: bool) -> Result<IdempotencyTable, String> {
+    pub(crate) fn restore_backup(records: &Map, has_sessions: bool) -> Result<IdempotencyTable, Rejection> {
         if !has_sessions && records.iter().any(|entry| is_session_record(entry.key())) {
             return Err("client sessions need feature level 4".into());
         }
@@ -144,7 +145,7 @@ impl IdempotencyTable {
     ///
     /// # Errors
     /// A share exceeds a limit.
-    pub fn fit_backup(&mut self, now_ms: u64, limits: &IdempotencyLimits) -> Result<(), String> {
+    pub(crate) fn fit_backup(&mut self, now_ms: u64, limits: &IdempotencyLimits) -> Result<(), String> {
         self.evict_expired(now_ms, limits, self.keys() as usize);
         for Usage { keys, bytes } in self.usage {
             for (unit, used, max) in [("keys", keys, limits.keys_max), ("bytes", bytes, limits.bytes_max)] {

@@ -34,6 +34,7 @@ pub use apply::state_machine::{ApplyControl, ApplyFault, Loader, StateHandles, S
 pub use apply::{AppliedBatch, ApplyObserver};
 pub use cluster::changes::{Changes, changed_path, is_affected};
 pub use cluster::level::MODULE_IMPORTS;
+pub use cluster::memory_alarm::{AlarmChange, MemoryAlarm};
 pub use cluster::removal::{NumberBound, Removal, Retained, RetainedLimits};
 pub use cluster::secret::{ClusterSecret, generate_secret};
 pub use cluster::tokens::{Token, TokenChange, Tokens};
@@ -44,8 +45,7 @@ pub use divergence::module_digests::{ModuleDigest, ModuleHistory, TaskId};
 pub use divergence::ring::{INDICES_MAX, ShortDigest};
 pub use divergence::{crash_marker, digest, health, skips};
 pub use module::activation::{Activation, Active, Change, ChangeResult, ROOT, check_path};
-pub use module::data::{COMMAND_NUMBER_MAX, DataChange, DataChangePayload, Rejection, ScheduledChange};
-pub use module::deploy::REHEARSAL_OUTDATED;
+pub use module::data::{BadLine, COMMAND_NUMBER_MAX, DataChange, DataChangePayload, ScheduledChange};
 pub use module::exposure::{Exposure, ReachChange};
 pub use module::lifecycle::{COMMANDS_SKIPPED, check_settings, command_number_after_restore};
 pub use module::maintenance::{Maintenance, Rehearsal};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use raftlet_entry::codec::log_id;
+use raftlet_program::Rejection;
 use raftlet_program::{
     ApplyOutput, BatchReplies, CommandStore, CompiledModule, Compiler, Context, Description, Limits, LocalFault,
     MigrationStepResult, QueryBounds, ReadStore, Settings, StepContext, StepResult, ValidBatch,
@@ -35,7 +36,7 @@ impl Compiler for NoCompiler {
         "none"
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         Ok(scripted_module(module, limits, 0, ()))
     }
 }
@@ -100,7 +101,7 @@ impl<S: Script> CompiledModule for Double<S> {
         _: &StepContext,
         mut store: Box<dyn CommandStore>,
     ) -> StepResult<Option<Vec<u8>>> {
-        Ok((self.script.migrate(cursor, &mut *store), store))
+        Ok((self.script.migrate(cursor, &mut *store).map_err(Into::into), store))
     }
 
     fn query(

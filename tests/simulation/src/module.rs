@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use raftlet_contract::{Method, Replies, Reply, Request};
+use raftlet_program::Rejection;
 use raftlet_program::schedule::{self, ScheduledRequest};
 use raftlet_program::{
     ApplyOutput, BatchReplies, CommandStore, CompiledModule, Compiler, Context, Description, Limits, LocalFault,
@@ -57,7 +58,7 @@ impl Compiler for Engine {
         8
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         let version = number(module);
         if module != build(version) {
             return Err("this is no module".into());

@@ -139,7 +139,7 @@ async fn serve_clients(node: &'static Node) {
 }
 
 async fn readiness(node: &'static Node) -> Option<Result<(), String>> {
-    node.call(async |services| services.api().ready()).await
+    node.call(async |services| services.api().ready().map_err(String::from)).await
 }
 
 async fn succeed<F: Future<Output = Outcome>>(request: impl Fn() -> F) {

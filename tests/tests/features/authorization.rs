@@ -8,83 +8,20 @@ use std::net::SocketAddr;
 
 use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
 use raftlet_tests::http::Response;
+use raftlet_tests::routes::{self, ADMIN_PORT, CLIENT_PORT, Rule, Rule::*};
 use raftlet_tests::transports::{Call, Transport};
 use raftlet_tests::{Client, Cluster, paths, wait};
+use raftlet_tests::{Node, tunnel};
 use serde_json::Value;
 
 /// In the store, the settings and the log lines of every foreign module.
 const MARKER: &str = "Zq7xKv93mWb5TgJ1";
 
-/// The callers that are authorized for a route.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rule {
-    Public,
-    /// Any valid token. The response shows only the modules in its scope.
-    AnyToken,
-    /// Any operator. The response shows only the modules in their scope.
-    AnyOperator,
-    /// An operator whose scope has the module that `at` names.
-    ModuleOperator,
-    ClusterOperator,
-}
-use Rule::*;
-
-const CLIENT_PORT: &[(&str, Rule)] = &[
-    ("GET /_/", AnyToken),
-    ("GET /_/health", Public),
-    ("GET /_/metrics", AnyToken),
-    ("GET /_/openapi.json", AnyToken),
-    ("GET /_/overview", AnyToken),
-    ("GET /_/ready", Public),
-    ("GET /_/status", AnyToken),
-    ("POST /_/batch", AnyToken),
-];
-
-const ADMIN_PORT: &[(&str, Rule)] = &[
-    ("GET /_/", ClusterOperator),
-    ("DELETE /_/data", ModuleOperator),
-    ("GET /_/data", ModuleOperator),
-    ("POST /_/data", ModuleOperator),
-    ("GET /_/data/export", ModuleOperator),
-    ("GET /_/metrics", ClusterOperator),
-    ("DELETE /_/modules", ClusterOperator),
-    ("GET /_/modules", AnyOperator),
-    ("POST /_/modules", ModuleOperator),
-    ("POST /_/modules/ask/{path}", ModuleOperator),
-    ("GET /_/modules/logs", AnyOperator),
-    ("POST /_/modules/restore", ModuleOperator),
-    ("POST /_/modules/rollback", ModuleOperator),
-    ("GET /_/nodes", ClusterOperator),
-    ("POST /_/nodes/invite", ClusterOperator),
-    ("DELETE /_/nodes/invite/{invitation}", ClusterOperator),
-    ("POST /_/nodes/rekey", ClusterOperator),
-    ("POST /_/nodes/transfer-leadership", ClusterOperator),
-    ("DELETE /_/nodes/{id}", ClusterOperator),
-    ("POST /_/nodes/{id}/demote", ClusterOperator),
-    ("POST /_/nodes/{id}/promote", ClusterOperator),
-    ("GET /_/openapi.json", AnyOperator),
-    ("GET /_/overview", ClusterOperator),
-    ("GET /_/schedule", ClusterOperator),
-    ("POST /_/schedule/resume", ClusterOperator),
-    ("DELETE /_/schedule/{id}", ClusterOperator),
-    ("POST /_/schedule/{id}", ClusterOperator),
-    ("GET /_/snapshot", ModuleOperator),
-    ("POST /_/snapshot", ClusterOperator),
-    ("POST /_/sql", ModuleOperator),
-    ("GET /_/sql/database", ModuleOperator),
-    ("PUT /_/sql/database", ModuleOperator),
-    ("GET /_/store", ModuleOperator),
-    ("GET /_/tokens", ClusterOperator),
-    ("POST /_/tokens", ClusterOperator),
-    ("DELETE /_/tokens/{name}", ClusterOperator),
-    ("POST /_/upgrade", ClusterOperator),
-];
-
 /// `/team-a` and `/team-a/sub` are the tenant's. The others have the marker.
-const FOREIGN: [&str; 3] = ["/", "/team-ab", "/team-b"];
+const FOREIGN: [&str; 4] = ["/", "/team-ab", "/team-b", "/team-s"];
 /// Values of `at`: own, nested, absent in the scope; foreign; absent in a foreign module.
-const PATHS: [&str; 8] =
-    ["/team-a", "/team-a/sub", "/team-a/new", "/", "/team-ab", "/team-b", "/team-b/inner", "/team-c"];
+const PATHS: [&str; 9] =
+    ["/team-a", "/team-a/sub", "/team-a/new", "/", "/team-ab", "/team-b", "/team-s", "/team-b/inner", "/team-c"];
 
 struct Caller {
     name: &'static str,
@@ -92,17 +29,19 @@ struct Caller {
     /// Without a slash at its end; empty: the whole cluster.
     scope: &'static str,
     token: Option<String>,
+    /// For a caller with a certificate: its way to the client port and to the admin port.
+    tunnels: Option<[SocketAddr; 2]>,
 }
 
 impl Caller {
     fn has_in_scope(&self, path: &str) -> bool {
-        self.token.is_some() && format!("{path}/").starts_with(&format!("{}/", self.scope))
+        !self.role.is_empty() && format!("{path}/").starts_with(&format!("{}/", self.scope))
     }
 
     fn is_authorized(&self, rule: Rule, at: &str) -> bool {
         match rule {
             Public => true,
-            AnyToken => self.token.is_some(),
+            AnyToken => !self.role.is_empty(),
             AnyOperator => self.role == "admin",
             ModuleOperator => self.role == "admin" && self.has_in_scope(at),
             ClusterOperator => self.role == "admin" && self.scope.is_empty(),
@@ -137,15 +76,20 @@ impl Fixture {
         let cluster =
             Cluster::start_with(3, Options { args: args.into_iter().map(Into::into).collect(), ..Options::default() });
         let (hostile, setting) = (paths::guest("hostile"), format!("SECRET={MARKER}"));
+        let sql = paths::guest("sql").display().to_string();
         for command in [
             &["kv", "--at", "/team-a", "--limit", "store_bytes_max=100000", "--host", "a.example"][..],
-            &["kv", "--at", "/team-a/sub", "--limit", "store_bytes_max=100000"],
+            &[&sql, "--at", "/team-s"],
+            &[&sql, "--at", "/team-a/sub", "--limit", "store_bytes_max=100000"],
             &["kv", "--at", "/team-ab", "--set", &setting],
             &[hostile.to_str().expect("text"), "--at", "/team-b", "--host", "b.example", "--set", &setting],
         ] {
             cluster.cli(&[&["module", "deploy"], command].concat());
         }
-        let mut callers = vec![Caller { name: "nobody", role: "", scope: "", token: None }];
+        for (at, value) in [("/team-s", MARKER), ("/team-a/sub", "own")] {
+            cluster.cli(&["sql", "--write", "--at", at, &format!("create table secrets as select '{value}' as value")]);
+        }
+        let mut callers = vec![Caller { name: "nobody", role: "", scope: "", token: None, tunnels: None }];
         for (name, role, path) in [
             ("reader", "read", "/team-a/"),
             ("writer", "write", "/team-a"),
@@ -158,6 +102,7 @@ impl Fixture {
                 role,
                 scope: path.trim_end_matches('/'),
                 token: Some(cluster.token(name, role, path)),
+                tunnels: None,
             });
         }
         let operator = cluster.token("operator", "admin", "/");
@@ -171,23 +116,48 @@ impl Fixture {
         fixture
     }
 
-    fn send_as_operator(&self, port: SocketAddr, line: &str, body: &str) -> Response {
-        Transport::Http1.send(port, &Call::new(line, body).with_token(Some(&self.operator)))
+    /// Adds a tenant's operator that has a client certificate, and returns the node with TLS that it uses.
+    fn add_certificate_caller(&mut self) -> Node {
+        let (mut node, file) =
+            (Node::new(self.cluster.directory(), "tls"), self.cluster.directory().join("client.pem"));
+        let tunnels = tunnel::with_certificate(
+            &file,
+            &self.cluster.data(1).join("ca.pem"),
+            [node.listen.address(), node.admin.address()],
+        );
+        self.cluster.cli(&[
+            "token",
+            "create",
+            "--name=holder",
+            "--role=admin",
+            "--path=/team-a/",
+            "--certificate",
+            file.to_str().expect("text"),
+        ]);
+        let invited = self.send_as_operator(self.admin, "POST /_/nodes/invite?learner=true", "").json();
+        let admin = format!("--admin-listen={}", node.admin.address());
+        node.run(
+            &[
+                &["--tls", "--tokens", &admin, "--join", invited["invitation"].as_str().expect("text")][..],
+                &LONG_TIMEOUTS,
+            ]
+            .concat(),
+        );
+        wait::until("it serves the caller", wait::LONG, || {
+            Client::new(tunnels[0]).get("/team-a/kv/secret").ok().filter(Response::is_success)
+        });
+        self.callers.push(Caller {
+            name: "holder",
+            role: "admin",
+            scope: "/team-a",
+            token: None,
+            tunnels: Some(tunnels),
+        });
+        node
     }
 
-    /// Fails unless the rows are exactly the port's routes.
-    fn check_rows(&self, port: SocketAddr, rows: &[(&str, Rule)]) {
-        let document = self.send_as_operator(port, "GET /_/openapi.json", "").json();
-        let paths = document["paths"].as_object().expect("paths").iter().filter(|(path, _)| path.starts_with("/_/"));
-        let methods = |(path, item): (&String, &Value)| -> Vec<String> {
-            item.as_object()
-                .expect("methods")
-                .keys()
-                .map(|method| format!("{} {path}", method.to_uppercase()))
-                .collect()
-        };
-        let routes: BTreeSet<String> = paths.flat_map(methods).collect();
-        assert_eq!(routes, rows.iter().map(|(route, _)| route.to_string()).collect(), "each route needs a row");
+    fn send_as_operator(&self, port: SocketAddr, line: &str, body: &str) -> Response {
+        Transport::Http1.send(port, &Call::new(line, body).with_token(Some(&self.operator)))
     }
 
     /// The state that none of the callers may change.
@@ -209,7 +179,14 @@ impl Fixture {
         let nodes = list("/_/nodes", &|node| Some(format!("{} {}", node["id"], node["state"])));
         let stores = FOREIGN.map(|at| get(&format!("/_/store?at={at}")).to_string());
         let key = std::fs::read_to_string(self.cluster.data(2).join("cluster-key.json")).expect("the key");
-        [modules, tokens, nodes, stores.into(), vec![key]].concat()
+        [
+            modules,
+            tokens,
+            nodes,
+            stores.into(),
+            vec![key, hex::encode(self.send_as_operator(self.admin, "GET /_/sql/database?at=/team-s", "").body)],
+        ]
+        .concat()
     }
 }
 
@@ -245,11 +222,12 @@ fn spellings(own: &str, other: &str) -> Vec<String> {
 
 #[test]
 fn host_routes_enforce_token_scope() {
-    let fixture = Fixture::start();
+    let mut fixture = Fixture::start();
+    let _node = fixture.add_certificate_caller();
     let before = fixture.protected();
+    let database = fixture.send_as_operator(fixture.admin, "GET /_/sql/database?at=/team-a/sub", "").body;
     for (port, rows) in [(fixture.client, CLIENT_PORT), (fixture.admin, ADMIN_PORT)] {
-        fixture.check_rows(port, rows);
-        let mut connection = Client::new(port);
+        routes::check(port, &fixture.operator, rows);
         for (caller, (route, rule)) in
             fixture.callers.iter().flat_map(|caller| rows.iter().map(move |row| (caller, row)))
         {
@@ -261,10 +239,14 @@ fn host_routes_enforce_token_scope() {
                 .replace("{invitation}", "x");
             let body = match *route {
                 "POST /_/modules/restore" if caller.role == "admin" => &fixture.backup[..],
+                "PUT /_/sql/database" if caller.role == "admin" => &database,
+                "POST /_/sql" => b"select * from secrets",
                 "POST /_/data" => br#"{"key":"planted","value":""}"#,
                 _ => &[],
             };
             let required = if *route == "DELETE /_/data" { "&key=secret" } else { "" };
+            let mut connection =
+                Client::new(caller.tunnels.map_or(port, |tunnels| tunnels[usize::from(port == fixture.admin)]));
             let authorization = caller.token.as_ref().map(|token| format!("Bearer {token}"));
             let headers: Vec<_> = authorization.iter().map(|value| ("authorization", value.as_str())).collect();
             let mut send = |method: &str, target: &str| {
@@ -276,13 +258,11 @@ fn host_routes_enforce_token_scope() {
                 response
             };
             for at in PATHS {
-                let query = match path.rsplit('/').next() {
-                    Some("invite") => "",
-                    Some("transfer-leadership") => "to=99",
-                    Some("tokens") => "name=mine",
-                    _ => &format!("at={at}{required}"),
-                };
+                let (.., query) = routes::example(route, at);
                 let response = send(method, &format!("{path}?{query}"));
+                if path.starts_with("/_/sql") && at == "/team-a/sub" {
+                    assert_eq!(response.is_success(), caller.is_authorized(*rule, at), "{route}: {response}");
+                }
                 let is_allowed = !matches!(response.status, 401 | 403);
                 assert_eq!(
                     is_allowed,
@@ -324,6 +304,7 @@ fn host_routes_enforce_token_scope() {
         "/_/data?at=/team-b",
         "/_/data/export?at=/team-b",
         "/_/store?at=/team-ab",
+        "/_/sql/database?at=/team-s",
         "/_/modules/logs",
     ] {
         let response = fixture.send_as_operator(fixture.admin, &format!("GET {target}"), "");
@@ -333,7 +314,8 @@ fn host_routes_enforce_token_scope() {
 
 #[test]
 fn module_routes_enforce_token_scope() {
-    let fixture = Fixture::start();
+    let mut fixture = Fixture::start();
+    let _node = fixture.add_certificate_caller();
     let before = fixture.protected();
     let mut targets = vec![("b.example", "/get/secret".to_owned()), ("b.example", "/put/secret".into())];
     for foreign in [
@@ -341,6 +323,7 @@ fn module_routes_enforce_token_scope() {
         "/kv?limit=9",
         "/team-ab/kv/secret",
         "/team-ab/_/client.js",
+        "/team-s/db/query?q=select+*+from+secrets",
         "/team-b/get/secret",
         "/team-b/put/secret",
     ] {
@@ -359,13 +342,15 @@ fn module_routes_enforce_token_scope() {
         }
         targets.extend([("a.example", foreign.to_owned()), ("a.example", format!("/..{foreign}"))]);
     }
-    for (caller, transport) in
-        fixture.callers.iter().flat_map(|caller| Transport::ALL.map(|transport| (caller, transport)))
-    {
+    for (caller, transport) in fixture.callers.iter().flat_map(|caller| {
+        Transport::ALL.into_iter().chain(Transport::SUBSCRIPTIONS).map(move |transport| (caller, transport))
+    }) {
         let send = |method: &str, host: &str, target: &str| {
             let call = Call::new(&format!("{method} {target}"), if method == "GET" { "" } else { "changed" });
-            let response =
-                transport.send(fixture.client, &call.with_header("host", host).with_token(caller.token.as_deref()));
+            let response = transport.send(
+                caller.tunnels.map_or(fixture.client, |[client, _]| client),
+                &call.with_header("host", host).with_token(caller.token.as_deref()),
+            );
             caller.check(&response, &format!("{method} {host}{target} by {transport:?}"));
             response
         };
@@ -391,7 +376,7 @@ fn an_invalid_or_revoked_token_grants_no_access() {
     let revoked = fixture.cluster.token("former", "admin", "/");
     fixture.cluster.cli(&["token", "revoke", "former"]);
     fixture.cluster.wait_applied(&fixture.operator);
-    // A wrong token is rejected after a second, and the admin port takes 16 connections at a time.
+    // A wrong token is rejected after a second, and the admin port lets only some wait for that.
     let rows =
         CLIENT_PORT.iter().map(|row| (fixture.client, row)).chain(ADMIN_PORT.iter().map(|row| (fixture.admin, row)));
     let rows: Vec<_> = rows.zip([&revoked, "raftlet_wrong"].into_iter().cycle()).collect();

@@ -10,6 +10,7 @@ use fastrand::Rng;
 use raftlet_tests::cluster::{LONG_TIMEOUTS, Options};
 use raftlet_tests::http::Response;
 use raftlet_tests::process::run;
+use raftlet_tests::routes::{self, ADMIN_PORT, CLIENT_PORT};
 use raftlet_tests::transports::{Call, Transport};
 use raftlet_tests::{Cluster, paths, seed, wait};
 use serde_json::json;
@@ -41,8 +42,10 @@ impl Canaries {
     /// Sends the call through every entrance, on random nodes, without and with an idempotency key. Returns the responses over HTTP/1.
     fn send(&mut self, call: &Call) -> Vec<Response> {
         let mut responses = Vec::new();
-        for (transport, has_key) in
-            Transport::ALL.into_iter().flat_map(|transport| [(transport, false), (transport, true)])
+        for (transport, has_key) in Transport::ALL
+            .into_iter()
+            .chain(Transport::SUBSCRIPTIONS)
+            .flat_map(|transport| [(transport, false), (transport, true)])
         {
             let mut call = call.clone().with_header("content-type", "application/json");
             if has_key {
@@ -141,6 +144,20 @@ impl Canaries {
         }
     }
 
+    /// Every built-in route, with a valid and with an invalid request.
+    fn routes(&mut self, operator: &str) {
+        let (client, admin) = (self.cluster.address(2), self.cluster.admin_address(2, operator));
+        for (port, rows) in [(client, CLIENT_PORT), (admin, ADMIN_PORT)] {
+            routes::check(port, operator, rows);
+            for ((route, _), more) in rows.iter().flat_map(|row| [(row, ""), (row, "&at=%")]) {
+                let (method, path, query) =
+                    routes::example(route, if *route == "DELETE /_/modules" { "/absent" } else { "/library" });
+                let call = Call::new(&format!("{method} {path}?{query}{more}"), "").with_token(Some(operator));
+                self.watch_issued(route, &Transport::Http1.send(port, &call));
+            }
+        }
+    }
+
     /// The admin operations that export a module's data or replicate a change to it.
     fn admin(&mut self, module: &str) {
         let token = self.cluster.token("tenant", "admin", module);
@@ -222,6 +239,7 @@ fn no_credential_is_in_any_file() {
     canaries.sessions("/shop", &operator);
     canaries.etcd(&operator);
     canaries.admin("/library");
+    canaries.routes(&operator);
     canaries.send(&Call::new("PUT /kv/control", &control).with_token(Some(&operator)));
 
     let Canaries { mut cluster, secrets, .. } = canaries;

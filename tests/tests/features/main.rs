@@ -22,6 +22,7 @@ mod members;
 mod modules;
 mod noisy_neighbors;
 mod operators;
+mod resources;
 mod restores;
 mod schedule;
 mod security;

@@ -206,9 +206,9 @@ fn hostile_queries_get_errors() {
 
 #[test]
 fn clients_leave_file_descriptors_for_modules_and_operators() {
-    const LIMIT: u64 = 500;
+    const LIMIT: u64 = 674;
     /// What the node doesn't reserve for itself.
-    const SHARED: usize = 300;
+    const SHARED: usize = 350;
     let mut options = Options::long_timeouts();
     options.args.push("--admin-listen=127.0.0.1:0".into());
     let cluster = Cluster::start_with(1, options);

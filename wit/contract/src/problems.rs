@@ -104,7 +104,7 @@ problems! {
         "On the admin port: a change to the members, tokens, scheduled requests, feature level or a module's data was rejected."
         "Fix the cause in `detail`, and retry.",
     TooLarge 413 "too-large" "Request too large"
-        "A request body, a batch, or a request in a batch exceeds a size limit."
+        "A request body, a batch, a request in a batch, or the result of a hook exceeds a size limit."
         "Send less data, or raise the [limit](limits.md#requests-and-responses): `--body-bytes-max`, `--bulk-bytes-max` or `--header-bytes-max`.",
     UnsupportedMediaType 415 "unsupported-media-type" "Unsupported batch format"
         "The `Content-Type` of a batch is missing or unknown."
@@ -140,7 +140,7 @@ problems! {
         "The request has a `Transfer-Encoding` other than `chunked`, or a gRPC message is compressed with something other than gzip."
         "Send the body without that encoding.",
     StoreFull 507 "store-full" "The module's store is full"
-        "The write would grow the module's store beyond its quota, `store_bytes_max`. Writes that don't grow the store still succeed."
+        "The write would grow the module's store beyond its quota, `store_bytes_max`, or [a node is low on memory](../operations/troubleshooting.md#the-memory-is-full). Writes that don't grow the store still succeed."
         "Delete data, or raise the [quota](../operations/tenants.md#set-quotas). In SQL, also [optimize full-text indexes](../services/sql.md#limits).",
     Founding 503 "founding" "The cluster is still bootstrapping"
         "Not all of the nodes in `--peers` or `--seeds` have joined the new cluster yet."
@@ -152,7 +152,7 @@ problems! {
         "The module is still executing slow earlier writes."
         "Retry with backoff. If it persists, look for slow handlers in the module.",
     Overloaded 503 "overloaded" "The node is overloaded"
-        "The node has reached a limit: `--queue-bytes-max` for queued writes or reads (one of several modules can use half of it), 128 MiB of request bodies being received, or `--connections-max` for long-lived HTTP/2 streams (server-sent events, gRPC calls and long polls)."
+        "The node has reached a limit: `--queue-bytes-max` for queued writes or reads (one of several modules can use half of it), 128 MiB of request bodies being received, `--subscription-bytes-max`, a [budget of the admin port](limits.md#the-admin-port), or `--connections-max` for long-lived HTTP/2 streams (server-sent events, gRPC calls and long polls)."
         "Retry with backoff. If it persists, reduce the load or [raise the limit](../operations/tuning.md).",
     DiskFull 503 "disk-full" "The disk is nearly full"
         "This node, the leader or a majority of the nodes is low on disk space. Reads still work."

@@ -42,12 +42,18 @@ groups:
         annotations:
           summary: "The disk of node {{ $labels.instance }} is predicted to be full within 24 hours"
       - alert: RaftletMemoryFills
-        expr: raftlet_memory_bytes / raftlet_memory_limit_bytes > 0.8
+        expr: (raftlet_memory_used_bytes or raftlet_memory_bytes) / raftlet_memory_limit_bytes > 0.7
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.instance }} uses more than 80% of its memory limit"
+          summary: "Node {{ $labels.instance }} uses more than 70% of its memory limit"
           description: "All data is kept in memory, and a node holds two copies while it installs a snapshot."
+      - alert: RaftletMemoryAlarm
+        expr: max by (job, cluster) (raftlet_memory_alarm) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} is low on memory, and rejects writes that add data"
       - alert: RaftletSchedulePaused
         expr: max by (job, cluster) (raftlet_schedule_paused) == 1
         for: 5m

@@ -13,7 +13,7 @@ use super::super::BatchWaiter;
 use super::{QueryResults, ROUND_QUERIES_MAX, ROUNDS_MAX, ReadMode, ReadPort, confirm};
 use raftlet_metrics::Metrics;
 use raftlet_platform::limit;
-use raftlet_program::{BatchReplies, BatchResponse, CommandReply, Failure, ReplyView, RequestError, RequestId, Run};
+use raftlet_program::{BatchReplies, BatchResponse, CommandReply, Failure, RequestError, RequestId, Run};
 
 /// The maximum number of queries in one run. If a run times out, it affects no more than these.
 const RUN_QUERIES_MAX: usize = 4096;
@@ -90,15 +90,10 @@ async fn run<P: ReadPort>(
         let run = Run { id, positions, reply_bytes_max: reply_bytes_left, memory_bytes_max: None, is_followed: false };
         let QueryResults { index, term, replies, .. } = port.run(batch.archive.clone(), run).await?;
         assert_eq!(replies.len(), last - first, "the guest answers every query");
-        reply_bytes_left = reply_bytes_left.saturating_sub(body_bytes(&replies));
+        reply_bytes_left = reply_bytes_left.saturating_sub(replies.bytes());
         parts.push(BatchResponse { index, term, id, replies });
     }
     Ok(joined(parts, count, id))
-}
-
-fn body_bytes(replies: &BatchReplies) -> usize {
-    let bytes = |reply| if let ReplyView::Module(reply) = reply { reply.body.len() } else { 0 };
-    replies.iter().map(bytes).sum()
 }
 
 /// Merges the slices' responses. The result has the oldest slice's index, which every query has seen.

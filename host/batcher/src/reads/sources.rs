@@ -3,10 +3,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
-
-use parking_lot::Mutex;
-use raftlet_program::RequestError;
 
 use super::Waiting;
 use super::fair_queue::FairQueue;
@@ -57,46 +53,6 @@ impl Sources {
     }
 }
 
-/// Limits the memory of each source's waiting requests.
-pub(super) struct Shares {
-    bytes_max: usize,
-    used: Mutex<HashMap<IpAddr, usize>>,
-}
-
-/// A request's share of its source's limit, released on drop.
-pub(super) struct Share {
-    shares: Arc<Shares>,
-    source: IpAddr,
-    bytes: usize,
-}
-
-impl Shares {
-    pub(super) fn new(bytes_max: usize) -> Arc<Shares> {
-        Arc::new(Shares { bytes_max, used: Mutex::default() })
-    }
-
-    /// A source's only request is accepted whatever its size.
-    pub(super) fn take(self: &Arc<Self>, source: IpAddr, bytes: usize) -> Result<Share, RequestError> {
-        let mut all = self.used.lock();
-        let used = all.entry(source).or_default();
-        if *used > 0 && *used + bytes > self.bytes_max {
-            return Err(RequestError::Overloaded { queued_bytes: *used, limit_bytes: self.bytes_max });
-        }
-        *used += bytes;
-        Ok(Share { shares: self.clone(), source, bytes })
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        let mut all = self.shares.used.lock();
-        match all.get_mut(&self.source) {
-            Some(used) if *used > self.bytes => *used -= self.bytes,
-            _ => drop(all.remove(&self.source)),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use raftlet_contract::{Method, Request};
@@ -108,7 +64,7 @@ mod tests {
     fn waiting(client: &str) -> Waiting {
         let (path, query, headers, body) = Default::default();
         let (respond, since) = (tokio::sync::oneshot::channel().0, Instant::now());
-        let waiter = Waiter { respond, since, basis: 0, _reservation: Budget::new(1).take(0, None).unwrap() };
+        let waiter = Waiter { respond, since, basis: 0, _reservation: Budget::new(1).empty(None) };
         Waiting {
             is_repeat: false,
             client: client.parse().unwrap(),
@@ -138,10 +94,11 @@ mod tests {
 
     #[test]
     fn one_source_gets_only_its_share_of_memory() {
-        let (shares, [one, other]) = (Shares::new(100), [[127, 0, 0, 1], [127, 0, 0, 2]].map(IpAddr::from));
-        let taken = [shares.take(one, 60).unwrap(), shares.take(one, 40).unwrap()];
-        assert!(shares.take(one, 1).is_err() && shares.take(other, 500).is_ok());
+        let (shares, [one, other]) =
+            (Budget::with_share_max(usize::MAX, 100), [[127, 0, 0, 1], [127, 0, 0, 2]].map(raftlet_budget::owner_of));
+        let taken = [shares.try_take(one, 60).unwrap(), shares.try_take(one, 40).unwrap()];
+        assert!(shares.try_take(one, 1).is_err() && shares.try_take(other, 500).is_ok());
         drop(taken);
-        assert!(shares.used.lock().is_empty());
+        assert!(shares.used() == 0);
     }
 }

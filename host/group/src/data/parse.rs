@@ -7,6 +7,7 @@ use raftlet_program::RecordChange;
 use raftlet_state::{DataChange, Mount, ScheduledChange};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::de::{Deserializer, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::FORMAT;
@@ -21,8 +22,41 @@ pub(super) enum Line {
 }
 
 /// The members of a line that haven't been used yet.
-#[derive(Deserialize)]
-struct Members<'a>(#[serde(borrow)] BTreeMap<String, &'a RawValue>);
+struct Members<'a>(BTreeMap<String, &'a RawValue>);
+
+/// Limits on what takes many times its size once it is parsed.
+const MEMBERS_MAX: usize = 64;
+const STRUCTURE_BYTES_MAX: usize = 1 << 20;
+
+impl<'a> Deserialize<'a> for Members<'a> {
+    fn deserialize<D: Deserializer<'a>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Members(BTreeMap::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for Members<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+            if ["key", "headers"].contains(&&*name)
+                && value.get().starts_with('[')
+                && value.get().len() > STRUCTURE_BYTES_MAX
+            {
+                return Err(A::Error::custom(format!("{name:?} exceeds the limit of {STRUCTURE_BYTES_MAX} bytes")));
+            }
+            self.0.insert(name, value);
+            if self.0.len() > MEMBERS_MAX {
+                return Err(A::Error::custom(format!("it exceeds the limit of {MEMBERS_MAX} members")));
+            }
+        }
+        Ok(self)
+    }
+}
 
 impl<'a> Members<'a> {
     fn raw(&mut self, name: &str) -> Option<&'a str> {
@@ -56,9 +90,7 @@ fn invalid_json(error: serde_json::Error) -> String {
 
 /// With a `table`, the line is only a record.
 pub(super) fn line(mount: &Mount, text: &[u8], table: Option<&str>, force: bool) -> Result<Line, String> {
-    if text.starts_with(b"[")
-        && serde_json::from_slice::<Vec<Members<'_>>>(text).map_or(text.len() == 1, |all| !all.is_empty())
-    {
+    if text.strip_prefix(b"[").is_some_and(|rest| rest.trim_ascii_start().first().is_none_or(|next| *next == b'{')) {
         return Err("expected one JSON object per line, not an array; `jq -c '.[]'` converts it".into());
     }
     // What `list --json` prints is not a bare record.
@@ -71,7 +103,7 @@ pub(super) fn line(mount: &Mount, text: &[u8], table: Option<&str>, force: bool)
         let json = serde_json::from_slice::<&RawValue>(text).map_err(invalid_json)?.get().into();
         return Ok(Line::Change(DataChange::Record(RecordChange { table: table.into(), key: Vec::new(), json })));
     }
-    let mut members = Members(serde_json::from_slice(text).map_err(invalid_json)?);
+    let mut members = serde_json::from_slice::<Members<'_>>(text).map_err(invalid_json)?;
     let line = if let Some(format) = members.optional("raftlet_export")? {
         header(mount, format, &mut members, force)?
     } else if members.0.len() == 1 && members.raw("end").is_some() {

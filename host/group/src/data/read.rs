@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use raftlet_admin::{DataPage, DisplayedEntry};
 use raftlet_contract::record_keys::{INDEX, KeyType, RECORD, key_json, to_hex};
+use raftlet_program::Rejection;
 use raftlet_program::schedule::{self, RESERVED, ScheduledRequest};
 use raftlet_program::{KeyRange, Order, ReadStore, RecordChange};
 use raftlet_state::{DataChange, Mount};
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::FORMAT;
 use super::keys::{self, as_json, bytes_json};
@@ -116,7 +119,12 @@ fn display_line(item: &Item<'_>, raw_key: &[u8], value: &[u8]) -> String {
         Ok(text) if !text.contains('\0') => text.chars().take(CHARS_SHOWN + 1).collect(),
         _ => format!("{} bytes: {}", value.len(), value[..value.len().min(CHARS_SHOWN / 4)].escape_ascii()),
     };
-    json!({ "table": table, "key": short(bare.unwrap_or(key)), "value": short(value) }).to_string()
+    json!(DisplayedEntry {
+        table: table.map(|table| table.to_string()),
+        key: short(bare.unwrap_or(key)),
+        value: short(value)
+    })
+    .to_string()
 }
 
 fn scan<'a>(mount: &'a Mount, prefix: &'a [u8], start: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
@@ -146,14 +154,14 @@ fn tables(mount: &Mount) -> BTreeMap<String, u64> {
     tables
 }
 
-fn check_table(mount: &Mount, table: &str) -> Result<(), String> {
+fn check_table(mount: &Mount, table: &str) -> Result<(), Rejection> {
     if mount.table(table).is_some() || scan(mount, &table_prefix(table), &[]).next().is_some() {
         return Ok(());
     }
     let names: Vec<String> = tables(mount).into_keys().take(20).collect();
     let others =
         if names.is_empty() { "it has only raw keys".into() } else { format!("its tables: {}", names.join(", ")) };
-    Err(format!("the module at {} has no table {table:?}; {others}", mount.path()))
+    Err(format!("the module at {} has no table {table:?}; {others}", mount.path()).into())
 }
 
 /// The declared type of a table's keys, or some guesses.
@@ -167,7 +175,7 @@ fn key_types(mount: &Mount, table: &str) -> Vec<Option<KeyType>> {
 }
 
 /// Encodes the beginning of a string, or else the whole first part of a key.
-fn key_prefix(mount: &Mount, table: &str, text: &str) -> Result<Vec<u8>, String> {
+fn key_prefix(mount: &Mount, table: &str, text: &str) -> Result<Vec<u8>, Rejection> {
     let mut first = key_types(mount, table).into_iter().flatten().next();
     while let Some(KeyType::Tuple(parts)) = first {
         first = parts.into_iter().next();
@@ -177,15 +185,18 @@ fn key_prefix(mount: &Mount, table: &str, text: &str) -> Result<Vec<u8>, String>
     }
     keys::encode(first.as_ref(), text)
         .map_err(|_| format!("{text} is not a possible first part of the keys of table {table:?}"))
+        .map_err(Into::into)
 }
 
 /// The store key of an existing record or raw key.
-fn find(mount: &Mount, table: Option<&str>, text: &str) -> Result<Vec<u8>, String> {
+fn find(mount: &Mount, table: Option<&str>, text: &str) -> Result<Vec<u8>, Rejection> {
     let exists = |key: &Vec<u8>| *key < RESERVED.to_vec() && mount.map.get(key).is_some();
     let Some(table) = table else {
         let hint = if tables(mount).is_empty() { "" } else { "; for a record, name its table too" };
         let key = Some(keys::json_bytes(&keys::typed(text, true))?).filter(exists);
-        return key.ok_or_else(|| format!("the module at {} has no key {text}{hint}", mount.path()));
+        return key
+            .ok_or_else(|| format!("the module at {} has no key {text}{hint}", mount.path()))
+            .map_err(Into::into);
     };
     check_table(mount, table)?;
     let prefix = table_prefix(table);
@@ -194,17 +205,17 @@ fn find(mount: &Mount, table: Option<&str>, text: &str) -> Result<Vec<u8>, Strin
     };
     let encoded: Vec<_> = key_types(mount, table).iter().map(encode).collect();
     if let Some(Err(reason)) = encoded.first().filter(|_| encoded.iter().all(Result::is_err)) {
-        return Err(format!("table {table:?} has no record {text}; {reason}"));
+        return Err(format!("table {table:?} has no record {text}; {reason}").into());
     }
     let found = encoded.iter().flatten().map(|key| [&prefix[..], key].concat()).find(exists);
-    found.ok_or_else(|| format!("table {table:?} has no record {text}"))
+    found.ok_or_else(|| format!("table {table:?} has no record {text}")).map_err(Into::into)
 }
 
 /// The change that deletes a record or a raw key.
 ///
 /// # Errors
 /// It doesn't exist.
-pub fn deletion(mount: &Mount, table: Option<&str>, key: &str) -> Result<DataChange, String> {
+pub fn deletion(mount: &Mount, table: Option<&str>, key: &str) -> Result<DataChange, Rejection> {
     let key = find(mount, table, key)?;
     Ok(match table {
         Some(table) => DataChange::Record(RecordChange {
@@ -216,11 +227,15 @@ pub fn deletion(mount: &Mount, table: Option<&str>, key: &str) -> Result<DataCha
     })
 }
 
-/// One page of records and raw keys, as a JSON document. The first page of the whole store also lists the tables.
+/// One page of records and raw keys. The first page of the whole store also lists the tables.
 ///
 /// # Errors
 /// The selected table or key doesn't exist.
-pub fn page(mount: &Mount, selection: &Selection, Page { after, limit, for_display }: &Page) -> Result<String, String> {
+pub fn page(
+    mount: &Mount,
+    selection: &Selection,
+    Page { after, limit, for_display }: &Page,
+) -> Result<DataPage, Rejection> {
     let prefix = match selection {
         Selection { table, key: Some(key), .. } => find(mount, table.as_deref(), key)?,
         Selection { table: Some(table), prefix, .. } => {
@@ -245,19 +260,16 @@ pub fn page(mount: &Mount, selection: &Selection, Page { after, limit, for_displ
     }
     let is_whole_store = prefix.is_empty() && after.is_none() && selection.key.is_none();
     let tables = is_whole_store.then(|| tables(mount));
-    Ok(format!(
-        r#"{{"entries":[{}],"next":{},"tables":{}}}"#,
-        entries.join(","),
-        json!(next.map(to_hex)),
-        json!(tables)
-    ))
+    let entries =
+        entries.into_iter().map(RawValue::from_string).collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    Ok(DataPage { entries, next: next.map(to_hex), tables })
 }
 
 /// The lines of an export, in pieces: a header, the data, the scheduled requests, and a line that marks the end.
 ///
 /// # Errors
 /// The table doesn't exist, or a migration is in progress.
-pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<Item = String> + Send, String> {
+pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<Item = String> + Send, Rejection> {
     table.as_ref().map_or(Ok(()), |table| check_table(&mount, table))?;
     let description = mount.module.compiled.description();
     if let Some(migration) = &mount.migration {
@@ -267,7 +279,7 @@ pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<
             mount.path(),
             migration.from_schema,
             description.schema
-        ));
+        ).into());
     }
     let (name, schema, number) = (json!(description.name), description.schema, mount.first_command);
     let header =
@@ -277,6 +289,7 @@ pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<
         Some(table) => (Some(table_prefix(table)), Some([table.as_bytes(), &[INDEX + 1]].concat())),
         None => (Some(Vec::new()), None),
     };
+    let store = mount.map.clone();
     let chunks = std::iter::from_fn(move || {
         let (from, mut chunk) = (start.take()?, String::new());
         for (key, value) in scan(&mount, &[], &from).take_while(|(key, _)| end.as_deref().is_none_or(|end| *key < end))
@@ -290,16 +303,15 @@ pub fn export(mount: Arc<Mount>, table: Option<String>) -> Result<impl Iterator<
                 item => _ = writeln!(chunk, "{}", line(&item, key, value)),
             }
         }
-        if table.is_none() {
-            schedule::pending(&mount.map)
-                .for_each(|(schedule_key, scheduled)| chunk += &scheduled_line(schedule_key.time_ms, &scheduled, None));
-            schedule::failed(&mount.map).for_each(|(schedule_key, failed)| {
-                chunk += &scheduled_line(schedule_key.time_ms, &failed.scheduled, Some(&failed.reason))
-            });
-        }
-        Some(chunk + "{\"end\":true}\n")
+        Some(chunk)
     });
-    Ok(std::iter::once(header).chain(chunks))
+    let mut cursor = Vec::new();
+    let scheduled = std::iter::from_fn(move || {
+        let (next, schedule_key, scheduled, error) = schedule::after(&store, &cursor).filter(|_| table.is_none())?;
+        cursor = next;
+        Some(scheduled_line(schedule_key.time_ms, &scheduled, error.as_deref()))
+    });
+    Ok(std::iter::once(header).chain(chunks).chain(scheduled).chain(["{\"end\":true}\n".into()]))
 }
 
 fn scheduled_line(time_ms: u64, scheduled: &ScheduledRequest, error: Option<&str>) -> String {

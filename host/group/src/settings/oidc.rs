@@ -208,7 +208,12 @@ mod tests {
             let (issuer, bad) = (("OP", DISCOVERY), ("OP_KEYS", &*keys));
             for (before, set) in [(&[][..], &[issuer, bad][..]), (&[issuer], &[bad]), (&[bad], &[issuer])] {
                 let reason = merge_settings(settings(before), &settings(set)).unwrap_err();
-                assert!(reason.contains("OP_KEYS") && reason.contains(cause) && !reason.contains("s3cret"), "{reason}");
+                assert!(
+                    reason.to_string().contains("OP_KEYS")
+                        && reason.to_string().contains(cause)
+                        && !reason.to_string().contains("s3cret"),
+                    "{reason}"
+                );
             }
             assert!(merge_settings(settings(&[issuer, bad]), &settings(&[("OTHER", "1")])).is_ok());
             assert!(merge_settings(settings(&[issuer, bad]), &settings(&[("OP_KEYS", "")])).is_ok());
@@ -219,7 +224,7 @@ mod tests {
         for (discovery, cause) in [(HTML, "an HTML page"), (&good, "no \"issuer\""), (&DISCOVERY[..20], "not JSON")] {
             let before = settings(&[("OP_KEYS", &good), ("OP_CLIENT", "shop")]);
             let reason = merge_settings(before, &settings(&[("OP", discovery)])).unwrap_err();
-            assert!(reason.contains("the setting OP is") && reason.contains(cause), "{reason}");
+            assert!(reason.to_string().contains("the setting OP is") && reason.to_string().contains(cause), "{reason}");
         }
     }
 

@@ -189,7 +189,7 @@ fn write_block(mut caller: wasmtime::Caller<'_, HostState>, number: u32, at: u32
         ZEROS => _ = store.delete(&key),
         block => _ = store.set(&key, block),
     }
-    Ok(())
+    Ok(state.check_growth()?)
 }
 
 fn random_bytes(mut caller: wasmtime::Caller<'_, HostState>, at: u32, count: u32) -> wasmtime::Result<()> {

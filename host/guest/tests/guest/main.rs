@@ -33,6 +33,7 @@ const CONTEXT: Context = Context {
     first_command: 100,
     seed: 3,
     store_bytes_max: 0,
+    alarm_bytes: None,
     secrets: None,
 };
 const LOOSE_BOUNDS: QueryBounds = QueryBounds {

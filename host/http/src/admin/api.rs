@@ -1,15 +1,19 @@
 //! The interface between the admin port and the node: the trait [`Admin`] and its arguments. `admin.rs` calls it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::{broadcast, watch};
 
 use crate::auth::client_certificate::CertificateMatch;
-use raftlet_program::{Caller, ChangeError, ModuleResponse, RequestError, RestoreProgress, Scope};
+use raftlet_admin::RestoreProgress;
+use raftlet_admin::{
+    DataChanged, DataPage, DataRequest, Deployed, ModuleSpec, ModuleStatus, Node, NodeChange, NodesChanged, Overview,
+    Schedule, ScheduleChanged, ScheduleRequest, StorePage, Token, TokenChanged, Upgraded,
+};
+use raftlet_program::Rejection;
+use raftlet_program::{Caller, ChangeError, ModuleResponse, RequestError, Scope};
 
 /// A change to a module.
 #[derive(Debug, Clone)]
@@ -43,6 +47,8 @@ pub enum ModuleChange {
 /// An empty, unnamed file for a backup that is being received.
 pub struct BackupFile {
     pub file: raftlet_disk::ScratchFile,
+    /// Fails if the disk has no room for this many more bytes.
+    pub check_space: Box<dyn Fn(u64) -> std::io::Result<()> + Send + Sync>,
     pub bytes_max: u64,
     /// What to do about a larger backup.
     pub remedy: &'static str,
@@ -50,30 +56,15 @@ pub struct BackupFile {
     pub replaces: Option<u64>,
 }
 
-/// A module to deploy. Whatever isn't specified keeps its current value.
-#[derive(Debug, Clone, Default)]
-pub struct ModuleSpec {
-    pub module: Bytes,
-    pub limits: Vec<(String, u64)>,
-    pub settings: BTreeMap<String, String>,
-    /// Replaces all of the module's host names. Empty names are ignored.
-    pub hosts: Option<Vec<String>>,
-    /// Serve the module only at its host names.
-    pub host_only: Option<bool>,
-    pub public: Option<bool>,
-    /// If no module is at the path yet, first revoke the tokens that are scoped to that path.
-    pub revoke_tokens: bool,
-}
-
 /// The node, as the admin port sees it.
 ///
-/// Results of type `Vec<u8>` are JSON response bodies. Methods that change something return when the change is
-/// complete. Their errors say whether it may have taken effect. Other errors are messages for operators.
+/// Methods that change something return when the change is
+/// complete. Their errors say whether it may have taken effect.
 #[async_trait]
 pub trait Admin: Send + Sync + 'static {
     /// Takes a snapshot that includes every write acknowledged before the call. With `module`, it contains only the
     /// module at that path.
-    async fn snapshot(&self, module: Option<&str>) -> Result<Backup, String>;
+    async fn snapshot(&self, module: Option<&str>) -> Result<Backup, Rejection>;
     /// Changes the module at `path`. `tenant` is the caller's scope, if the caller is a tenant's operator. The names
     /// of the tokens that it revokes are added to `revoked`, also if it fails afterwards.
     async fn change(
@@ -82,9 +73,9 @@ pub trait Admin: Send + Sync + 'static {
         change: ModuleChange,
         tenant: Option<&Scope>,
         revoked: &mut Vec<String>,
-    ) -> Result<Vec<u8>, ChangeError>;
+    ) -> Result<Deployed, ChangeError>;
     /// Prepares to receive a backup for the module at `path`.
-    async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, String>;
+    async fn backup_file(&self, path: &str, tenant: Option<&Scope>) -> Result<BackupFile, Rejection>;
     /// Sends a POST for `to` to the module at `path`, with the header that marks it as an operator's.
     async fn call_module(
         &self,
@@ -94,34 +85,29 @@ pub trait Admin: Send + Sync + 'static {
         tenant: Option<&Scope>,
     ) -> Result<ModuleResponse, RequestError>;
     /// Lists the modules, or only those in `scope`.
-    fn modules(&self, scope: Option<&Scope>) -> Vec<u8>;
+    fn modules(&self, scope: Option<&Scope>) -> Vec<ModuleStatus>;
     /// Whether the cluster's feature level enforces the paths of admin tokens. All nodes agree on this.
     fn enforces_tenant_scopes(&self) -> bool;
     /// Lists the cluster's members.
-    async fn nodes(&self) -> Vec<u8>;
-    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError>;
+    async fn nodes(&self) -> Vec<Node>;
+    async fn change_nodes(&self, change: NodeChange) -> Result<NodesChanged, ChangeError>;
     /// Raises the cluster's feature level.
-    async fn upgrade(&self) -> Result<Vec<u8>, ChangeError>;
+    async fn upgrade(&self) -> Result<Upgraded, ChangeError>;
     /// Lists the tokens.
-    fn tokens(&self) -> Vec<u8>;
-    async fn change_tokens(&self, request: TokenRequest) -> Result<Vec<u8>, ChangeError>;
+    fn tokens(&self) -> Vec<Token>;
+    async fn change_tokens(&self, request: TokenRequest) -> Result<TokenChanged, ChangeError>;
     /// The data of the status page for operators: `status`, `nodes`, `schedule`, and the recent problems in `log`.
-    async fn overview(&self) -> Vec<u8>;
+    async fn overview(&self) -> Overview;
     /// The same metrics as on the client port.
     fn metrics(&self) -> String;
     /// A page of the entries in a module's store that start with `prefix` and follow the key `after`. Returns `None` if
     /// there is no such module.
-    fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<Vec<u8>>;
-    /// Reads or changes the data of the module at `path`. A long change asks `is_authorized` before each part.
-    async fn data(
-        &self,
-        path: &str,
-        request: DataRequest,
-        is_authorized: &(dyn Fn() -> bool + Sync),
-    ) -> Result<DataResponse, DataError>;
+    fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<StorePage>;
+    /// Reads or changes the data of the module at `path`.
+    async fn data(&self, path: &str, request: DataRequest) -> Result<DataResponse, DataError>;
     /// Lists the scheduled requests.
-    fn schedule(&self) -> Vec<u8>;
-    async fn change_schedule(&self, request: ScheduleRequest) -> Result<Vec<u8>, ChangeError>;
+    fn schedule(&self) -> Schedule;
+    async fn change_schedule(&self, request: ScheduleRequest) -> Result<ScheduleChanged, ChangeError>;
     /// Recent and future log lines of the modules on this node.
     fn module_lines(&self) -> ModuleLines;
     /// Whether a tenant's operator may read this line of [`Admin::module_lines`].
@@ -130,76 +116,27 @@ pub trait Admin: Send + Sync + 'static {
     async fn pace(&self, bytes: u64);
 }
 
-/// A request to `/_/data`. A `key` is a record's if there is a `table`, and otherwise a raw key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DataRequest {
-    List {
-        table: Option<String>,
-        prefix: String,
-        key: Option<String>,
-        after: Option<Vec<u8>>,
-        limit: usize,
-        for_display: bool,
-        /// Reads this node's state without asking the leader.
-        is_stale: bool,
-    },
-    Export {
-        table: Option<String>,
-    },
-    Import {
-        lines: Bytes,
-        first_line: u64,
-        table: Option<String>,
-        force: bool,
-        is_dry_run: bool,
-    },
-    Delete {
-        table: Option<String>,
-        key: String,
-    },
-    /// Runs statements on the module's database.
-    Sql {
-        statements: String,
-        may_write: bool,
-    },
-    ExportDatabase,
-}
+/// The pieces of a response. They take a while to produce.
+pub type Chunks = Box<dyn Iterator<Item = Bytes> + Send>;
 
 pub enum DataResponse {
-    Json(Vec<u8>),
-    /// NDJSON, in pieces that take a while to produce.
-    Lines(Box<dyn Iterator<Item = Bytes> + Send>),
-    /// A SQLite file, likewise.
-    Database(Box<dyn Iterator<Item = Bytes> + Send>),
+    Page(DataPage),
+    Changed(DataChanged),
+    /// [`raftlet_admin::SqlRows`], which can be six times as large as JSON.
+    Rows(Chunks),
+    /// NDJSON.
+    Lines(Chunks),
+    /// A SQLite file.
+    Database(Chunks),
 }
 
 #[derive(Debug)]
 pub enum DataError {
     NoModule,
     /// There is no such table or key.
-    NotFound(String),
+    NotFound(Rejection),
     Change(ChangeError),
-    Unavailable(String),
-}
-
-/// A change to the cluster's membership.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeChange {
-    Invite {
-        expires_in: Duration,
-        is_learner: bool,
-        /// The voter that the new node replaces.
-        replaces: Option<u64>,
-    },
-    /// Revokes an invitation.
-    Uninvite(String),
-    Remove(u64),
-    Promote(u64),
-    Demote(u64),
-    /// Makes this voter the leader, or else the most up-to-date other one.
-    TransferLeadership(Option<u64>),
-    /// Rotates the cluster key.
-    Rekey,
+    Unavailable(Rejection),
 }
 
 /// A change to the tokens.
@@ -209,16 +146,6 @@ pub enum TokenRequest {
     Create { caller: Caller, certificate: Option<CertificateMatch> },
     /// Revokes the token with this name.
     Revoke(String),
-}
-
-/// A change to the scheduled requests.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ScheduleRequest {
-    /// Resumes scheduled requests, which are paused after a restore.
-    Resume,
-    /// Retries a failed request, given its module's path and its ID.
-    Run(String, String),
-    Drop(String, String),
 }
 
 /// Log lines, each with its line terminator.

@@ -1,6 +1,6 @@
 //! Authentication on both ports. A caller is identified by a token, sent as a bearer token (RFC 6750) or as a basic
 //! authentication password (RFC 7617), or else by the connection's client certificate. `authorization.rs` and
-//! `admin/operation.rs` decide what the caller may do.
+//! `host/admin/src/operation.rs` decide what the caller may do.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

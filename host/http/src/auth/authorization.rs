@@ -5,6 +5,7 @@
 //! what a token permits.
 
 use hyper::http::request::Parts;
+use raftlet_budget::{Owner, owner_of};
 use raftlet_contract::Request;
 use raftlet_contract::problems::ProblemType;
 use raftlet_program::{Caller, ModuleResponse, RequestError};
@@ -25,6 +26,8 @@ pub(crate) struct Grant {
     identity: Identity,
     /// The module's [`Admission::since`], or `None` for a built-in endpoint or a path without a module.
     since: Option<u64>,
+    /// The module's [`Admission::owner`].
+    owner: Option<Owner>,
     route: Option<Route>,
 }
 
@@ -40,6 +43,16 @@ impl Grant {
 }
 
 impl App {
+    /// Whose share of a budget a request uses: its module's or, for a batch request, its caller's scope's.
+    pub(crate) fn owner(&self, grant: &Grant) -> Owner {
+        grant.owner.unwrap_or_else(|| {
+            grant
+                .caller()
+                .filter(|caller| caller.path.is_restricted())
+                .and_then(|caller| owner_of(caller.path.module()))
+        })
+    }
+
     /// Authenticates a client, and admits it to a module or, without an `admission`, to the built-in endpoints.
     pub(crate) async fn admit(
         &self,
@@ -53,7 +66,13 @@ impl App {
         let identity = self.authenticator.authenticate(&parts.headers, peer, is_public).await?;
         let client = Client { address: peer.address, host };
         let route = parts.extensions.get().cloned();
-        Ok(Grant { client, identity, since: admission.map(|admission| admission.since), route })
+        Ok(Grant {
+            client,
+            identity,
+            since: admission.map(|admission| admission.since),
+            owner: admission.map(|admission| admission.owner),
+            route,
+        })
     }
 
     /// Checks that a grant is still valid for the module at `path` or, without a path, for the built-in endpoints.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+use raftlet_program::Rejection;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
@@ -87,7 +88,7 @@ pub(crate) struct Verified {
 impl ClientCa {
     /// # Errors
     /// The file can't be read, or contains no valid CA certificate.
-    pub fn open(file: PathBuf) -> Result<ClientCa, String> {
+    pub fn open(file: PathBuf) -> Result<ClientCa, Rejection> {
         let loaded = Loaded { modified: modified(&file), cas: load(&file)?, checked: Instant::now() };
         let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
         Ok(ClientCa { file, loaded: Mutex::new(loaded), algorithms })
@@ -250,7 +251,7 @@ mod tests {
     fn trusting<'c>(cas: impl IntoIterator<Item = &'c TestCa>) -> Result<ClientCa, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), cas.into_iter().map(|ca| ca.1.pem()).collect::<String>()).unwrap();
-        ClientCa::open(file.path().into())
+        ClientCa::open(file.path().into()).map_err(Into::into)
     }
 
     #[test]

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use raftlet_program::Rejection;
 use raftlet_program::{Caller, Credential};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -175,14 +176,14 @@ impl ClientCertificates {
     ///
     /// # Errors
     /// The token would trust several CAs, and the operator hasn't requested that.
-    pub fn check(&self, requested: &CertificateMatch) -> Result<Option<&'static str>, String> {
+    pub fn check(&self, requested: &CertificateMatch) -> Result<Option<&'static str>, Rejection> {
         let keys = self.ca.as_ref().map(ClientCa::keys).unwrap_or_default();
         match requested {
             CertificateMatch::Name(name) if keys.len() > 1 => Err(format!(
                 "--client-ca has {} CAs, and each of them could issue a certificate for {name:?}; name the right one with \
                  --certificate-issuer FILE, or accept all of them with --any-issuer",
                 keys.len()
-            )),
+            ).into()),
             CertificateMatch::Name(name) | CertificateMatch::AnyIssuer(name) | CertificateMatch::Issued(name, _)
                 if name != ANY_NAME && name.contains(ANY_NAME) =>
             {

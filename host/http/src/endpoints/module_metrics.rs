@@ -11,11 +11,16 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use raftlet_contract::METRICS;
 use raftlet_metrics::exposition::{Content, Line, family, is_label_name, is_metric_name};
 use raftlet_program::CommandReply;
+use raftlet_program::Failure;
 
+use crate::problem::Problem;
 use crate::requests::reply::{OPENMETRICS, Reply};
 
 /// The prefix of the metrics about a module's gRPC calls.
 const CALLS: &str = "grpc_server_";
+/// Limits on the module's own metrics, which take many times their size once they are parsed.
+const BYTES_MAX: usize = 4 << 20;
+const LINES_MAX: usize = 50_000;
 
 pub(crate) fn are_requested(reply: &CommandReply) -> bool {
     let CommandReply::Module(reply) = reply else { return false };
@@ -34,14 +39,18 @@ pub(crate) struct HostMetrics<'a> {
 }
 
 impl HostMetrics<'_> {
-    pub(crate) fn to(&self, reply: Reply) -> Reply {
+    pub(crate) fn to(&self, reply: Reply) -> Result<Reply, Problem> {
         let (mut head, body) = reply.into_parts();
         if body.is_empty() {
-            return Reply::from_parts(head, body);
+            return Ok(Reply::from_parts(head, body));
+        }
+        if body.len() > BYTES_MAX || memchr::memchr_iter(b'\n', &body).count() > LINES_MAX {
+            let reason = format!("its metrics exceed the limit of {LINES_MAX} lines or {BYTES_MAX} bytes");
+            return Err(Problem::failed(&Failure::InvalidReply(reason)));
         }
         let text = self.document(&String::from_utf8_lossy(&body));
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static(OPENMETRICS));
-        Reply::from_parts(head, Bytes::from(text))
+        Ok(Reply::from_parts(head, Bytes::from(text)))
     }
 
     fn document(&self, module_lines: &str) -> String {
@@ -126,7 +135,7 @@ mod tests {
         let words = words.map(|(host_name, alias)| (host_name.to_owned(), alias.to_owned()));
         let text = |includes_all| {
             let host_metrics = HostMetrics { all, module: "/a", words: &words, includes_all };
-            String::from_utf8(host_metrics.to(Reply::new("own 1\n".into())).into_body().into()).unwrap()
+            String::from_utf8(host_metrics.to(Reply::new("own 1\n".into())).unwrap().into_body().into()).unwrap()
         };
         let calls = "# TYPE grpc_server_started counter\ngrpc_server_started_total{grpc_method=\"Put\"} 2\n\
             grpc_server_handling_seconds_bucket{le=\"1\"} 2\n\

@@ -8,7 +8,9 @@ use serde_json::{Map, Value, json};
 
 use crate::endpoints::route_pattern::{Pattern, Segment};
 use crate::requests::request::HOST_PREFIX;
-use crate::status::{ModuleStatus, Status};
+use raftlet_admin::routes::{self, Content, Page};
+use raftlet_admin::{ModuleStatus, Status};
+use raftlet_admin::{OpenApiDocument, Overview, ProblemDocument, RestoreLine};
 use raftlet_program::Route;
 
 pub(crate) const DOCUMENT: &str = "/_/openapi.json";
@@ -18,19 +20,25 @@ pub(crate) const BYTES: &str = "application/octet-stream";
 const LINES: &str = "application/x-ndjson";
 const ANY: [&str; 3] = [JSON, TEXT, BYTES];
 
-/// A built-in endpoint: its method, its path with the query parameters, its content type, and its documentation. The
-/// first sentence of the documentation is the summary.
-pub(crate) type Page = (&'static str, &'static str, &'static str, &'static str);
-
 pub(crate) const CLIENT_ENDPOINTS: &[Page] = &[
-    ("GET", "/_/", "text/html", "Show the status page"),
-    ("GET", DOCUMENT, JSON, "Get the OpenAPI document of this node and its modules"),
-    ("GET", "/_/health", TEXT, "Check liveness. Returns 200 while the process is running."),
-    ("GET", "/_/ready", TEXT, "Check readiness. Returns 200 if the node can serve requests, and otherwise 503."),
-    ("GET", "/_/status?modules=", JSON, "Get this node's view of itself and the cluster"),
-    ("GET", "/_/overview", JSON, "Get the data of the status page"),
-    ("GET", "/_/metrics", TEXT, "Get this node's metrics in OpenMetrics format"),
-    ("POST", "/_/batch?consistency=", LINES, "Send a batch of requests. Each line is one request, as a JSON object."),
+    ("GET", "/_/", Content::Other("text/html"), "Show the status page"),
+    ("GET", DOCUMENT, routes::json::<OpenApiDocument>(), "Get the OpenAPI document of this node and its modules"),
+    ("GET", "/_/health", routes::TEXT, "Check liveness. Returns 200 while the process is running."),
+    (
+        "GET",
+        "/_/ready",
+        routes::TEXT,
+        "Check readiness. Returns 200 if the node can serve requests, and otherwise 503.",
+    ),
+    ("GET", "/_/status?modules=", routes::json::<Status>(), "Get this node's view of itself and the cluster"),
+    ("GET", "/_/overview", routes::json::<Overview>(), "Get the data of the status page"),
+    ("GET", "/_/metrics", routes::TEXT, "Get this node's metrics in OpenMetrics format"),
+    (
+        "POST",
+        "/_/batch?consistency=",
+        Content::Other(LINES),
+        "Send a batch of requests. Each line is one request, as a JSON object.",
+    ),
 ];
 
 /// The parameters of the built-in endpoints of both ports: path prefix, name and description. The first match is used.
@@ -95,33 +103,27 @@ pub(crate) fn document(version: &str, modules: &[ModuleStatus], endpoints: &[Pag
             }
         }
     }
-    for (method, path, content_type, text) in endpoints {
+    let at = "/components/schemas";
+    let mut schemas =
+        SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = at.into()).into_generator();
+    schemas.subschema_for::<ProblemDocument>();
+    for (method, path, content, text) in endpoints {
+        let content_type = if let Content::Other(media_type) = content { media_type } else { JSON };
         let route = Route { method: (*method).into(), path: (*path).into(), summary: String::new(), reads: false };
         let pattern = Pattern::of(&route).expect("the host's routes are well-formed");
         // No operation of a module has this prefix: theirs start with an HTTP method.
         let name = format!("host{}", function_name("", &format!("/{method}{path}").to_lowercase()));
         let operation = add(&mut paths, ("", &pattern, text), (&mut names, name), &[content_type], "the host");
         describe(operation, path, text);
+        let responses = &mut operation["responses"]["200"]["content"];
+        if let Content::Json(schema) = content {
+            responses[JSON]["schema"] = schema(&mut schemas).to_value();
+        }
+        if routes::WITH_PROGRESS.contains(path) {
+            responses[LINES]["schema"] = schemas.subschema_for::<RestoreLine>().to_value();
+        }
     }
-    let problem = json!({ "type": "object", "properties": {
-        "type": { "type": "string", "description": "Identifies the error: `/_/problems/` followed by its name" },
-        "title": { "type": "string", "description": "A short summary of this type of error" },
-        "status": { "type": "integer", "description": "The HTTP status code" },
-        "detail": { "type": "string", "description": "The cause of this occurrence" },
-        "outcome": {
-            "type": "string",
-            "enum": ["rejected", "unknown"],
-            "description": "`rejected`: the request had no effect. `unknown`: the write may have been applied",
-        },
-    } });
-    let at = "/components/schemas";
-    let mut schemas =
-        SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = at.into()).into_generator();
-    if let Some(status) = paths.get_mut("/_/status") {
-        status["get"]["responses"]["200"]["content"][JSON]["schema"] = schemas.subschema_for::<Status>().to_value();
-    }
-    let mut schemas = schemas.take_definitions(true);
-    schemas.insert("Problem".into(), problem);
+    let schemas = schemas.take_definitions(true);
     let document = json!({
         "openapi": "3.1.0",
         "info": { "title": "Raftlet", "version": version },
@@ -304,7 +306,7 @@ mod tests {
     fn operation_ids_are_unique() {
         let routes = ["/health", "/a-b", "/a/b", "/a/b2"].map(|path| route("GET", path)).into();
         let module = ModuleStatus { path: "/".into(), routes, ..ModuleStatus::default() };
-        for endpoints in [CLIENT_ENDPOINTS, &crate::admin::endpoints()] {
+        for endpoints in [CLIENT_ENDPOINTS, &routes::endpoints()] {
             let document: Value =
                 serde_json::from_slice(&document("1", std::slice::from_ref(&module), endpoints)).unwrap();
             let operations = document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap());

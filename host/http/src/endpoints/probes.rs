@@ -9,6 +9,7 @@ use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use raftlet_config::HttpLimits;
 use raftlet_metrics::HttpMetrics;
+use raftlet_program::Rejection;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -22,7 +23,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// The node, as the metrics port sees it.
 pub trait Probes: Send + Sync + 'static {
     /// The error says why this node can't serve requests now.
-    fn ready(&self) -> Result<(), String>;
+    fn ready(&self) -> Result<(), Rejection>;
     /// OpenMetrics text about the node and all its modules.
     fn metrics(&self) -> String;
 }
@@ -51,7 +52,7 @@ fn handler(node: &dyn Probes, request: &Request<Incoming>) -> Response<Full<Byte
         "/_/health" | "/livez" => (StatusCode::OK, TEXT, "ok\n".into()),
         "/_/ready" | "/readyz" | "/health" => match node.ready() {
             Ok(()) => (StatusCode::OK, TEXT, "ready\n".into()),
-            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, reason + "\n"),
+            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, reason.message + "\n"),
         },
         "/_/metrics" | "/metrics" => (StatusCode::OK, OPENMETRICS, node.metrics()),
         _ => (StatusCode::NOT_FOUND, TEXT, "this port serves only /_/health, /_/ready and /_/metrics\n".into()),

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use memchr::memmem;
 use parking_lot::Mutex;
+use raftlet_program::Rejection;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, SerialNumber,
@@ -64,7 +65,7 @@ type Names = dyn Fn(Option<&str>) -> Vec<String> + Send + Sync;
 
 enum Source {
     Cluster {
-        authority: Box<dyn Fn() -> Result<CertificateAuthority, String> + Send + Sync>,
+        authority: Box<dyn Fn() -> Result<CertificateAuthority, Rejection> + Send + Sync>,
         /// The CA in use, and since when. After a key rotation, clients have until [`RENEW_AFTER`] to trust the new one.
         signer: Mutex<Option<(Instant, Box<CertificateAuthority>)>>,
         names: Box<Names>,
@@ -96,8 +97,8 @@ impl CertificateAuthority {
     ///
     /// # Errors
     /// The CA's certificate can't be generated.
-    pub fn of(cluster_key: &[u8; 32]) -> Result<CertificateAuthority, String> {
-        CertificateAuthority::derive(cluster_key).map_err(|e| e.to_string())
+    pub fn of(cluster_key: &[u8; 32]) -> Result<CertificateAuthority, Rejection> {
+        CertificateAuthority::derive(cluster_key).map_err(|e| e.to_string()).map_err(Into::into)
     }
 
     fn derive(cluster_key: &[u8; 32]) -> Result<CertificateAuthority, rcgen::Error> {
@@ -151,7 +152,7 @@ impl Certificates {
     /// Generates certificates for `localhost`, the local address, and what `names` returns for the client's server name
     /// (SNI). `authority` is called only when a client connects, because a node that hasn't joined a cluster has no CA yet.
     pub fn for_cluster(
-        authority: impl Fn() -> Result<CertificateAuthority, String> + Send + Sync + 'static,
+        authority: impl Fn() -> Result<CertificateAuthority, Rejection> + Send + Sync + 'static,
         names: impl Fn(Option<&str>) -> Vec<String> + Send + Sync + 'static,
     ) -> Certificates {
         let source =
@@ -168,7 +169,7 @@ impl Certificates {
     ///
     /// # Errors
     /// The files can't be read, or don't match.
-    pub fn from_files(certificate: PathBuf, key: PathBuf) -> Result<Certificates, String> {
+    pub fn from_files(certificate: PathBuf, key: PathBuf) -> Result<Certificates, Rejection> {
         let source = Source::Files { certificate, key };
         let certificates = Certificates { source, cached: Mutex::default(), clients: Arc::default() };
         certificates.make(IpAddr::from([0; 4]), Vec::new())?;

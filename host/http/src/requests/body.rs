@@ -2,9 +2,7 @@
 //! bodies share.
 
 use std::future::poll_fn;
-use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -14,6 +12,7 @@ use hyper::Version;
 use hyper::body::{Body, Frame, Incoming};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use raftlet_budget::{Exhausted, Permit};
 use raftlet_config::HttpLimits;
 
 /// What a slow client must send in each period.
@@ -39,75 +38,56 @@ pub(crate) enum BodyError {
     Broken(hyper::Error),
 }
 
-/// The bytes held by all bodies that are being received.
-#[derive(Debug, Default)]
-pub(crate) struct BodyBudget {
-    used_bytes: AtomicUsize,
-}
-
-/// One body's share of the budget, released on drop. Keep it until another budget accounts for the bytes.
-pub(crate) struct Charge<B: Deref<Target = BodyBudget>> {
-    budget: B,
-    bytes: usize,
-    uncounted: usize,
-}
-
-impl<B: Deref<Target = BodyBudget>> Charge<B> {
-    /// The first `uncounted` bytes aren't charged.
-    pub(crate) fn new(budget: B, uncounted: usize) -> Self {
-        Charge { budget, bytes: 0, uncounted }
-    }
-
-    /// Charges bytes as they arrive. Charging `Content-Length` would let a client exhaust the budget without sending
-    /// anything.
-    pub(crate) fn grow(&mut self, body_bytes: usize, limit_bytes: usize) -> Result<(), BodyError> {
-        let more = body_bytes.saturating_sub(self.uncounted).saturating_sub(self.bytes);
-        if more == 0 {
-            return Ok(());
-        }
-        let before = self.budget.used_bytes.fetch_add(more, Relaxed);
-        self.bytes += more;
-        if before + more > limit_bytes { Err(BodyError::BudgetExhausted) } else { Ok(()) }
+impl From<Exhausted> for BodyError {
+    fn from(_: Exhausted) -> Self {
+        BodyError::BudgetExhausted
     }
 }
 
-impl<B: Deref<Target = BodyBudget>> Drop for Charge<B> {
-    fn drop(&mut self) {
-        if self.bytes > 0 {
-            self.budget.used_bytes.fetch_sub(self.bytes, Relaxed);
-        }
-    }
-}
-
-/// Reads a whole body of at most `bytes_max` bytes, and copies it once.
-pub(crate) async fn collect<'a>(
+/// Reads a whole body of at most `bytes_max` bytes, and copies it once. `permit` is charged as the bytes arrive: charging
+/// `Content-Length` would let a client exhaust the budget without sending anything.
+pub(crate) async fn collect(
     body: &mut Incoming,
     bytes_max: usize,
     limits: &HttpLimits,
-    budget: &'a BodyBudget,
+    permit: &mut Permit,
     version: Version,
-) -> Result<(Vec<u8>, Charge<&'a BodyBudget>), BodyError> {
+) -> Result<Vec<u8>, BodyError> {
     let (uncounted, overhead) = if version == Version::HTTP_2 { (0, REQUEST_BYTES) } else { (UNCOUNTED_BYTES_MAX, 0) };
-    let mut charge = Charge::new(budget, uncounted);
     if body.is_end_stream() {
-        return Ok((Vec::new(), charge));
+        return Ok(Vec::new());
     }
-    charge.grow(overhead, limits.bodies_bytes_max)?;
-    // Exact if there is a Content-Length, else 0.
-    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if announced > bytes_max {
-        return Err(BodyError::TooLarge);
-    }
-    let mut bytes = Vec::with_capacity(announced);
-    let mut rate = MinimumRate::new(limits.body_read_timeout);
-    while let Some(chunk) = rate.next(body).await? {
-        if chunk.len() > bytes_max - bytes.len() {
-            return Err(BodyError::TooLarge);
-        }
-        charge.grow(overhead + bytes.len() + chunk.len(), limits.bodies_bytes_max)?;
+    permit.resize(overhead)?;
+    let mut reader = BodyReader::new(body, bytes_max as u64, limits)?;
+    let mut bytes = Vec::with_capacity(body.size_hint().lower() as usize);
+    while let Some(chunk) = reader.next(body).await? {
+        permit.resize((overhead + bytes.len() + chunk.len()).saturating_sub(uncounted))?;
         bytes.extend_from_slice(&chunk);
     }
-    Ok((bytes, charge))
+    Ok(bytes)
+}
+
+/// Enforces a body's maximum size and minimum rate.
+pub(crate) struct BodyReader {
+    bytes_left: u64,
+    rate: MinimumRate,
+}
+
+impl BodyReader {
+    /// Rejects a `Content-Length` beyond the limit, before the client is asked to continue.
+    pub(crate) fn new(body: &Incoming, bytes_max: u64, limits: &HttpLimits) -> Result<BodyReader, BodyError> {
+        if body.size_hint().lower() > bytes_max {
+            return Err(BodyError::TooLarge);
+        }
+        Ok(BodyReader { bytes_left: bytes_max, rate: MinimumRate::new(limits.body_read_timeout) })
+    }
+
+    pub(crate) async fn next(&mut self, body: &mut Incoming) -> Result<Option<Bytes>, BodyError> {
+        let chunk = self.rate.next(body).await?;
+        self.bytes_left =
+            self.bytes_left.checked_sub(chunk.as_ref().map_or(0, Bytes::len) as u64).ok_or(BodyError::TooLarge)?;
+        Ok(chunk)
+    }
 }
 
 /// Drains the body of a rejected request, if it is small and arrives soon. Over HTTP/2, some clients (curl 7.88) report

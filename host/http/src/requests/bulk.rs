@@ -69,7 +69,7 @@ pub(crate) async fn response(
     crate::requests::request::check_body(&parts.headers, &[])?;
     let (consistency, _) = module_request::consistency(parts)?;
     // Hold the charge until the end, because no other budget covers the body while it is parsed and checked.
-    let (body, _charge) = module_request::collect(app, body, app.limits.bulk_bytes_max, parts.version).await?;
+    let (body, _charge) = module_request::collect(app, grant, body, app.limits.bulk_bytes_max, parts.version).await?;
     let (response, info) = submit(app, grant, format, body.into(), consistency).await?;
     let mut headers = module_request::take_header_map(parts);
     headers.insert(RAFTLET_INDEX, HeaderValue::from(response.index));
@@ -197,7 +197,7 @@ fn rewrite_requests(batch: &ArchivedBatch, grant: &Grant, api: &dyn Api) -> Resu
         credentials::strip(&mut request.headers, &request.path, api);
         request.headers.extend(grant.caller().into_iter().flat_map(module_request::caller_headers));
         module_request::add_prefix(&mut request.headers, api.prefix(&request.path));
-        Ok(request)
+        Ok::<_, Problem>(request)
     };
     let commands = batch.commands.iter().enumerate().map(rewrite_request).collect::<Result<_, _>>()?;
     Ok(Batch { commands }.to_bytes())

@@ -7,6 +7,7 @@ use hyper::Version;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::http::request::Parts;
+use raftlet_budget::Permit;
 use raftlet_contract::problems::ProblemType;
 use raftlet_contract::{CALLER, GROUPS, Header, Method, Request};
 use raftlet_program::{Caller, PREFIX};
@@ -17,7 +18,7 @@ use crate::auth::authorization::Grant;
 use crate::auth::credentials;
 use crate::auth::host_name::ModuleHost;
 use crate::problem::Problem;
-use crate::requests::body::{self, BodyBudget, BodyError, Charge};
+use crate::requests::body::{self, BodyError};
 use crate::requests::request;
 
 pub(crate) fn consistency(parts: &Parts) -> Result<(Consistency, String), Problem> {
@@ -31,11 +32,11 @@ pub(crate) async fn read_body(
     app: &App,
     parts: &Parts,
     body: &mut Incoming,
-    method: Method,
+    (method, grant): (Method, &Grant),
 ) -> Result<Vec<u8>, Problem> {
     requested_headers(app, parts, method)?;
     // The charge can be released: the node's queue accounts for the body from here on.
-    collect(app, body, app.limits.body_bytes_max, parts.version).await.map(|(body, _charge)| body)
+    collect(app, grant, body, app.limits.body_bytes_max, parts.version).await.map(|(body, _charge)| body)
 }
 
 /// The additional headers that the request's module has requested.
@@ -81,14 +82,16 @@ pub(crate) fn caller_headers(caller: &Caller) -> impl Iterator<Item = Header> + 
 }
 
 /// Reads the whole body, within the limits.
-pub(crate) async fn collect<'a>(
-    app: &'a App,
+pub(crate) async fn collect(
+    app: &App,
+    grant: &Grant,
     body: &mut Incoming,
     bytes_max: usize,
     version: Version,
-) -> Result<(Vec<u8>, Charge<&'a BodyBudget>), Problem> {
-    let collected = body::collect(body, bytes_max, &app.limits, &app.bodies, version).await;
-    collected.map_err(|error| body_problem(error, bytes_max))
+) -> Result<(Vec<u8>, Permit), Problem> {
+    let mut permit = app.bodies.empty(app.owner(grant));
+    let collected = body::collect(body, bytes_max, &app.limits, &mut permit, version).await;
+    collected.map(|body| (body, permit)).map_err(|error| body_problem(error, bytes_max))
 }
 
 pub(crate) fn body_problem(error: BodyError, bytes_max: usize) -> Problem {

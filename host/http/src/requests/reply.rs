@@ -109,7 +109,8 @@ fn from_module(reply: &ModuleReply, mut headers: HeaderMap, version: Version, is
         Ok(code) if (200..600).contains(&status) => code,
         _ => return Problem::bad_module_status(status).into_reply(headers, version, is_head),
     };
-    for header in archived.headers.iter() {
+    // Below feature level 5, a command's response can have more.
+    for header in archived.headers.iter().take(raftlet_program::RESPONSE_HEADERS_MAX) {
         // Skip a header that HTTP can't carry. The command has been applied, so its response must still be sent.
         let Ok(name) = HeaderName::from_bytes(header.name.as_bytes()) else { continue };
         if is_reserved_header(name.as_str()) && name != FOLLOW {

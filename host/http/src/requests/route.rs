@@ -217,7 +217,7 @@ async fn command(
     (method, grant): (Method, Grant),
 ) -> Result<HttpResponse, Problem> {
     let key = request::idempotency_key(&parts.headers).map_err(Problem::bad_key)?;
-    let body = read_body(app, parts, body, method).await?;
+    let body = read_body(app, parts, body, (method, &grant)).await?;
     let (path, query) = (parts.uri.path(), parts.uri.query().unwrap_or_default());
     let prepare = || {
         app.reauthorize(&grant, path)?;
@@ -249,7 +249,7 @@ async fn query(
     (method, grant): (Method, Grant),
 ) -> Result<HttpResponse, Problem> {
     let (consistency, query) = consistency(parts)?;
-    let body = read_body(app, parts, body, method).await?;
+    let body = read_body(app, parts, body, (method, &grant)).await?;
     if !body.is_empty() {
         // The body may have arrived slowly, and the token may have been revoked meanwhile.
         app.reauthorize(&grant, parts.uri.path())?;
@@ -286,7 +286,7 @@ async fn query(
         let host_metrics =
             HostMetrics { all: &all, module: &module, words: &words, includes_all: app.may_use_host_endpoints(&grant) };
         let reply = reply::from_response(response, take_header_map(parts), parts.version, method == Method::Head);
-        return Ok(HttpResponse::Reply(host_metrics.to(reply)));
+        return Ok(HttpResponse::Reply(host_metrics.to(reply)?));
     }
     if let Some(redirect) = trailing_slash_redirect(app, parts, &response.reply) {
         return Ok(HttpResponse::Reply(redirect));

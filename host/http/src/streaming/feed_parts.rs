@@ -54,7 +54,7 @@ impl Selection {
             return Err(Problem::stream_ended("the module keeps asking for parts of this stream's subscription"));
         }
         self.repeats += 1;
-        self.names.extend(names.split(',').map(String::from));
+        self.names.extend(names.split(',').take(BYTES_MAX / PART_BYTES).map(String::from));
         Ok(true)
     }
 }

@@ -15,6 +15,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, Version};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use raftlet_budget::Permit;
 use raftlet_config::HttpLimits;
 use raftlet_contract::problems::{PROBLEMS, ProblemType};
 use raftlet_contract::{FOLLOW, Method};
@@ -27,7 +28,7 @@ use crate::app::App;
 use crate::auth::authorization::Grant;
 use crate::listener::backpressure::BodyStream;
 use crate::problem::{DEADLINE_EXCEEDED, Problem, UNIMPLEMENTED, code};
-use crate::requests::body::{BodyBudget, BodyError, Charge, MinimumRate};
+use crate::requests::body::{BodyError, MinimumRate};
 use crate::requests::module_request;
 use crate::requests::reply::{self, HttpResponse, Reply};
 use crate::requests::request;
@@ -173,7 +174,7 @@ pub(crate) async fn response(
         received,
         coding,
         limits: app.limits.clone(),
-        budget: app.bodies.clone(),
+        permit: app.bodies.empty(app.owner(&grant)),
     };
     let key = key.filter(|_| !reads);
     let mut bidi = BidiStream::new(app, (template, reads), grant).with_idempotency_key(key);
@@ -302,7 +303,8 @@ struct Messages {
     /// The call's `grpc-encoding`, which applies to messages with the compression flag.
     coding: Option<String>,
     limits: HttpLimits,
-    budget: Arc<BodyBudget>,
+    /// For `buffer`.
+    permit: Permit,
 }
 
 impl Messages {
@@ -338,7 +340,7 @@ impl Messages {
     async fn next(&mut self) -> Result<Option<Vec<u8>>, Problem> {
         let bytes_max = self.limits.body_bytes_max;
         let to_problem = |error| module_request::body_problem(error, bytes_max);
-        let mut charge = Charge::new(self.budget.clone(), 0);
+
         let mut rate = MinimumRate::new(self.limits.body_read_timeout);
         loop {
             if self.buffer.len() >= PREFIX_BYTES {
@@ -351,6 +353,11 @@ impl Messages {
                 if self.buffer.len() >= PREFIX_BYTES + length {
                     self.buffer.advance(PREFIX_BYTES);
                     let message = self.buffer.split_to(length);
+                    if self.buffer.len() < length {
+                        // An idle stream must not keep the capacity of its largest message.
+                        self.buffer = BytesMut::from(&self.buffer[..]);
+                        _ = self.permit.resize(self.buffer.len());
+                    }
                     let message = if is_compressed { self.decompress(&message)? } else { message.to_vec() };
                     return Ok(Some(message));
                 }
@@ -367,7 +374,7 @@ impl Messages {
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Problem::body_broken("the stream ended in the middle of a message")),
             }
-            charge.grow(self.buffer.len(), self.limits.bodies_bytes_max).map_err(to_problem)?;
+            self.permit.resize(self.buffer.len()).map_err(|error| to_problem(error.into()))?;
         }
     }
 }

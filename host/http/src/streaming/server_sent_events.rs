@@ -151,7 +151,7 @@ pub(crate) async fn wait(
         }
         let change = async {
             while !subscription.change().await? {}
-            Ok(())
+            Ok::<_, Problem>(())
         };
         match timeout_at(until, change).await {
             Ok(changed) => changed?,

@@ -1,11 +1,13 @@
 //! The admin listener, with a snapshot that is a file of known bytes.
 
-use raftlet_program::ChangeError;
-
-use crate::{
-    Admin, Backup, BackupFile, DataError, DataRequest, DataResponse, ModuleChange, ModuleLines, NodeChange,
-    ScheduleRequest, TokenRequest,
+use raftlet_admin::{
+    DataChanged, DataRequest, Deployed, Invitation, ModuleChanged, ModuleStatus, Node, NodeChange, NodesChanged,
+    Overview, Schedule, ScheduleChanged, ScheduleRequest, StorePage, Token, TokenChanged, Upgraded,
 };
+use raftlet_program::ChangeError;
+use raftlet_program::Rejection;
+
+use crate::{Admin, Backup, BackupFile, DataError, DataResponse, ModuleChange, ModuleLines, TokenRequest};
 
 use super::*;
 
@@ -28,7 +30,7 @@ impl MockAdmin {
 
 #[async_trait]
 impl Admin for MockAdmin {
-    async fn snapshot(&self, _: Option<&str>) -> Result<Backup, String> {
+    async fn snapshot(&self, _: Option<&str>) -> Result<Backup, Rejection> {
         let content = Bytes::from(content());
         let read = move |bytes, at| content.get(at as usize..at as usize + bytes).map(Bytes::copy_from_slice);
         let read = Arc::new(move |bytes, at| read(bytes, at).ok_or(std::io::ErrorKind::UnexpectedEof.into()));
@@ -41,7 +43,7 @@ impl Admin for MockAdmin {
         change: ModuleChange,
         _: Option<&Scope>,
         revoked: &mut Vec<String>,
-    ) -> Result<Vec<u8>, ChangeError> {
+    ) -> Result<Deployed, ChangeError> {
         self.confirm()?;
         match path {
             "/refused" => Err(ChangeError::Rejected("it isn't wanted".into())),
@@ -51,13 +53,17 @@ impl Admin for MockAdmin {
                 Err(ChangeError::Outdated)
             }
             "/partly" => Err(ChangeError::Rejected("it isn't wanted".into())),
-            _ => Ok(format!("{path} {change:?}").into_bytes()),
+            _ => Ok(Deployed::Changed(Box::new(ModuleChanged {
+                change: Some(format!("{path} {change:?}")),
+                ..Default::default()
+            }))),
         }
     }
 
-    async fn backup_file(&self, _: &str, _: Option<&Scope>) -> Result<BackupFile, String> {
+    async fn backup_file(&self, _: &str, _: Option<&Scope>) -> Result<BackupFile, Rejection> {
         Ok(BackupFile {
             file: tempfile::tempfile().unwrap().into(),
+            check_space: Box::new(|_| Ok(())),
             bytes_max: 10,
             remedy: "shrink it",
             replaces: None,
@@ -74,65 +80,65 @@ impl Admin for MockAdmin {
         Err(RequestError::Held(format!("{path} {to} {}", body.escape_ascii())))
     }
 
-    fn modules(&self, _: Option<&Scope>) -> Vec<u8> {
-        b"[]".to_vec()
+    fn modules(&self, _: Option<&Scope>) -> Vec<ModuleStatus> {
+        Vec::new()
     }
 
     fn enforces_tenant_scopes(&self) -> bool {
         true
     }
 
-    async fn nodes(&self) -> Vec<u8> {
-        b"[1]".to_vec()
+    async fn nodes(&self) -> Vec<Node> {
+        Vec::new()
     }
 
-    async fn change_nodes(&self, change: NodeChange) -> Result<Vec<u8>, ChangeError> {
+    async fn change_nodes(&self, change: NodeChange) -> Result<NodesChanged, ChangeError> {
         self.confirm()?;
         if change == NodeChange::Remove(9) {
             Err(ChangeError::Rejected("it votes".into()))
         } else {
-            Ok(format!("{change:?}").into_bytes())
+            Ok(NodesChanged::Invited(Invitation { invitation: format!("{change:?}") }))
         }
     }
 
-    async fn upgrade(&self) -> Result<Vec<u8>, ChangeError> {
+    async fn upgrade(&self) -> Result<Upgraded, ChangeError> {
         self.confirm()?;
-        Ok(b"{\"level\":2}".to_vec())
+        Ok(Upgraded::default())
     }
 
-    fn tokens(&self) -> Vec<u8> {
-        b"[2]".to_vec()
+    fn tokens(&self) -> Vec<Token> {
+        Vec::new()
     }
 
-    async fn change_tokens(&self, request: TokenRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_tokens(&self, request: TokenRequest) -> Result<TokenChanged, ChangeError> {
         self.confirm()?;
-        Ok(format!("{request:?}").into_bytes())
+        Ok(TokenChanged { note: Some(format!("{request:?}")), ..Default::default() })
     }
 
-    async fn overview(&self) -> Vec<u8> {
-        b"[4]".to_vec()
+    async fn overview(&self) -> Overview {
+        Overview::default()
     }
 
     fn metrics(&self) -> String {
         "# EOF\n".into()
     }
 
-    fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<Vec<u8>> {
-        (path == "/").then(|| format!("{prefix:?} {after:?}").into_bytes())
+    fn entries(&self, path: &str, prefix: &[u8], after: Option<&[u8]>) -> Option<StorePage> {
+        (path == "/").then(|| StorePage { entries: Vec::new(), next: Some(format!("{prefix:?} {after:?}")) })
     }
 
-    async fn data(&self, _: &str, _: DataRequest, _: &(dyn Fn() -> bool + Sync)) -> Result<DataResponse, DataError> {
+    async fn data(&self, _: &str, _: DataRequest) -> Result<DataResponse, DataError> {
         self.confirm().map_err(DataError::Change)?;
-        Ok(DataResponse::Json(b"{}".to_vec()))
+        Ok(DataResponse::Changed(DataChanged::default()))
     }
 
-    fn schedule(&self) -> Vec<u8> {
-        b"[3]".to_vec()
+    fn schedule(&self) -> Schedule {
+        Schedule::default()
     }
 
-    async fn change_schedule(&self, request: ScheduleRequest) -> Result<Vec<u8>, ChangeError> {
+    async fn change_schedule(&self, request: ScheduleRequest) -> Result<ScheduleChanged, ChangeError> {
         self.confirm()?;
-        Ok(format!("{request:?}").into_bytes())
+        Ok(ScheduleChanged { change: Some(format!("{request:?}")) })
     }
 
     fn module_lines(&self) -> ModuleLines {
@@ -256,7 +262,7 @@ async fn routes_parse_paths_and_parameters() {
         ("POST /_/tokens?name=a&role=read&role=admin", 400, "more than once"),
         ("POST /_/modules?memory=much", 409, "memory=much"),
         ("PUT /_/modules", 405, "PUT"),
-        ("GET /_/nodes", 200, "[1]"),
+        ("GET /_/nodes", 200, "[]"),
         ("PUT /_/nodes", 405, "PUT"),
         ("POST /_/nodes/invite", 200, "Invite { expires_in: 3600s, is_learner: false, replaces: None }"),
         ("POST /_/nodes/invite?replace=3&learner=true&expires_in=5", 200, "5s, is_learner: true, replaces: Some(3)"),
@@ -270,7 +276,7 @@ async fn routes_parse_paths_and_parameters() {
     ] {
         let (_server, mut client) = send_request(BYTES, request).await;
         let seen = client.reply().await;
-        let body = String::from_utf8_lossy(&seen.body).into_owned();
+        let body = String::from_utf8_lossy(&seen.body).replace('\\', "");
         assert!(seen.status == status && body.contains(expected), "{request}: {} {body}", seen.status);
     }
 }
@@ -296,7 +302,7 @@ async fn cross_site_requests_are_rejected() {
 
 #[tokio::test]
 async fn every_documented_route_exists() {
-    for (method, path, ..) in crate::admin::endpoints() {
+    for (method, path, ..) in raftlet_admin::routes::endpoints() {
         let key = if (method, path) == ("DELETE", "/_/data?at=&table=&key=") { "?key=a" } else { "" };
         let path = path.split('?').next().unwrap().replace("{id}", "7") + key;
         let (_server, mut client) = send_request(BYTES, &format!("{method} {path}")).await;
@@ -319,7 +325,7 @@ async fn head_matches_get_without_body() {
         let length = format!("content-length: {}\r\n", full.body.len());
         assert!(head.starts_with("HTTP/1.1 200") && head.contains(&length), "{path}: {head}");
         assert!(head.contains(full.header("content-type").expect("a type")), "{path}: {head}");
-        assert_eq!(client.reply().await.body, b"[1]", "{path} has a body");
+        assert_eq!(client.reply().await.body, b"[]", "{path} has a body");
     }
     let (_server, mut client) = send_request(BYTES, "GET /_/metrics").await;
     assert_eq!(client.reply().await.header("content-type"), Some(crate::requests::reply::OPENMETRICS));

@@ -5,12 +5,12 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use raftlet_admin::{Operation, routes};
 use raftlet_contract::problems::ProblemType;
+use raftlet_program::{Access, Caller};
 use serde_json::Value;
 
 use crate::endpoints::openapi;
-
-use crate::admin;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
@@ -62,7 +62,7 @@ fn the_error_reference_lists_every_problem_type() {
 
 #[test]
 fn the_admin_reference_describes_every_route_and_parameter() {
-    let endpoints = admin::endpoints();
+    let endpoints = routes::endpoints();
     let document: Value = serde_json::from_slice(&openapi::document("0", &[], &endpoints)).unwrap();
     let mut text = String::from("\n## Routes\n");
     for (method, target, ..) in endpoints {
@@ -72,7 +72,7 @@ fn the_admin_reference_describes_every_route_and_parameter() {
         let summary = operation["summary"].as_str().unwrap();
         let description = operation["description"].as_str().unwrap_or_default();
         text += &paragraph(format!("{summary}. {description}").trim_end());
-        let role = if admin::is_open_to_tenants(method, target) { "cluster or tenant" } else { "cluster" };
+        let role = if is_open_to_tenants(method, target) { "cluster or tenant" } else { "cluster" };
         text += &paragraph(&format!("Required role: {role} operator."));
         let parameters = operation["parameters"].as_array().unwrap();
         if !parameters.is_empty() {
@@ -108,6 +108,7 @@ fn names_after<'t>(text: &'t str, before: &'t str) -> impl Iterator<Item = Strin
 fn the_header_reference_lists_exactly_the_headers_in_the_source() {
     let mut files = Vec::new();
     for directory in [
+        "host/admin",
         "host/http",
         "host/raft",
         "host/src",
@@ -137,4 +138,35 @@ fn the_header_reference_lists_exactly_the_headers_in_the_source() {
     let listed: BTreeSet<String> = names_after(&page, "\n| `").collect();
     let differing: Vec<_> = declared.symmetric_difference(&listed).collect();
     assert!(differing.is_empty(), "only in the source, or only in docs/reference/headers.md: {differing:?}");
+}
+
+/// Whether a tenant's operator may use a route of [`endpoints`] on its own module, for the manual.
+fn is_open_to_tenants(method: &str, target: &str) -> bool {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let path: Vec<&str> = path.split('/').map(|part| if part.starts_with('{') { "1" } else { part }).collect();
+    let query = [("at=&table=&key=", "at=/team&key=a"), ("at=", "at=/team"), ("name=", "name=a")]
+        .into_iter()
+        .find(|(name, _)| query.starts_with(name));
+    let uri = format!("{}?{}", path.join("/"), query.unwrap_or_default().1);
+    let (parts, ()) = hyper::Request::builder().method(method).uri(uri).body(()).unwrap().into_parts();
+    let tenant = Caller::new("team", Access::Admin, "/team/").unwrap();
+    Operation::parse(&parts).unwrap().authorize(&tenant).is_ok()
+}
+
+#[test]
+fn every_json_response_has_a_schema() {
+    let document: Value = serde_json::from_slice(&openapi::document("0", &[], &routes::endpoints())).unwrap();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for content in methods
+            .as_object()
+            .unwrap()
+            .values()
+            .flat_map(|method| method["responses"]["200"]["content"].as_object().unwrap().values())
+        {
+            assert!(content["schema"].as_object().is_some_and(|schema| !schema.is_empty()), "{path}");
+        }
+    }
+    for reference in document.to_string().split("\"#").skip(1) {
+        assert!(document.pointer(reference.split('"').next().unwrap()).is_some(), "{reference:.60}");
+    }
 }

@@ -36,9 +36,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
-use super::{Admission, Api, Authenticator, Client, Consistency, Member, MemberRole, ModuleStatus, Server, Status};
+use super::{Admission, Api, Authenticator, Client, Consistency, Server};
+use raftlet_admin::{Member, MemberRole, ModuleStatus, Status};
 use raftlet_config::HttpLimits;
 use raftlet_metrics::HttpMetrics;
+use raftlet_program::Rejection;
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, RequestError, RequestId, Route, Scope, Secret,
 };
@@ -271,6 +273,7 @@ impl Api for Node {
             is_public: false,
             is_by_host_only: path.starts_with("/team/own/"),
             is_compiling: false,
+            owner: None,
         };
         Some(if is_open { *self.admission.lock() } else { others })
     }
@@ -315,14 +318,14 @@ impl Api for Node {
             unready: None,
             quarantine: None,
             hold: None,
-            disk: crate::DiskStatus { free_bytes: 9, used_bytes: 8, quota_bytes: None, low: false },
+            disk: raftlet_admin::DiskStatus { free_bytes: 9, used_bytes: 8, quota_bytes: None, low: false },
             admin_address: None,
             ..Status::default()
         }
     }
 
-    fn ready(&self) -> Result<(), String> {
-        self.ready.lock().clone()
+    fn ready(&self) -> Result<(), Rejection> {
+        self.ready.lock().clone().map_err(Into::into)
     }
 
     fn metrics(&self, _: Option<&Scope>) -> String {
@@ -351,7 +354,13 @@ impl Rig {
             changed: Arc::default(),
             in_flight: AtomicUsize::new(0),
             ready: Mutex::new(Ok(())),
-            admission: Mutex::new(Admission { since: 5, is_public: true, is_by_host_only: false, is_compiling: false }),
+            admission: Mutex::new(Admission {
+                since: 5,
+                is_public: true,
+                is_by_host_only: false,
+                is_compiling: false,
+                owner: None,
+            }),
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

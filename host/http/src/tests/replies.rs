@@ -95,6 +95,9 @@ fn request_errors() -> Vec<(RequestError, u16, &'static str, &'static str)> {
         Lagging { waited_ms },
         LocalFault(reason()),
         DiskFull(reason()),
+        MemoryFull,
+        HookTooLarge { limit_bytes: 8, flag: "--flag" },
+        SubscriptionsFull,
         Quarantined(reason()),
         Held(reason()),
         Replaced,
@@ -114,6 +117,9 @@ fn request_errors() -> Vec<(RequestError, u16, &'static str, &'static str)> {
         Lagging { .. } => (503, "rejected", "lagging"),
         LocalFault(_) => (500, "rejected", "local-fault"),
         DiskFull(_) => (503, "rejected", "disk-full"),
+        MemoryFull => (507, "rejected", "store-full"),
+        HookTooLarge { .. } => (413, "rejected", "too-large"),
+        SubscriptionsFull => (503, "rejected", "overloaded"),
         Quarantined(_) => (503, "rejected", "quarantined"),
         Held(_) => (503, "rejected", "held"),
         // The only two after which it may have happened.
@@ -140,16 +146,15 @@ async fn every_request_error_has_status_and_outcome() {
         assert_eq!(seen.header("retry-after"), (status == 503).then_some("1"), "{error:?}");
         let text = String::from_utf8(seen.body).unwrap();
         assert!(text.contains(&format!("/_/problems/{kind}\"")) && text.contains(&error_text(&error)), "{text}");
-        let code = [(503, 14), (504, 4), (500, 13)].into_iter().find(|(of, _)| *of == status).unwrap().1;
+        let code =
+            [(503, 14), (504, 4), (500, 13), (507, 8), (413, 8)].into_iter().find(|(of, _)| *of == status).unwrap().1;
         let for_gateways = format!(r#""code":{code},"message":"{}""#, error_text(&error));
         assert!(text.contains(&for_gateways), "{text}");
         client.send(GET).await;
         let seen = client.reply().await;
         assert_eq!((seen.status, seen.outcome().as_str()), (status, "rejected"), "a query changes nothing");
-        let is_final = seen.body.windows(10).any(|part| part == br#""code":13,"#);
-        assert!(
-            is_final == (status == 500) && (is_final || seen.body.windows(10).any(|part| part == br#""code":14,"#))
-        );
+        let code = if status == 504 { 14 } else { code };
+        assert!(String::from_utf8(seen.body).unwrap().contains(&format!(r#""code":{code},"#)), "{error:?}");
     }
 }
 
@@ -175,6 +180,7 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
         NoRoute,
         KeysFull,
         StoreFull,
+        MemoryFull,
         IndexNotReady("it is being built".into()),
         Skipped,
     ];
@@ -192,7 +198,7 @@ fn failures() -> Vec<(Failure, u16, &'static str)> {
         KeyUnverifiable => (500, "idempotency-key-unverifiable"),
         NoRoute => (404, "no-route"),
         KeysFull => (503, "idempotency-keys-full"),
-        StoreFull => (507, "store-full"),
+        StoreFull | MemoryFull => (507, "store-full"),
         IndexNotReady(_) => (503, "index-not-ready"),
         Skipped => (500, "skipped"),
     };

@@ -11,6 +11,7 @@ use crate::members::replacement::MembershipView;
 use crate::network::tls::authority_of;
 use crate::{Invitation, MemberChange, MemberChangeError, Members, secret};
 use raftlet_entry::{Member, NodeId, Role};
+use raftlet_program::Rejection;
 
 const REVOKED: &str = "this invitation has been revoked, or was used by a node that has been removed; create a new one with `raftlet node invite`";
 
@@ -19,19 +20,19 @@ impl Members {
     ///
     /// # Errors
     /// `replaces` is not a voter or is the only one, this node knows no members yet, or the cluster key can't be read.
-    pub fn invite(&self, ttl: Duration, is_learner: bool, replaces: Option<NodeId>) -> Result<String, String> {
+    pub fn invite(&self, ttl: Duration, is_learner: bool, replaces: Option<NodeId>) -> Result<String, Rejection> {
         let current = self.current();
         if let Some(id) = replaces
             && !current.voters.contains(&id)
         {
-            return Err(format!("node {id} is not a voter in this cluster"));
+            return Err(format!("node {id} is not a voter in this cluster").into());
         }
         // It would have to hand over its leadership first, and no other node can take that.
         if let Some(id) = replaces.filter(|_| current.voters.len() == 1) {
             return Err(format!(
                 "node {id} is the only voter, so it can't be replaced in one step; add the new node with `raftlet node invite`, \
                  and then run `raftlet node remove {id}`"
-            ));
+            ).into());
         }
         // Not from the state, which is empty on a node that has just joined.
         let cluster = self.peers.identity().cluster.filter(|_| !current.nodes.is_empty());
@@ -59,7 +60,7 @@ impl Members {
     ///
     /// # Errors
     /// The invitation is invalid or has expired.
-    pub fn verify_invitation(&self, token: &str) -> Result<(u64, u64), String> {
+    pub fn verify_invitation(&self, token: &str) -> Result<(u64, u64), Rejection> {
         let Invitation { id, expires_ms, .. } = Invitation::open(token, &self.key()?, now_ms())?;
         Ok((id, expires_ms))
     }
@@ -79,7 +80,8 @@ impl Members {
         identity: u64,
     ) -> Result<(NodeId, BTreeMap<NodeId, String>, secret::Keys), MemberChangeError> {
         let key = self.key().map_err(MemberChangeError::Transient)?;
-        let invitation = Invitation::open(token, &key, now_ms()).map_err(MemberChangeError::Permanent)?;
+        let invitation =
+            Invitation::open(token, &key, now_ms()).map_err(|error| MemberChangeError::Permanent(error.message))?;
         if self.view.borrow().revoked.contains_key(&invitation.id) {
             return Err(MemberChangeError::Permanent(REVOKED.into()));
         }

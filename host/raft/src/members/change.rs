@@ -141,7 +141,7 @@ impl Members {
         let mut may_have_begun = false;
         self.retry(&change, &mut may_have_begun).await.map_err(|reason| match may_have_begun {
             true => ChangeError::Unknown(reason.to_string()),
-            false => ChangeError::Rejected(reason.to_string()),
+            false => ChangeError::Rejected(reason.to_string().into()),
         })
     }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::members::secret::Key;
 use crate::network::tls::Authority;
 use raftlet_entry::NodeId;
+use raftlet_program::Rejection;
 
 /// Makes an invitation recognizable, and keeps it from starting with a dash like a flag.
 const PREFIX: &str = "raftlet-invite-";
@@ -45,15 +46,15 @@ impl Invitation {
     ///
     /// # Errors
     /// The text is not an invitation.
-    pub fn read(text: &str) -> Result<Invitation, String> {
-        parts(text).map(|(invitation, ..)| invitation)
+    pub fn read(text: &str) -> Result<Invitation, Rejection> {
+        parts(text).map(|(invitation, ..)| invitation).map_err(Into::into)
     }
 
     /// Parses and verifies an invitation.
     ///
     /// # Errors
     /// The invitation is malformed, was not created with this key, or has expired.
-    pub fn open(text: &str, key: &Key, now_ms: u64) -> Result<Invitation, String> {
+    pub fn open(text: &str, key: &Key, now_ms: u64) -> Result<Invitation, Rejection> {
         let (invitation, bytes, mac) = parts(text)?;
         // `blake3::Hash` compares in constant time. The MAC is truncated, so pad it with the expected second half.
         let mut padded_mac = *blake3::keyed_hash(key, &bytes).as_bytes();
@@ -97,8 +98,8 @@ mod tests {
         let text = invitation.seal(&key);
         assert_eq!(Invitation::read(&text).as_ref(), Ok(&invitation));
         assert_eq!(Invitation::open(&text, &key, 1_000).as_ref(), Ok(&invitation));
-        assert!(Invitation::open(&text, &key, 1_001).unwrap_err().contains("expired"));
-        assert!(Invitation::open(&text, &[6; 32], 0).unwrap_err().contains("not issued by this cluster"));
+        assert!(Invitation::open(&text, &key, 1_001).unwrap_err().to_string().contains("expired"));
+        assert!(Invitation::open(&text, &[6; 32], 0).unwrap_err().to_string().contains("not issued by this cluster"));
         for at in 0..text.len() {
             let mut forged = text.clone().into_bytes();
             forged[at] = if forged[at] == b'A' { b'B' } else { b'A' };

@@ -107,7 +107,7 @@ async fn serve(acceptor: TlsAcceptor, stream: Stream, seeds: Vec<String>) -> Opt
                     match Invitation::read(&text).map(|read| read.members.iter().any(|member| seeds.contains(member))) {
                         Ok(true) if accepted.try_send(text).is_ok() => (StatusCode::ACCEPTED, String::new()),
                         Ok(_) => (StatusCode::FORBIDDEN, "no member of that cluster is in its --seeds".into()),
-                        Err(reason) => (StatusCode::BAD_REQUEST, reason),
+                        Err(reason) => (StatusCode::BAD_REQUEST, reason.message),
                     }
                 }
                 _ => (StatusCode::SERVICE_UNAVAILABLE, "its data directory is empty".into()),

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use hyper::HeaderMap;
 use parking_lot::Mutex;
 use raftlet_entry::{FIRST_LEVEL, LEVEL, Member, NodeId};
+use raftlet_program::Rejection;
 use raftlet_state::Feature;
 
 use crate::network::handshake::Peers;
@@ -137,10 +138,13 @@ impl Builds {
 
 impl Peers {
     /// Connects to these members and returns their current builds, or why a member is unreachable.
-    pub async fn builds_now(&self, members: &[(NodeId, Member)]) -> Vec<(NodeId, Result<Build, String>)> {
+    pub async fn builds_now(&self, members: &[(NodeId, Member)]) -> Vec<(NodeId, Result<Build, Rejection>)> {
         let fetch_build = async |(node, member): &(NodeId, Member)| {
             let connected = self.dial(*node, Some(member)).await;
-            (*node, connected.map(|_| self.builds.of(*node).expect("it was just met")).map_err(|e| e.to_string()))
+            (
+                *node,
+                connected.map(|_| self.builds.of(*node).expect("it was just met")).map_err(|e| e.to_string().into()),
+            )
         };
         join_all(members.iter().map(fetch_build)).await
     }

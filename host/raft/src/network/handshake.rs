@@ -382,7 +382,7 @@ impl Peers {
     }
 
     /// Splits an upgraded connection into a reader and a writer that count their bytes in the peer's metrics.
-    pub fn split(
+    pub(crate) fn split(
         &self,
         upgraded: hyper::upgrade::Upgraded,
         node: NodeId,

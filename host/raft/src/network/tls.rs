@@ -37,7 +37,7 @@ pub struct Tls {
 pub type Authority = [u8; 32];
 
 impl Tls {
-    pub fn of_member(keys: &Keys, node: NodeId) -> Result<Tls, String> {
+    pub(crate) fn of_member(keys: &Keys, node: NodeId) -> Result<Tls, String> {
         let text = |e: &dyn std::fmt::Display| e.to_string();
         let (issuer, authority) = authority(keys.in_use()).map_err(|e| text(&e))?;
         let own = KeyPair::generate_for(&PKCS_ED25519).map_err(|e| text(&e))?;
@@ -93,7 +93,7 @@ pub fn pinned_client(authority: Authority) -> Arc<ClientConfig> {
     unverified(Some(authority))
 }
 
-pub fn authority_of(key: &Key) -> Result<Authority, String> {
+pub(crate) fn authority_of(key: &Key) -> Result<Authority, String> {
     let (_, certificate) = authority(key).map_err(|e| e.to_string())?;
     Ok(*blake3::hash(&certificate).as_bytes())
 }

@@ -17,6 +17,7 @@ use crate::snapshots::bandwidth::Bandwidth;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{SnapshotFile, SnapshotMeta};
 use raftlet_platform::thread;
+use raftlet_program::Rejection;
 use raftlet_state::snapshot::{self, SnapshotError, Snapshots};
 use raftlet_state::{ConsistentState, Loader, View};
 
@@ -54,7 +55,7 @@ pub fn file_name(file: &SnapshotFile) -> String {
     file.path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-type MayServe = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+type MayServe = Box<dyn Fn() -> Result<(), Rejection> + Send + Sync>;
 
 /// Serves this node's snapshots to peers and backups.
 pub struct SnapshotServer {
@@ -106,19 +107,19 @@ impl SnapshotServer {
     }
 
     /// Returns an error with the reason if this node's state must not be served, for example in quarantine.
-    pub fn may_serve(&self) -> Result<(), String> {
+    pub fn may_serve(&self) -> Result<(), Rejection> {
         (self.may_serve)()
     }
 
     /// Returns the current state, from which a snapshot could be built.
-    pub async fn state(&self) -> Result<ConsistentState, String> {
+    pub async fn state(&self) -> Result<ConsistentState, Rejection> {
         let state = self.loader.consistent_state().await.map_err(|e| e.to_string())?;
         (self.may_serve)().map(|()| Arc::unwrap_or_clone(state))
     }
 
     /// Returns the newest snapshot if it includes the entry `index`. Otherwise builds one, and waits for it for at most
     /// `max_wait`.
-    pub async fn at_least(&self, index: u64, max_wait: Duration) -> Result<SnapshotFile, String> {
+    pub async fn at_least(&self, index: u64, max_wait: Duration) -> Result<SnapshotFile, Rejection> {
         (self.may_serve)()?;
         if let Some(file) = self.newest(0) {
             drop(timeout(max_wait, self.is_complete_or_replace(&file)).await);
@@ -137,10 +138,10 @@ impl SnapshotServer {
         let caught_up = timeout(CATCH_UP_TIMEOUT, applied).await.is_ok_and(|state| state.is_ok());
         if !caught_up {
             let applied = self.view.borrow().applied_index();
-            return Err(format!("this node has applied only up to entry {applied}, not {index}"));
+            return Err(format!("this node has applied only up to entry {applied}, not {index}").into());
         }
         match timeout(max_wait, self.build(index, raft.clone())).await {
-            Ok(built) => built,
+            Ok(built) => built.map_err(Into::into),
             Err(_) => Err("a snapshot is being built; retry later".into()),
         }
     }
@@ -164,7 +165,7 @@ impl SnapshotServer {
             Ok(built)
         });
         match building.await.map_err(|e| e.to_string()).flatten() {
-            Ok(Ok(file)) => (self.may_serve)().map(|()| file),
+            Ok(Ok(file)) => (self.may_serve)().map(|()| file).map_err(Into::into),
             // Newer snapshots were taken or fetched during the build.
             Ok(Err(SnapshotError::Obsolete { .. })) if let Some(newer) = self.newest(index) => Ok(newer),
             Ok(Err(e)) => Err(format!("can't take a snapshot: {e}")),
@@ -184,7 +185,7 @@ impl SnapshotServer {
                 self.hold(file);
                 PeerResponse::SnapshotOffered(Box::new(offer))
             }
-            Err(reason) => PeerResponse::Refused(reason),
+            Err(reason) => PeerResponse::Refused(reason.into()),
         }
     }
 
@@ -213,7 +214,7 @@ impl SnapshotServer {
     async fn try_chunk(self: &Arc<Self>, name: &str, offset: u64, bytes: u32) -> io::Result<Message> {
         raftlet_disk::failpoint!("transfer.serve", io);
         if let Err(reason) = (self.may_serve)() {
-            return Ok(Message::Response(PeerResponse::Refused(reason)));
+            return Ok(Message::Response(PeerResponse::Refused(reason.into())));
         }
         let Some(file) = self.find(name) else {
             return Ok(Message::Response(PeerResponse::SnapshotGone));
@@ -245,7 +246,7 @@ impl SnapshotServer {
 
     async fn is_complete(&self, file: &SnapshotFile) -> Result<(), String> {
         let (snapshots, file) = (self.snapshots.clone(), file.clone());
-        thread::spawn_blocking(move || snapshots.check_lengths(&file)).await.unwrap_or(Ok(()))
+        thread::spawn_blocking(move || snapshots.check_lengths(&file)).await.unwrap_or(Ok(())).map_err(Into::into)
     }
 
     /// Verifies a snapshot that can't be read or that a peer has reported as damaged, and replaces it if it is.

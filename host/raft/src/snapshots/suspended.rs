@@ -46,7 +46,7 @@ impl SuspendedApply {
     ///
     /// # Errors
     /// No peer provided one. The text has each peer's reason.
-    pub async fn install_peer_snapshot(&self, snapshots: &Arc<Snapshots>) -> Result<(), String> {
+    pub(crate) async fn install_peer_snapshot(&self, snapshots: &Arc<Snapshots>) -> Result<(), String> {
         let newest = snapshots.retained().first().and_then(|file| file.meta.last_log_id).map_or(0, |last| last.index);
         let members = self.raft.server_metrics().borrow_watched().membership_config.membership().clone();
         let mut errors = Vec::new();

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raftlet_contract::record_keys::RECORD;
 use raftlet_entry::Entry;
 use raftlet_metrics::Metrics;
+use raftlet_program::Rejection;
 use raftlet_program::schedule::{DATABASE, MAINTENANCE, TRACKING};
 use raftlet_program::{Compiler, LifecycleEvent, LocalFault};
 
@@ -19,8 +20,8 @@ use crate::map::Map;
 use crate::module::deploy::Deployment;
 use crate::module::task::{Effects, Outcome, Task};
 use crate::{
-    Activation, Change, ChangeResult, ConsistentState, DataChangePayload, EntryContext, MODULE_IMPORTS, Mount, ROOT,
-    Rejection, RestorePayload, State, TaskContext,
+    Activation, BadLine, Change, ChangeResult, ConsistentState, DataChangePayload, EntryContext, MODULE_IMPORTS, Mount,
+    ROOT, RestorePayload, State, TaskContext,
 };
 
 pub struct Replica {
@@ -132,24 +133,24 @@ impl Replica {
         &mut self,
         payload: &RestorePayload,
         backup: &Bytes,
-    ) -> Result<Result<Change, String>, LocalFault> {
+    ) -> Result<Result<Change, Rejection>, LocalFault> {
         self.with_mount(&payload.path, |mount, now, effects| {
             mount.restore(now, payload, std::slice::from_ref(backup), effects)
         })
     }
 
     /// Tells the module at this path, without an entry, that its cluster was restored. The inner error is the module's.
-    pub fn notify_restored(&mut self, path: &str) -> Result<Result<(), String>, LocalFault> {
+    pub fn notify_restored(&mut self, path: &str) -> Result<Result<(), Rejection>, LocalFault> {
         self.with_mount(path, |mount, now, effects| mount.notify(now, LifecycleEvent::Restored { live: &[] }, effects))
     }
 
     /// Changes the data of an existing module without an entry.
-    pub fn try_change_data(&mut self, payload: &DataChangePayload) -> Result<Vec<Rejection>, LocalFault> {
+    pub fn try_change_data(&mut self, payload: &DataChangePayload) -> Result<Vec<BadLine>, LocalFault> {
         self.with_mount(&payload.path, |mount, now, effects| mount.change_data(now, payload, effects))
     }
 
     /// Deploys a module without an entry, and runs the first step of its migration.
-    fn deploy(&mut self, activation: Activation, module: Bytes) -> Result<Result<Change, String>, LocalFault> {
+    fn deploy(&mut self, activation: Activation, module: Bytes) -> Result<Result<Change, Rejection>, LocalFault> {
         let (position, deployment) =
             (self.state.find(&activation.path), Deployment { activation, reach: None, module, rehearsal: Vec::new() });
         let mut mount = match position {
@@ -178,7 +179,7 @@ impl Replica {
         &mut self,
         activation: Activation,
         module: Bytes,
-    ) -> Result<Result<MigrationResult, String>, LocalFault> {
+    ) -> Result<Result<MigrationResult, Rejection>, LocalFault> {
         let path = activation.path.clone();
         let before = self.state.mount(&path).map(|mount| mount.map.clone()).unwrap_or_default();
         let started = Instant::now();
@@ -196,7 +197,7 @@ impl Replica {
 
     /// Replaces the module at `/` without an entry, and migrates all its data. This is for a cluster that is being
     /// restored from a backup. The inner error is a rejection.
-    pub fn upgrade(mut self, module: Bytes) -> Result<Result<ConsistentState, String>, LocalFault> {
+    pub fn upgrade(mut self, module: Bytes) -> Result<Result<ConsistentState, Rejection>, LocalFault> {
         let current = self.state.mount(ROOT).map(|mount| &mount.module.active.activation);
         let (limits, settings) = current.map(|current| (current.limits, current.settings.clone())).unwrap_or_default();
         let engine = self.task_context.compiler.identity(self.state.level);
@@ -211,7 +212,7 @@ impl Replica {
 
     /// Runs the remaining steps of the migration and the maintenance of the module at this path without entries, at most
     /// until the deadline. The inner error is that of a step.
-    pub fn migrate_all(&mut self, path: &str, until: Option<Instant>) -> Result<Result<(), String>, LocalFault> {
+    pub fn migrate_all(&mut self, path: &str, until: Option<Instant>) -> Result<Result<(), Rejection>, LocalFault> {
         self.with_mount(path, |mount, now, effects| {
             while (mount.migration.is_some() || mount.next_step().is_some())
                 && until.is_none_or(|until| Instant::now() < until)
@@ -219,13 +220,13 @@ impl Replica {
                 if mount.migration.is_some() {
                     match mount.migrate(now)? {
                         Ok(writes) => effects.wrote(now, path, writes),
-                        Err(reason) => return Ok(Err(format!("its migration failed: {reason}"))),
+                        Err(reason) => return Ok(Err(format!("its migration failed: {reason}").into())),
                     }
                 }
                 mount.continue_maintenance(now, effects)?;
             }
             let failed = mount.maintenance().and_then(|maintenance| maintenance.failed);
-            Ok(failed.map_or(Ok(()), |reason| Err(format!("its index maintenance failed: {reason}"))))
+            Ok(failed.map_or(Ok(()), |reason| Err(format!("its index maintenance failed: {reason}").into())))
         })
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_contract::Batch;
 use raftlet_entry::{BatchId, Entry, Kind, LEVEL, Proposal, Upgrade};
+use raftlet_program::Rejection;
 use raftlet_program::{BatchReplies, CommandReply, Compiler, Failure, Feature, LocalFault, OwnedBatch};
 
 use crate::digest::Link;
@@ -74,9 +75,15 @@ impl Router<'_> {
             Kind::Batch => self.batch(bytes),
             Kind::Tick if self.cluster.is_paused => {}
             Kind::Tick => self.routed.is_tick = true,
-            Kind::Checkpoint => {}
+            Kind::MemoryAlarm if self.cluster.has(Feature::MemoryAlarm) => {
+                self.cluster.memory_alarm.apply(bytes, log_id.index);
+                self.routed.now = self.cluster.context();
+            }
+            Kind::Checkpoint | Kind::MemoryAlarm => {}
             Kind::ModuleChunk => self.cluster.uploads.add(header.id, bytes, time_ms, level),
             Kind::ActivateModule => self.deploy(header.id, bytes),
+            // The step could fail for lack of space, and would then need an operator.
+            Kind::MigrateModule if self.cluster.memory_alarm.since.is_some() => {}
             Kind::MigrateModule => self.migrate(bytes),
             Kind::RemoveModule => self.remove(bytes),
             Kind::RestoreModule => self.restore(header.id, bytes),
@@ -130,7 +137,7 @@ impl Router<'_> {
                 let at = self.ensure_mount(&deployment);
                 self.routed.tasks.push((at, Task::Deploy(Box::new(deployment))));
             }
-            Err(reason) => self.reject(reason),
+            Err(reason) => self.reject(reason.into()),
         }
     }
 
@@ -159,7 +166,7 @@ impl Router<'_> {
         reach: Option<Exposure>,
         module: &[u8],
         rehearsal: &[u8],
-    ) -> Result<Deployment, String> {
+    ) -> Result<Deployment, Rejection> {
         if blake3::hash(module) != activation.digest {
             return Err("the module upload is incomplete; deploy it again".into());
         }
@@ -210,6 +217,8 @@ impl Router<'_> {
         let backup = self.cluster.uploads.take(id);
         match RestorePayload::read(bytes) {
             Some(payload) => _ = self.assign(&payload.path.clone(), Task::Restore(Box::new(payload), backup)),
+            // It only discards an upload.
+            None if bytes.is_empty() => {}
             None => self.reject("the log entry is not a valid restore request".into()),
         }
     }
@@ -299,6 +308,6 @@ impl Router<'_> {
     }
 
     fn reject(&mut self, reason: String) {
-        self.routed.outcome = Some(Outcome::Change(Err(reason)));
+        self.routed.outcome = Some(Outcome::Change(Err(reason.into())));
     }
 }

@@ -48,6 +48,7 @@ pub fn changed_path(kind: Kind, bytes: &[u8]) -> Option<String> {
         | Kind::MigrateModule
         | Kind::Tick
         | Kind::TrackWrites
+        | Kind::MemoryAlarm
         | Kind::ChangeSchedule => None,
     }
 }

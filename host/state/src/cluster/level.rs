@@ -2,6 +2,7 @@
 //! `program/src/feature.rs` lists what each level enables.
 
 use raftlet_program::Feature;
+use raftlet_program::Rejection;
 
 use crate::{ClusterState, EntryContext};
 
@@ -24,18 +25,19 @@ impl ClusterState {
     ///
     /// # Errors
     /// The cluster has to be upgraded first.
-    pub fn check_level(&self, needed: u32, subject: &str) -> Result<(), String> {
+    pub fn check_level(&self, needed: u32, subject: &str) -> Result<(), Rejection> {
         check_level(self.level, needed, subject)
     }
 }
 
 /// See [`ClusterState::check_level`].
-pub(crate) fn check_level(level: u32, needed: u32, subject: &str) -> Result<(), String> {
+pub(crate) fn check_level(level: u32, needed: u32, subject: &str) -> Result<(), Rejection> {
     if needed <= level {
         return Ok(());
     }
     Err(format!(
         "{subject} only available at feature level {needed} or later, but this cluster is at level {level}; run \
          `raftlet cluster upgrade` first"
-    ))
+    )
+    .into())
 }

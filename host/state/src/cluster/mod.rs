@@ -3,6 +3,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod level;
+pub(crate) mod memory_alarm;
 pub(crate) mod removal;
 pub(crate) mod secret;
 pub(crate) mod tokens;
@@ -17,6 +18,7 @@ use raftlet_entry::{Entry, FIRST_LEVEL, LogId, NodeId, Proposal, StoredMembershi
 use raftlet_program::{Feature, Secrets};
 use serde::{Deserialize, Serialize};
 
+use crate::MemoryAlarm;
 use crate::{Changes, ClusterSecret, RetainedLimits, Tokens, Uploads};
 
 /// The cluster's state after one entry. Cloning is cheap.
@@ -46,6 +48,7 @@ pub struct ClusterState {
     pub revoked: Arc<BTreeMap<u64, u64>>,
     /// Whether scheduled requests are paused until an operator resumes them.
     pub is_paused: bool,
+    pub memory_alarm: MemoryAlarm,
     /// The newest entry that all modules of a leader had executed when it logged another one. Not replicated.
     pub leader_settled: u64,
 }
@@ -68,6 +71,8 @@ pub struct EntryContext {
     pub level: u32,
     /// The cluster's secret.
     pub secret: Option<Secrets>,
+    /// See [`MemoryAlarm::since`].
+    pub alarm_since: Option<u64>,
     /// See [`ClusterState::first_command`]. It may still rise while a module is being removed, so no task may use it.
     pub(crate) first_command: u64,
 }
@@ -90,6 +95,7 @@ impl Default for ClusterState {
             tokens: Arc::default(),
             revoked: Arc::default(),
             is_paused: false,
+            memory_alarm: MemoryAlarm::default(),
             leader_settled: 0,
         }
     }
@@ -147,6 +153,15 @@ impl ClusterState {
     pub(crate) fn context(&self) -> EntryContext {
         let ClusterState { time_ms, leadership, cluster_id, level, first_command, .. } = *self;
         let log_id = self.applied.unwrap_or_else(|| log_id(0, 0));
-        EntryContext { log_id, time_ms, leadership, cluster_id, level, secret: self.secret.open, first_command }
+        EntryContext {
+            log_id,
+            time_ms,
+            leadership,
+            cluster_id,
+            level,
+            secret: self.secret.open,
+            alarm_since: self.memory_alarm.since,
+            first_command,
+        }
     }
 }

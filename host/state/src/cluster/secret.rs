@@ -32,7 +32,8 @@ impl ClusterSecret {
         }
         let unreadable =
             |reason: String| LocalFault(format!("the cluster's secret can't be read on this node: {reason}"));
-        let text = compiler.open(&sealed).map_err(unreadable)?.remove(NAME).unwrap_or_default();
+        let text =
+            compiler.open(&sealed).map_err(|reason| unreadable(reason.message))?.remove(NAME).unwrap_or_default();
         let byte = |at: usize| text.get(2 * at..2 * at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
         let bytes: Option<Vec<u8>> = (0..32).map(byte).collect();
         let bytes =

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_program::Rejection;
 use raftlet_program::{Caller, Credential, Feature};
 use serde::{Deserialize, Serialize};
 
@@ -64,21 +65,23 @@ impl TokenChange {
         tokens: &mut Tokens,
         revoked: &mut Arc<BTreeMap<u64, u64>>,
         (now_ms, level): (u64, u32),
-    ) -> Result<Change, String> {
+    ) -> Result<Change, Rejection> {
         let message = match self {
             TokenChange::Create(credential, caller) => {
                 let name = caller.name.clone();
                 if tokens.values().any(|token| token.caller.name == name) {
                     return Err(format!(
                         "a token named {name:?} already exists; revoke it first, or choose another name"
-                    ));
+                    )
+                    .into());
                 }
                 if tokens.len() >= TOKENS_MAX || tokens.contains_key(&credential) {
                     return Err(format!(
                         "another token already has this credential, or the cluster has too many tokens ({} of \
                          {TOKENS_MAX}); revoke one first",
                         tokens.len()
-                    ));
+                    )
+                    .into());
                 }
                 let token = Token { caller, created_ms: now_ms, used_ms: None };
                 Arc::make_mut(tokens).insert(credential, token);
@@ -152,7 +155,7 @@ mod tests {
         let caller = |name: &str| Caller::new(name, Access::Read, "/").unwrap();
         let create = |name: &str, credential| TokenChange::Create([credential; 32], caller(name));
         create("a", 1).apply(&mut tokens, &mut revoked, (5, 3)).unwrap();
-        assert!(create("a", 2).apply(&mut tokens, &mut revoked, (5, 3)).unwrap_err().contains("already"));
+        assert!(create("a", 2).apply(&mut tokens, &mut revoked, (5, 3)).unwrap_err().to_string().contains("already"));
         assert!(create("b", 1).apply(&mut tokens, &mut revoked, (5, 3)).is_err());
         TokenChange::Used(vec![([1; 32], 9), ([3; 32], 9)]).apply(&mut tokens, &mut revoked, (10, 3)).unwrap();
         TokenChange::Used(vec![([1; 32], 7)]).apply(&mut tokens, &mut revoked, (10, 3)).unwrap();

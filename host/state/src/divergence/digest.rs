@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use crate::overlay::Writes;
+use crate::store::writes::OpenHash;
 use crate::{Activation, ConsistentState};
 use raftlet_program::{BatchReplies, Failure, Feature, ReplyView};
 
@@ -45,7 +46,7 @@ impl Link {
     pub fn bytes(&self) -> usize {
         match self {
             Link::Digest(_) => 0,
-            Link::Whole(writes, replies) => writes.as_bytes().len() + replies.bytes(),
+            Link::Whole(writes, replies) => writes.bytes() + replies.bytes(),
         }
     }
 }
@@ -59,10 +60,16 @@ pub fn link(previous: &[u8; 32], index: u64, writes: &Writes, replies: &BatchRep
     hash_results(chain, writes, replies)
 }
 
+/// How many bytes a link's hash has before the writes.
+pub(crate) fn prefix_bytes(level: u32) -> usize {
+    if Feature::ResultDigests.is_enabled_at(level) { 8 } else { 32 + 8 + 8 }
+}
+
 /// Adds a module's writes and responses to the hash, and finishes it.
 fn hash_results(mut chain: Chain, writes: &Writes, replies: &BatchReplies) -> [u8; 32] {
     chain.number(writes.count());
-    chain.raw(writes.as_bytes());
+    chain.open = writes.hash().map(|hash| Box::new((std::mem::take(&mut chain.buffer), hash.clone())));
+    chain.raw(writes.buffer());
     chain.number(replies.len() as u64);
     for reply in replies.iter() {
         chain.reply(reply);
@@ -158,6 +165,8 @@ impl DigestMetadata {
 struct Chain {
     hasher: blake3::Hasher,
     buffer: Vec<u8>,
+    /// The first bytes and the hash of the rest, in the place of the other fields.
+    open: Option<Box<(Vec<u8>, OpenHash)>>,
 }
 
 /// BLAKE3 hashes up to 16 complete 1 KiB chunks in parallel.
@@ -165,10 +174,13 @@ const BUFFER_BYTES: usize = 16 << 10;
 
 impl Chain {
     fn new() -> Self {
-        Chain { hasher: blake3::Hasher::new(), buffer: Vec::with_capacity(BUFFER_BYTES) }
+        Chain { hasher: blake3::Hasher::new(), buffer: Vec::with_capacity(BUFFER_BYTES), open: None }
     }
 
     fn raw(&mut self, mut bytes: &[u8]) {
+        if let Some(open) = &mut self.open {
+            return open.1.update(bytes);
+        }
         let missing = BUFFER_BYTES - self.buffer.len();
         if bytes.len() >= missing {
             // Chunks are aligned to the start of the input, so each update must be a multiple of the buffer size.
@@ -184,6 +196,9 @@ impl Chain {
     }
 
     fn finish(mut self) -> [u8; 32] {
+        if let Some(open) = self.open {
+            return open.1.finish(&open.0);
+        }
         self.hasher.update(&self.buffer);
         *self.hasher.finalize().as_bytes()
     }
@@ -226,6 +241,7 @@ impl Chain {
                 Failure::KeyUnverifiable => 1012,
                 Failure::SessionExpired => 1013,
                 Failure::IndexNotReady(_) => 1014,
+                Failure::MemoryFull => 1015,
                 Failure::QueryTimeout | Failure::NoRoute => unreachable!("no logged command fails like this"),
             }),
         }

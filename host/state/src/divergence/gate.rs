@@ -21,6 +21,7 @@ use raftlet_config::SkipEntry;
 use raftlet_entry::codec;
 use raftlet_entry::{Entry, Kind, LogId};
 use raftlet_platform::limit;
+use raftlet_program::Rejection;
 
 /// [`CRASHES_MAX`] for an entry that activates a module. Compiling takes so long that a process which is killed during
 /// startup is most likely at such an entry.
@@ -147,11 +148,11 @@ impl Gate {
     }
 
     /// Checks that this node may serve its state, in responses, reads or snapshots.
-    pub fn may_serve(&self) -> Result<(), String> {
+    pub fn may_serve(&self) -> Result<(), Rejection> {
         let health = self.health.borrow();
         match (&health.quarantine, &health.mismatch) {
-            (Some(quarantine), _) => Err(format!("this node is in quarantine: {quarantine}")),
-            (None, Some(mismatch)) => Err(format!("this node's state is in doubt: {mismatch}")),
+            (Some(quarantine), _) => Err(format!("this node is in quarantine: {quarantine}").into()),
+            (None, Some(mismatch)) => Err(format!("this node's state is in doubt: {mismatch}").into()),
             (None, None) => Ok(()),
         }
     }

@@ -161,7 +161,7 @@ fn digest_mismatch_closes_gate_until_majority_agrees() {
 
     let wrong = stamped(Kind::Batch, TERM, 7, (5, [1; 16]));
     assert_eq!(gate.admit(&wrong), GateDecision::Hold);
-    assert!(gate.may_serve().unwrap_err().contains(&hex::encode([5; 16])));
+    assert!(gate.may_serve().unwrap_err().to_string().contains(&hex::encode([5; 16])));
     // Too early to tell, and about something else.
     gate.clear_mismatch(DigestKind::Chain, 4);
     gate.clear_mismatch(DigestKind::Content, 6);
@@ -192,7 +192,12 @@ fn first_mismatch_is_retained_until_quarantine_replaces_it() {
     assert_eq!(gate.health(), Health { quarantine: Some(quarantine), ..Health::default() });
     assert_eq!(gate.admit(&entry(1)), GateDecision::Hold);
     let error = gate.may_serve().unwrap_err();
-    assert!(error.contains(&text(1)) && error.contains(&text(2)) && error.contains("index 6"), "{error}");
+    assert!(
+        error.to_string().contains(&text(1))
+            && error.to_string().contains(&text(2))
+            && error.to_string().contains("index 6"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -202,7 +207,7 @@ fn persisted_quarantine_closes_gate_at_startup() {
     let quarantine = Quarantine { what: DigestKind::Content, index: 6, ours, theirs, time_ms: 0 };
     let gate = Gate::open(dir.path(), &[], Some(quarantine)).unwrap();
     assert_eq!((gate.admit(&entry(7)), gate.stamp()), (GateDecision::Hold, (0, [0; 16])));
-    assert!(gate.may_serve().unwrap_err().contains("quarantine"));
+    assert!(gate.may_serve().unwrap_err().to_string().contains("quarantine"));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::ops::{AddAssign, SubAssign};
 
 use raftlet_contract::limits::REPLIES_BYTES_MAX;
+use raftlet_program::Rejection;
 use serde::{Deserialize, Serialize};
 
 /// By default, a module with a store quota may use this fraction of it for each share of its table.
@@ -64,11 +65,11 @@ impl IdempotencyLimits {
     ///
     /// # Errors
     /// A value is 0.
-    pub fn with(mut self, set: &[(String, u64)]) -> Result<Self, String> {
+    pub fn with(mut self, set: &[(String, u64)]) -> Result<Self, Rejection> {
         for (name, value) in set {
             let Some(at) = Self::NAMES.iter().position(|known| known == name) else { continue };
             if *value == 0 {
-                return Err(format!("the limit {name} is 0, but it must be at least 1"));
+                return Err(format!("the limit {name} is 0, but it must be at least 1").into());
             }
             *[&mut self.window_ms, &mut self.keys_max, &mut self.bytes_max][at] = *value;
         }

@@ -82,6 +82,7 @@ pub(super) fn encode(
             | Failure::KeysFull
             | Failure::SessionExpired
             | Failure::StoreFull
+            | Failure::MemoryFull
             | Failure::IndexNotReady(_)
             | Failure::Skipped
             | Failure::QueryTimeout => return None,
@@ -171,7 +172,7 @@ pub(super) fn with_time(record: &[u8], time_ms: u64) -> Vec<u8> {
 
 impl<'a> Record<'a> {
     /// Parses the fields before the response. [`Record::check`] validates the response.
-    pub fn read(bytes: &'a [u8]) -> Result<Self, String> {
+    pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, String> {
         let Some((head, payload)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
             return Err(format!("a record of {} bytes is too short", bytes.len()));
         };
@@ -193,7 +194,7 @@ impl<'a> Record<'a> {
     }
 
     /// Validates the response. [`Record::reply`] requires that this has succeeded.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         match self.kind {
             kind::REPLY => {
                 let replies = Replies::access(self.payload).map_err(|e| format!("its reply is {e}"))?;

@@ -315,7 +315,7 @@ proptest! {
 fn assert_rejected(key: &[u8], record: &[u8], reason: &str) {
     let records: Map = [Entry::new(key, record)].into_iter().collect();
     let error = IdempotencyTable::restore(records).expect_err(reason);
-    assert!(error.contains(reason), "{error}");
+    assert!(error.to_string().contains(reason), "{error}");
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn damaged_records_are_rejected_with_reason() {
     assert_rejected(b"k", &of(vec![status(200), status(200)]), "2 replies");
     assert_rejected(b"k", &of(vec![status(199)]), "no HTTP status");
     let twice: Map = [Entry::new(b"k", &good), Entry::new(b"l", &good)].into_iter().collect();
-    assert!(IdempotencyTable::restore(twice).expect_err("one command").contains("already has another key"));
+    assert!(IdempotencyTable::restore(twice).expect_err("one command").to_string().contains("already has another key"));
 }
 
 #[test]

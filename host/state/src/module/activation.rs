@@ -12,6 +12,7 @@ use crate::Exposure;
 use crate::idempotency::IdempotencyLimits;
 use raftlet_entry::BatchId;
 use raftlet_program::Limits;
+use raftlet_program::Rejection;
 
 /// The path of the module that serves all paths that belong to no other module.
 pub const ROOT: &str = "/";
@@ -22,7 +23,7 @@ pub(crate) const PATH_BYTES_MAX: usize = 128;
 ///
 /// # Errors
 /// The path is invalid or reserved.
-pub fn check_path(path: &str) -> Result<(), String> {
+pub fn check_path(path: &str) -> Result<(), Rejection> {
     let is_valid_segment = |part: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
         !part.is_empty() && part != "." && part != ".." && part.bytes().all(is_allowed)
@@ -32,7 +33,8 @@ pub fn check_path(path: &str) -> Result<(), String> {
         return Err(format!(
             "invalid module path {path:?}; use a path such as /shop, with at most {PATH_BYTES_MAX} characters, only \
              letters, digits and -._~ between the slashes, and no trailing slash"
-        ));
+        )
+        .into());
     }
     if path == "/_" || path.starts_with("/_/") {
         return Err("/_ is reserved for built-in endpoints; choose another path".into());
@@ -73,7 +75,7 @@ pub struct ChangeResult {
     pub id: BatchId,
     pub index: u64,
     /// An error means that the change was rejected and had no effect.
-    pub result: Result<Change, String>,
+    pub result: Result<Change, Rejection>,
 }
 
 impl ChangeResult {
@@ -126,7 +128,7 @@ impl Activation {
         postcard::to_allocvec(self).expect("numbers and text can be encoded").into()
     }
 
-    pub fn read(bytes: &[u8]) -> Result<Self, String> {
+    pub fn read(bytes: &[u8]) -> Result<Self, Rejection> {
         postcard::from_bytes(bytes).map_err(unreadable)
     }
 
@@ -149,7 +151,7 @@ impl Activation {
         bytes.into()
     }
 
-    pub(crate) fn read_payload(bytes: &[u8]) -> Result<(Self, Option<Exposure>, &[u8]), String> {
+    pub(crate) fn read_payload(bytes: &[u8]) -> Result<(Self, Option<Exposure>, &[u8]), Rejection> {
         let (mut activation, rest): (Activation, _) = postcard::take_from_bytes(bytes).map_err(unreadable)?;
         if rest.is_empty() {
             return Ok((activation, None, rest));
@@ -161,8 +163,8 @@ impl Activation {
     }
 }
 
-fn unreadable(reason: postcard::Error) -> String {
-    format!("the log entry is not a valid module activation: {reason}")
+fn unreadable(reason: postcard::Error) -> Rejection {
+    format!("the log entry is not a valid module activation: {reason}").into()
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ pub struct ScheduledChange {
 }
 
 /// Why the change in this line was rejected. Line 0 stands for all changes of the entry.
-pub type Rejection = (u64, String);
+pub type BadLine = (u64, String);
 
 impl DataChangePayload {
     /// Returns None if the bytes are not a valid entry of this kind.
@@ -97,9 +97,9 @@ impl Mount {
         now: &EntryContext,
         payload: &DataChangePayload,
         effects: &mut Effects,
-    ) -> Result<Vec<Rejection>, LocalFault> {
+    ) -> Result<Vec<BadLine>, LocalFault> {
         let (mount, mut rejections) = (self.clone(), Vec::new());
-        let result = self.step(self.bytes_max(now, 0, 0), |mut store| {
+        let result = self.step(now, self.bytes_max(now, 0, 0), |mut store| {
             let mut records = Vec::new();
             let mut deleted = BTreeMap::<&str, BTreeSet<Vec<u8>>>::new();
             for (line, change) in &payload.changes {
@@ -132,12 +132,12 @@ impl Mount {
                     Err(reason) => return Ok((Err(reason), store)),
                 }
             }
-            Ok((if rejections.is_empty() { Ok(()) } else { Err(String::new()) }, store))
+            Ok((if rejections.is_empty() { Ok(()) } else { Err(String::new().into()) }, store))
         })?;
         match result {
             Ok(((), writes)) => effects.wrote(now, self.path(), writes),
             Err(reason) => {
-                rejections.extend((!reason.is_empty()).then(|| (0, truncate_message(reason))));
+                rejections.extend((!reason.message.is_empty()).then(|| (0, truncate_message(reason.message))));
                 rejections.sort();
                 return Ok(rejections);
             }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_program::Rejection;
+use raftlet_program::RejectionCause;
 use raftlet_program::{
     ApplyOutput, BatchReplies, Cause, CommandStore, CompiledModule, Compiler, Context, Description, Feature,
     LifecycleEvent, Limits, LocalFault, QueryBounds, ReadStore, Settings, StepContext, StepResult, ValidBatch,
@@ -14,11 +16,9 @@ use super::task::{Effects, TaskContext};
 use super::{Installed, Migration, Mount};
 use crate::cluster::level::{MODULE_IMPORTS, check_level};
 use crate::digest::Link;
+use crate::module::maintenance::check_cursor;
 use crate::overlay::Writes;
 use crate::{Activation, Change, ClusterState, EntryContext, Exposure};
-
-/// Why a deployment is rejected if the writes since its rehearsal aren't known. Its proposer starts again.
-pub const REHEARSAL_OUTDATED: &str = "the module was changed while this deployment was rehearsed";
 
 /// The content of an entry that activates a module.
 pub(crate) struct Deployment {
@@ -59,10 +59,12 @@ impl Mount {
         Deployment { activation, reach, module, rehearsal }: &Deployment,
         task_context: &TaskContext,
         effects: &mut Effects,
-    ) -> Result<Result<Change, String>, LocalFault> {
+    ) -> Result<Result<Change, Rejection>, LocalFault> {
         let rehearsal = &Rehearsal::read(rehearsal);
         if self.is_compiled() && rehearsal.tracked_since.is_some_and(|since| self.tracked_since() != Some(since)) {
-            return Ok(Err(REHEARSAL_OUTDATED.into()));
+            return Ok(
+                Err(RejectionCause::Outdated.with("the module was changed while this deployment was rehearsed")),
+            );
         }
         let compiled = compile(&*task_context.compiler, module, activation)?;
         let mut new = Installed::new(activation.clone(), module.clone(), compiled);
@@ -83,7 +85,9 @@ impl Mount {
             let mut new = self.with_module(new);
             applied = match new.migrate_sql(now, effects)? {
                 Ok(applied) => applied,
-                Err(reason) => return Ok(Err(format!("{reason}. Nothing has changed at {}", self.path()))),
+                Err(reason) => {
+                    return Ok(Err(reason.cause.with(format!("{reason}. Nothing has changed at {}", self.path()))));
+                }
             };
             let changes_schema = from_schema != new.module.compiled.description().schema;
             if changes_schema {
@@ -95,7 +99,10 @@ impl Mount {
             if changes_schema {
                 let writes = match new.migrate(now)? {
                     Ok(writes) => writes,
-                    Err(reason) => return Ok(Err(format!("its migration from schema {from_schema} failed: {reason}"))),
+                    Err(reason) => {
+                        return Ok(Err(RejectionCause::Migration
+                            .with(format!("migration from schema {from_schema} failed: {reason}"))));
+                    }
                 };
                 keys_migrated = writes.count();
                 effects.wrote(now, self.path(), writes);
@@ -132,21 +139,21 @@ impl Mount {
     ///
     /// # Errors
     /// It has another name, or it changes the schema during a migration.
-    pub fn check_replacement(&self, name: &str, schema: u32) -> Result<(), String> {
+    pub fn check_replacement(&self, name: &str, schema: u32) -> Result<(), Rejection> {
         let (old, path) = (self.module.compiled.description(), self.path());
         if old.name != name {
-            // `raftlet module deploy` recognizes this error by its beginning.
-            return Err(format!(
+            return Err(RejectionCause::OtherModule.with(format!(
                 "the data at {path} belongs to the module {:?}, so {:?} can't be deployed there",
                 old.name, name
-            ));
+            )));
         }
         if self.migration.is_some() && old.schema != schema {
             return Err(format!(
                 "the data at {path} is still being migrated to schema {}; until that is finished, only a module with \
                  the same schema can be deployed, but this one has schema {}",
                 old.schema, schema
-            ));
+            )
+            .into());
         }
         Ok(())
     }
@@ -167,13 +174,19 @@ impl Mount {
     }
 
     /// Runs the next migration step. If the module returns an error, which is the inner one, nothing changes.
-    pub(crate) fn migrate(&mut self, now: &EntryContext) -> Result<Result<Writes, String>, LocalFault> {
+    pub(crate) fn migrate(&mut self, now: &EntryContext) -> Result<Result<Writes, Rejection>, LocalFault> {
         let Some(Migration { from_schema, cursor, steps, .. }) = self.migration.clone() else {
             return Ok(Ok(Writes::default()));
         };
         let (context, compiled) = (self.step_context(now, steps), self.module.compiled.clone());
-        let result =
-            self.step(self.bytes_max(now, 0, 0), |store| compiled.migrate(from_schema, &cursor, &context, store))?;
+        let result = self.step(now, self.bytes_max(now, 0, 0), |store| {
+            let (result, store) = compiled.migrate(from_schema, &cursor, &context, store)?;
+            let bounded = |cursor: Option<Vec<u8>>| match &cursor {
+                Some(next) if now.has(Feature::HostBounds) => check_cursor(next).map(|()| cursor),
+                _ => Ok(cursor),
+            };
+            Ok((result.and_then(bounded), store))
+        })?;
         Ok(result.map(|(cursor, writes)| {
             self.migration = cursor.map(|cursor| Migration { from_schema, cursor, steps: steps + 1, failed: None });
             writes
@@ -201,7 +214,7 @@ impl Mount {
                      and deploy it again with the same schema",
                     self.path()
                 );
-                self.migration.as_mut().expect("it was there a moment ago").failed = Some(reason);
+                self.migration.as_mut().expect("it was there a moment ago").failed = Some(reason.into());
             }
         }
         if self.migration.is_none() {
@@ -252,7 +265,7 @@ pub(crate) fn compile(
     module: &[u8],
     activation: &Activation,
 ) -> Result<Arc<dyn CompiledModule>, LocalFault> {
-    let local = |reason: String| LocalFault(format!("an active module can't be used on this node: {reason}"));
+    let local = |reason: Rejection| LocalFault(format!("an active module can't be used on this node: {reason}"));
     let compiled = compiler.compile(module, activation.limits.of_engine(&activation.engine)).map_err(local)?;
     if activation.settings.is_empty() {
         return Ok(compiled);

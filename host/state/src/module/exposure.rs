@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use raftlet_entry::FIRST_LEVEL;
 use raftlet_program::Feature;
+use raftlet_program::Rejection;
 use serde::{Deserialize, Serialize};
 
 use crate::{Mount, State};
@@ -66,7 +67,7 @@ impl State {
     ///
     /// # Errors
     /// A host name is invalid, taken or missing, or the feature level is too low.
-    pub fn reach(&self, path: &str, change: &ReachChange) -> Result<Option<Exposure>, String> {
+    pub fn reach(&self, path: &str, change: &ReachChange) -> Result<Option<Exposure>, Rejection> {
         if !self.has(Feature::HostNames) {
             let needed = if *change == ReachChange::default() { FIRST_LEVEL } else { Feature::HostNames.level() };
             return self.check_level(needed, "module host names and public modules are").map(|()| None);
@@ -83,7 +84,8 @@ impl State {
                 return Err(format!(
                     "the module at {path} would be unreachable: --host-only requires a host name, for example --host \
                      team-a.example"
-                ));
+                )
+                .into());
             }
             reach.hosts.insert(BY_HOST_ONLY.into());
         }
@@ -97,13 +99,14 @@ impl State {
     ///
     /// # Errors
     /// Another module has one of the names.
-    fn check_hosts(&self, path: &str, reach: &Exposure) -> Result<(), String> {
+    fn check_hosts(&self, path: &str, reach: &Exposure) -> Result<(), Rejection> {
         for other in self.mounts.iter().filter(|mount| mount.path() != path) {
             if let Some(host) = other.reach.names().find(|host| reach.hosts.contains(*host)) {
                 return Err(format!(
                     "the host name {host} is already used by the module at {}; choose another one",
                     other.path()
-                ));
+                )
+                .into());
             }
         }
         Ok(())
@@ -116,7 +119,7 @@ impl State {
 }
 
 /// Checks a host name, and returns it in lower case.
-fn check_host(host: &str) -> Result<String, String> {
+fn check_host(host: &str) -> Result<String, Rejection> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     let is_name = host.split('.').all(|part| !part.is_empty() && part.bytes().all(is_allowed));
     let is_local = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok();
@@ -124,7 +127,8 @@ fn check_host(host: &str) -> Result<String, String> {
         return Err(format!(
             "invalid host name {host:?}; use a DNS name such as team-a.example, without a port (not localhost or an \
              IP address)"
-        ));
+        )
+        .into());
     }
     Ok(host.to_ascii_lowercase())
 }
@@ -157,6 +161,7 @@ mod tests {
             state
                 .reach("/b", &hosts(&["b.example", "A.example"]))
                 .unwrap_err()
+                .to_string()
                 .contains("already used by the module at /a")
         );
         let reach = state.reach("/a", &hosts(&["B.example", "a.example"])).unwrap().unwrap();
@@ -200,7 +205,7 @@ mod tests {
         let state = state(FIRST_LEVEL);
         assert_eq!(state.reach("/a", &ReachChange::default()), Ok(None));
         for change in [hosts(&["b.example"]), ReachChange { is_public: Some(true), ..ReachChange::default() }] {
-            assert!(state.reach("/a", &change).unwrap_err().contains("raftlet cluster upgrade"));
+            assert!(state.reach("/a", &change).unwrap_err().to_string().contains("raftlet cluster upgrade"));
         }
     }
 
@@ -210,13 +215,13 @@ mod tests {
         let only = |is: bool| ReachChange { is_by_host_only: Some(is), ..ReachChange::default() };
         let reach = state.reach("/a", &only(true)).unwrap().unwrap();
         assert!(reach.is_by_host_only() && reach.names().eq(["a.example"]));
-        assert!(state.reach("/b", &only(true)).unwrap_err().contains("requires a host name"));
+        assert!(state.reach("/b", &only(true)).unwrap_err().to_string().contains("requires a host name"));
         Arc::make_mut(&mut state.mounts[1]).reach = Arc::new(reach.clone());
         assert!(state.at_host("/").is_none());
         assert!(state.reach("/b", &hosts(&["b.example"])).is_ok(), "two modules may answer so");
         assert_eq!(state.reach("/a", &hosts(&["c.example"])).unwrap().unwrap().names().next().unwrap(), "c.example");
         assert!(state.reach("/a", &hosts(&["c.example"])).unwrap().unwrap().is_by_host_only(), "it stays so");
-        assert!(state.reach("/a", &hosts(&[""])).unwrap_err().contains("would be unreachable"));
+        assert!(state.reach("/a", &hosts(&[""])).unwrap_err().to_string().contains("would be unreachable"));
         assert!(!state.reach("/a", &only(false)).unwrap().unwrap().is_by_host_only());
         // As programs without it write and read it.
         assert_eq!(reach.to_bytes(), b"\x02\x01/\x09a.example\x01");

@@ -1,6 +1,7 @@
 //! The calls with which a module checks its settings, and learns that it was created or restored (`Feature::Lifecycle`).
 
 use raftlet_contract::limits::counter_floor;
+use raftlet_program::Rejection;
 use raftlet_program::{CompiledModule, Context, Finding, LifecycleEvent, LocalFault, STACK_BYTES};
 
 use super::Mount;
@@ -28,7 +29,7 @@ pub fn command_number_after_restore(in_backup: u64, time_ms: u64) -> u64 {
 ///
 /// # Errors
 /// The program rejects them.
-pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32) -> Result<Vec<String>, String> {
+pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32) -> Result<Vec<String>, Rejection> {
     if names.is_empty() || !compiled.description().has_setup {
         return Ok(Vec::new());
     }
@@ -40,6 +41,7 @@ pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32)
         first_command: 0,
         seed: 0,
         store_bytes_max: 0,
+        alarm_bytes: None,
         secrets: None,
         level,
     };
@@ -58,13 +60,13 @@ pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32)
     };
     match &messages(true)[..] {
         [] => Ok(messages(false)),
-        errors => Err(format!("invalid settings: {}. Nothing has changed", errors.join("; "))),
+        errors => Err(format!("invalid settings: {}. Nothing has changed", errors.join("; ")).into()),
     }
 }
 
 impl Mount {
     /// What the module wants to remember of the data that a restore replaces. The inner error is the module's.
-    pub(super) fn before_restore(&self, now: &EntryContext) -> Result<Result<Vec<u8>, String>, LocalFault> {
+    pub(super) fn before_restore(&self, now: &EntryContext) -> Result<Result<Vec<u8>, Rejection>, LocalFault> {
         if !self.module.compiled.description().has_restore {
             return Ok(Ok(Vec::new()));
         }
@@ -87,7 +89,7 @@ impl Mount {
         now: &EntryContext,
         event: LifecycleEvent<'_>,
         effects: &mut Effects,
-    ) -> Result<Result<(), String>, LocalFault> {
+    ) -> Result<Result<(), Rejection>, LocalFault> {
         let compiled = self.module.compiled.clone();
         let has_export = match event {
             LifecycleEvent::Created => compiled.description().has_setup,
@@ -99,7 +101,7 @@ impl Mount {
         // A number that no step of a migration or of maintenance reaches.
         let (context, step) = (now.guest_context(self), self.step_context(now, 1 << 63));
         let bytes_max = self.bytes_max(now, RESERVE_BYTES, 0);
-        let result = self.step(bytes_max, |store| compiled.notify(event, &context, &step, store))?;
+        let result = self.step(now, bytes_max, |store| compiled.notify(event, &context, &step, store))?;
         Ok(result.map(|((), writes)| effects.wrote(now, self.path(), writes)).map_err(truncate_message))
     }
 }

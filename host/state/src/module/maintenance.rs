@@ -4,6 +4,7 @@
 //!
 //! The progress is stored in the reserved range of the module's store, so snapshots and digests include it.
 
+use raftlet_program::Rejection;
 use raftlet_program::schedule::MAINTENANCE;
 use raftlet_program::{Cause, Feature, LocalFault, MaintenanceCall, Progress, ReadStore};
 use serde::{Deserialize, Serialize};
@@ -142,7 +143,8 @@ impl Mount {
                 return Ok(true);
             }
             let bytes_max = self.bytes_max(now, RESERVE_BYTES / CHECKS_MAX, RESERVE_BYTES);
-            let Ok((count, writes)) = self.step(bytes_max, |store| compiled.check_written(&keys, &context, store))?
+            let Ok((count, writes)) =
+                self.step(now, bytes_max, |store| compiled.check_written(&keys, &context, store))?
             else {
                 break;
             };
@@ -174,7 +176,7 @@ impl Mount {
         let bytes_max = self.bytes_max(now, if is_start { RESERVE_BYTES } else { 0 }, RESERVE_BYTES);
         let (context, compiled) =
             (self.step_context(now, u64::MAX - before.steps - u64::from(!is_start)), self.module.compiled.clone());
-        let result = self.step(bytes_max, |store| {
+        let result = self.step(now, bytes_max, |store| {
             let (result, store) = compiled.maintain(call, &context, store)?;
             Ok((result.and_then(bounded), store))
         })?;
@@ -185,7 +187,7 @@ impl Mount {
                 effects.maintenance_cursor = Some(progress.cursor.clone());
                 (after.progress, after.steps) = (progress, before.steps + u64::from(!is_start));
             }
-            Err(reason) => after.failed = Some(truncate_message(reason)),
+            Err(reason) => after.failed = Some(truncate_message(reason.into())),
         }
         if !after.is_running() {
             after.progress.cursor.clear();
@@ -214,18 +216,23 @@ impl Mount {
 /// How far maintenance may exceed the store's quota.
 pub(super) const RESERVE_BYTES: u64 = 64 << 10;
 
-fn bounded(progress: Progress) -> Result<Progress, String> {
-    let Progress { cursor, is_done, changes, warnings } = progress;
+pub(super) fn check_cursor(cursor: &[u8]) -> Result<(), Rejection> {
     if cursor.len() > CURSOR_BYTES_MAX {
-        return Err(format!("its cursor has {} bytes, but the limit is {CURSOR_BYTES_MAX}", cursor.len()));
+        return Err(format!("its cursor has {} bytes, but the limit is {CURSOR_BYTES_MAX}", cursor.len()).into());
     }
+    Ok(())
+}
+
+fn bounded(progress: Progress) -> Result<Progress, Rejection> {
+    let Progress { cursor, is_done, changes, warnings } = progress;
+    check_cursor(&cursor)?;
     let first = |messages: Vec<String>| messages.into_iter().take(MESSAGES_MAX).map(truncate_message).collect();
     Ok(Progress { cursor, is_done, changes: first(changes), warnings: first(warnings) })
 }
 
-pub(super) fn truncate_message(mut message: String) -> String {
-    message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
-    message.replace(char::is_control, " ")
+pub(super) fn truncate_message<T: Into<String> + From<String>>(message: T) -> T {
+    let message = message.into();
+    message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].replace(char::is_control, " ").into()
 }
 
 fn log_end(Maintenance { index, steps, failed, progress }: &Maintenance, path: &str) {

@@ -11,9 +11,12 @@ use crate::module::maintenance::Rehearsal;
 use crate::module::sql::applied_suffix;
 use crate::module::task::Effects;
 use crate::module::{Migration, Mount};
+use crate::snapshot::BackupBounds;
 use crate::snapshot::read_module;
 use crate::{Activation, Change, EntryContext, Exposure};
 use raftlet_entry::BatchId;
+use raftlet_program::Rejection;
+use raftlet_program::RejectionCause;
 use raftlet_program::{Cause, Feature, LifecycleEvent, LocalFault};
 
 /// The payload of [`raftlet_entry::Kind::RestoreModule`]. The backup is uploaded in chunks before this entry.
@@ -60,14 +63,15 @@ impl RestorePayload {
     ///
     /// # Errors
     /// The data is in two formats, and the migration's cursor means nothing to a module with another schema.
-    pub fn check_migration(&self, migration: Option<&Migration>, schema: u32) -> Result<(), String> {
+    pub fn check_migration(&self, migration: Option<&Migration>, schema: u32) -> Result<(), Rejection> {
         let Some(Migration { from_schema, .. }) = migration.filter(|_| self.schema != schema) else { return Ok(()) };
         Err(format!(
             "the backup was taken during the migration from schema {from_schema} to {}, which only a module with that \
              schema can finish, but the module at this path has schema {schema}; restore it at an unused path, which \
              deploys the backup's module, and take a new backup there when the migration has ended",
             self.schema
-        ))
+        )
+        .into())
     }
 }
 
@@ -104,7 +108,7 @@ impl Mount {
         payload: &RestorePayload,
         backup: &[Bytes],
         effects: &mut Effects,
-    ) -> Result<Result<Change, String>, LocalFault> {
+    ) -> Result<Result<Change, Rejection>, LocalFault> {
         if let Some(baseline) = payload.baseline().filter(|_| now.has(Feature::Sql)) {
             return self.import_database(now, (backup, baseline), effects);
         }
@@ -114,10 +118,11 @@ impl Mount {
                 "the backup belongs to the module {:?}, but the module at this path is {:?}; restore it at a path \
                  with the same module",
                 payload.name, description.name
-            )));
+            )
+            .into()));
         }
         // The proposer has checked the size.
-        let mut loaded = match read_module(backup, now.level, u64::MAX) {
+        let mut loaded = match read_module(backup, now.level, BackupBounds::NONE) {
             Ok(loaded) => loaded,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -129,7 +134,11 @@ impl Mount {
             return Ok(Err(format!(
                 "the backup has {bytes} bytes of data, but the module's quota is {bytes_max}; raise store_bytes_max \
                  first"
-            )));
+            )
+            .into()));
+        }
+        if let Err(reason) = self.check_alarm(now, &map) {
+            return Ok(Err(reason));
         }
         let Ok(mut idempotency) = IdempotencyTable::restore_backup(&records, now.has(Feature::ClientSessions)) else {
             return Ok(Err("the backup's idempotency keys can't be read".into()));
@@ -137,7 +146,7 @@ impl Mount {
         if now.has(Feature::IdempotencyLimits)
             && let Err(reason) = idempotency.fit_backup(now.time_ms, &self.module.active.activation.idempotency)
         {
-            return Ok(Err(reason));
+            return Ok(Err(reason.into()));
         }
         let schema = description.schema;
         if now.has(Feature::StrictMigrations)
@@ -166,7 +175,7 @@ impl Mount {
         effects.links.push(Link::Digest(hash.finalize().into()));
         let applied = match restored.migrate_sql(now, effects)? {
             Ok(applied) => applied,
-            Err(reason) => return Ok(Err(format!("on the backup's database, {reason}. Nothing has changed"))),
+            Err(reason) => return Ok(Err(format!("on the backup's database, {reason}. Nothing has changed").into())),
         };
         restored.start_maintenance(now, (Cause::Restore, &Rehearsal::read(&payload.rehearsal)), effects)?;
         let mut keys_migrated = 0;
@@ -177,7 +186,8 @@ impl Mount {
                     effects.wrote(now, self.path(), writes);
                 }
                 Err(reason) => {
-                    return Ok(Err(format!("its migration from schema {} failed: {reason}", payload.schema)));
+                    return Ok(Err(RejectionCause::Migration
+                        .with(format!("migration from schema {} failed: {reason}", payload.schema))));
                 }
             }
         }
@@ -188,14 +198,14 @@ impl Mount {
                     return Ok(Err(format!(
                         "the module failed to read what it keeps of its present data, such as etcd's users: {reason}. Nothing has \
                          changed; raise the limit that it has reached, or remove the module and restore again to keep nothing"
-                    )));
+                    ).into()));
                 }
             };
             if let Err(reason) = restored.notify(now, LifecycleEvent::Restored { live: &live }, effects)? {
                 return Ok(Err(format!(
                     "the module failed when it was told about the restore: {reason}. Nothing has changed; deploy a corrected \
                      version, and restore again"
-                )));
+                ).into()));
             }
         }
         *self = restored;

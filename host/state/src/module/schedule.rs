@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use raftlet_contract::{Batch, Header, SCHEDULED};
 use raftlet_platform::limit;
+use raftlet_program::Feature;
+use raftlet_program::Rejection;
 use raftlet_program::schedule::{self, Failed, ScheduleKey, ScheduledRequest};
 use raftlet_program::{CommandStore, Failure, LocalFault, ReplyView, ValidBatch};
 use serde::{Deserialize, Serialize};
@@ -16,9 +18,10 @@ use crate::{Change, EntryContext, Mount, State};
 
 /// Maximum number of requests per module that one tick runs, so that client requests can run in between.
 pub(crate) const REQUESTS_PER_TICK_MAX: usize = 256;
+const BYTES_PER_TICK_MAX: usize = 16 << 20;
 /// How many characters of an error response are stored with a failed request.
 const REASON_CHARS_MAX: usize = 300;
-/// A request that needs an index that is being built is postponed by this much.
+/// A request that needs an index that is being built, or memory, is postponed by this much.
 const RETRY_MS: u64 = 1_000;
 
 /// The payload of [`raftlet_entry::Kind::ChangeSchedule`].
@@ -67,7 +70,9 @@ impl Mount {
         if !self.is_due(now.time_ms) {
             return Ok(());
         }
-        let due = self.alter(now, effects, |store| schedule::take(store, now.time_ms, limit!(REQUESTS_PER_TICK_MAX)));
+        let bytes_max = if now.has(Feature::HostBounds) { BYTES_PER_TICK_MAX } else { usize::MAX };
+        let due = self
+            .alter(now, effects, |store| schedule::take(store, now.time_ms, limit!(REQUESTS_PER_TICK_MAX), bytes_max));
         let command = |(_, scheduled): &(ScheduleKey, ScheduledRequest)| {
             let mut request = scheduled.request();
             request.headers.push(Header { name: SCHEDULED.into(), value: scheduled.name.clone().into() });
@@ -90,7 +95,7 @@ impl Mount {
         effects: &mut Effects,
         change: impl FnOnce(&mut dyn CommandStore) -> R,
     ) -> R {
-        let mut overlay = Overlay::new(self.map.clone());
+        let mut overlay = Overlay::at_level(self.map.clone(), now.level);
         let result = change(&mut overlay);
         let (map, writes) = overlay.finish();
         self.map = map;
@@ -104,7 +109,7 @@ impl Mount {
         schedule_key: ScheduleKey,
         is_dropped: bool,
         effects: &mut Effects,
-    ) -> Result<Change, String> {
+    ) -> Result<Change, Rejection> {
         let found = self.alter(now, effects, |store| {
             let scheduled = schedule::take_failed(store, schedule_key)?;
             if !is_dropped {
@@ -134,8 +139,14 @@ fn settle(
         }
         // The request didn't run, so it stays due.
         ReplyView::Failed(Failure::BatchBudget) => return schedule::put_at(store, schedule_key, &scheduled),
-        ReplyView::Failed(Failure::IndexNotReady(_)) if schedule::contains(store, &scheduled.name) => return,
-        ReplyView::Failed(Failure::IndexNotReady(_)) => return schedule::put(store, now_ms + RETRY_MS, &scheduled),
+        ReplyView::Failed(Failure::IndexNotReady(_) | Failure::MemoryFull)
+            if schedule::contains(store, &scheduled.name) =>
+        {
+            return;
+        }
+        ReplyView::Failed(Failure::IndexNotReady(_) | Failure::MemoryFull) => {
+            return schedule::put(store, now_ms + RETRY_MS, &scheduled);
+        }
         ReplyView::Failed(failure) => failure.to_string(),
         ReplyView::Replayed(_) => return,
     };

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftlet_contract::sql::wire::{Response, Wire as _};
 use raftlet_contract::sql::{Rows, Value};
+use raftlet_program::Rejection;
+use raftlet_program::RejectionCause;
 use raftlet_program::database::{self, SqlJob};
 use raftlet_program::{CommandStore, CompiledModule, LocalFault, STACK_BYTES, StepContext, StepResult};
 
@@ -26,7 +28,7 @@ const STEP: u64 = 1 << 62;
 ///
 /// # Errors
 /// One of them fails.
-pub fn check_migrations(compiled: &dyn CompiledModule) -> Result<(), String> {
+pub fn check_migrations(compiled: &dyn CompiledModule) -> Result<(), Rejection> {
     if compiled.description().migrations.is_empty() {
         return Ok(());
     }
@@ -47,11 +49,15 @@ pub(super) fn run(
     store: Box<dyn CommandStore>,
 ) -> StepResult<Rows> {
     let (result, store) = compiled.run_sql(job, context, store)?;
-    let result = result.map_err(|reason| match job {
-        SqlJob::Migrate { .. } => format!("the SQL migrations failed: {reason}"),
-        _ => reason,
-    });
-    Ok((result.and_then(|response| response.map_err(|error| error.message)).map_err(truncate_message), store))
+    let is_migration = matches!(job, SqlJob::Migrate { .. });
+    let cause = if is_migration { RejectionCause::SqlMigration } else { RejectionCause::Other };
+    let message = match result {
+        Ok(Ok(rows)) => return Ok((Ok(rows), store)),
+        Ok(Err(error)) => error.message,
+        Err(reason) if is_migration => format!("the SQL migrations failed: {reason}"),
+        Err(reason) => reason.message,
+    };
+    Ok((Err(cause.with(truncate_message(message))), store))
 }
 
 pub(super) fn texts(rows: &Rows) -> Vec<&str> {
@@ -69,11 +75,11 @@ pub(super) fn applied_suffix(migrations: &Rows) -> String {
 impl Mount {
     /// # Errors
     /// The module doesn't use SQL.
-    pub fn check_has_sql(&self) -> Result<(), String> {
+    pub fn check_has_sql(&self) -> Result<(), Rejection> {
         if self.module.compiled.description().has_sql {
             return Ok(());
         }
-        Err(format!("the module at {} doesn't use SQL; `raftlet data` reads its store", self.path()))
+        Err(format!("the module at {} doesn't use SQL; `raftlet data` reads its store", self.path()).into())
     }
 
     /// A warning for deployments that leave a database without a module that can read it.
@@ -92,7 +98,7 @@ impl Mount {
     ///
     /// # Errors
     /// See above.
-    pub fn read_sql(&self, statements: &str, context: &StepContext) -> Result<Response, String> {
+    pub fn read_sql(&self, statements: &str, context: &StepContext) -> Result<Response, Rejection> {
         let (job, store) = (SqlJob::Read { statements, more_fuel: 0 }, Box::new(Overlay::new(self.map.clone())));
         self.module.compiled.run_sql(job, context, store).map_err(|fault| fault.to_string())?.0
     }
@@ -102,7 +108,7 @@ impl Mount {
         &mut self,
         now: &EntryContext,
         effects: &mut Effects,
-    ) -> Result<Result<Rows, String>, LocalFault> {
+    ) -> Result<Result<Rows, Rejection>, LocalFault> {
         if self.module.compiled.description().migrations.is_empty() {
             return Ok(Ok(Rows::default()));
         }
@@ -117,11 +123,11 @@ impl Mount {
         effects: &mut Effects,
         excess: u64,
         run: impl FnOnce(Box<dyn CommandStore>) -> StepResult<Rows>,
-    ) -> Result<Result<Rows, String>, LocalFault> {
+    ) -> Result<Result<Rows, Rejection>, LocalFault> {
         if let Err(reason) = self.check_has_sql() {
             return Ok(Err(reason));
         }
-        Ok(self.step(self.bytes_max(now, 0, excess), run)?.map(|(rows, writes)| {
+        Ok(self.step(now, self.bytes_max(now, 0, excess), run)?.map(|(rows, writes)| {
             effects.wrote(now, self.path(), writes);
             rows
         }))
@@ -132,16 +138,17 @@ impl Mount {
         now: &EntryContext,
         statements: &str,
         effects: &mut Effects,
-    ) -> Result<Result<Change, String>, LocalFault> {
+    ) -> Result<Result<Change, Rejection>, LocalFault> {
         let (compiled, context) = (self.module.compiled.clone(), self.sql_context(now, false));
         let quota = self.module.active.activation.limits.store_bytes_max;
+        let alarm_bytes = self.alarm_bytes(now.alarm_since);
         // The job checks the quota itself, because deletions have a reserve.
         let written = self.sql_step(now, effects, u64::MAX, |store| {
-            let (rows, store) = run(&*compiled, SqlJob::Write { statements, quota }, &context, store)?;
+            let (rows, store) = run(&*compiled, SqlJob::Write { statements, quota, alarm_bytes }, &context, store)?;
             if rows.as_ref().is_ok_and(|rows| rows.to_bytes().len() > RETURNED_BYTES_MAX) {
                 let reason =
                     format!("a write may return at most {RETURNED_BYTES_MAX} bytes; select the rows separately");
-                return Ok((Err(reason), store));
+                return Ok((Err(reason.into()), store));
             }
             Ok((rows, store))
         })?;
@@ -155,9 +162,11 @@ impl Mount {
         now: &EntryContext,
         (file, baseline): (&[Bytes], Option<u64>),
         effects: &mut Effects,
-    ) -> Result<Result<Change, String>, LocalFault> {
+    ) -> Result<Result<Change, Rejection>, LocalFault> {
         let (compiled, context) = (self.module.compiled.clone(), self.sql_context(now, effects.is_rehearsal));
-        let imported = self.sql_step(now, effects, 0, |store| import(&*compiled, (file, baseline), &context, store))?;
+        let bytes_max = self.bytes_max(now, 0, 0);
+        let imported =
+            self.sql_step(now, effects, 0, |store| import(&*compiled, (file, baseline), bytes_max, &context, store))?;
         Ok(imported.map(|applied| {
             let bytes = database::file_bytes(&self.map);
             let message =

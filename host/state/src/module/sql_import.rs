@@ -29,10 +29,14 @@ const COLUMNS: SqlJob<'_> = SqlJob::Read {
 pub(super) fn import(
     compiled: &dyn CompiledModule,
     (file, baseline): (&[Bytes], Option<u64>),
+    bytes_max: u64,
     context: &StepContext,
     mut store: Box<dyn CommandStore>,
 ) -> StepResult<Rows> {
     let mut checked = database::replace(&mut *store, file);
+    if context.is_local && checked.is_ok() && store.bytes() > bytes_max {
+        checked = Err(format!("the store would exceed its quota of {bytes_max} bytes; raise store_bytes_max").into());
+    }
     if context.is_local && checked.is_ok() {
         (checked, store) = check_integrity(compiled, context, store)?;
     }
@@ -44,7 +48,7 @@ pub(super) fn import(
         (checked, store) = check_columns(compiled, context, store)?;
     }
     let hint = "if the file already has the tables of the migrations up to number N, import it with --baseline N";
-    Ok((checked.and(applied).map_err(|reason| format!("{reason}; {hint}")), store))
+    Ok((checked.and(applied).map_err(|reason| format!("{reason}; {hint}")).map_err(Into::into), store))
 }
 
 fn check_integrity(
@@ -54,14 +58,14 @@ fn check_integrity(
 ) -> StepResult<()> {
     let more_fuel = database::file_bytes(&*store).saturating_mul(CHECK_FUEL_PER_BYTE);
     let (found, store) = run(compiled, SqlJob::Read { statements: CHECK, more_fuel }, context, store)?;
-    let checked = match found.map(|found| texts(&found).join("; ")) {
+    let checked = match found.map(|found| texts(&found).join("; ")).map_err(String::from) {
         Ok(found) if found == "ok" => Ok(()),
         Err(reason) if EXTENSION_ERRORS.iter().any(|error| reason.contains(error)) => Err(format!(
             "the file needs an extension that Raftlet's SQLite doesn't have ({reason}); drop or change what uses it first"
         )),
         Ok(reason) | Err(reason) => Err(format!("the file fails SQLite's integrity check: {reason}")),
     };
-    Ok((checked.map_err(truncate_message), store))
+    Ok((checked.map_err(truncate_message).map_err(Into::into), store))
 }
 
 /// Compares the database with one that all migrations have built, to notice a baseline that is too high.
@@ -75,7 +79,7 @@ fn check_columns(compiled: &dyn CompiledModule, context: &StepContext, store: Bo
         let found = std::collections::BTreeSet::from_iter(texts(&found));
         let missing = texts(&expected).into_iter().find(|column| !found.contains(column));
         missing.map_or(Ok(()), |column| {
-            Err(format!("the file lacks the column {column}, which a skipped migration creates"))
+            Err(format!("the file lacks the column {column}, which a skipped migration creates").into())
         })
     });
     Ok((checked, store))

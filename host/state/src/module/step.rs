@@ -3,10 +3,13 @@
 
 use std::any::Any;
 
+use raftlet_program::Rejection;
 use raftlet_program::{CommandStore, Feature, LocalFault, Randomness, Secrets, StepContext, StepResult};
+use raftlet_program::{MEMORY_FULL, cleanup_reserve};
 
 use super::Mount;
 use crate::EntryContext;
+use crate::map::Map;
 use crate::overlay::{Overlay, Writes};
 
 impl Mount {
@@ -26,6 +29,7 @@ impl Mount {
             time_ms: is_strict.then_some(now.time_ms),
             secrets: now.secrets_of(self).map(of_step),
             is_local: false,
+            is_unbounded: !now.has(Feature::HostBounds),
         }
     }
 
@@ -39,13 +43,20 @@ impl Mount {
         }
     }
 
+    /// Whether this may replace the store. Operators can use the reserve, because a deployment or a deletion may need it.
+    pub(super) fn check_alarm(&self, now: &EntryContext, new: &Map) -> Result<(), Rejection> {
+        let bytes_max = self.alarm_bytes(now.alarm_since).map_or(u64::MAX, |bytes| bytes + cleanup_reserve(bytes));
+        if new.bytes() > bytes_max.max(self.map.bytes()) { Err(MEMORY_FULL.into()) } else { Ok(()) }
+    }
+
     /// Keeps the writes of `run`, unless it fails or makes the store larger than `bytes_max`.
     pub(super) fn step<T>(
         &mut self,
+        now: &EntryContext,
         bytes_max: u64,
         run: impl FnOnce(Box<dyn CommandStore>) -> StepResult<T>,
-    ) -> Result<Result<(T, Writes), String>, LocalFault> {
-        let (result, store) = run(Box::new(Overlay::new(self.map.clone())))?;
+    ) -> Result<Result<(T, Writes), Rejection>, LocalFault> {
+        let (result, store) = run(Box::new(Overlay::at_level(self.map.clone(), now.level)))?;
         let store: Box<dyn Any> = store;
         let overlay: Box<Overlay> =
             store.downcast().map_err(|_| LocalFault("a step returned a different store".into()))?;
@@ -53,8 +64,9 @@ impl Mount {
         Ok(result.and_then(|result| {
             if map.bytes() > bytes_max {
                 let quota = self.module.active.activation.limits.store_bytes_max;
-                return Err(format!("the store would exceed its quota of {quota} bytes; raise store_bytes_max"));
+                return Err(format!("the store would exceed its quota of {quota} bytes; raise store_bytes_max").into());
             }
+            self.check_alarm(now, &map)?;
             self.map = map;
             Ok((result, writes))
         }))

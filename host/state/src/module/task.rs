@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use raftlet_metrics::Metrics;
+use raftlet_program::Rejection;
 use raftlet_program::schedule::ScheduleKey;
 use raftlet_program::{
     ApplyOutput, BatchReplies, CompiledModule, Compiler, Context, Feature, LocalFault, OwnedBatch, ReplyView, Secrets,
@@ -62,7 +63,7 @@ pub(crate) enum Outcome {
     /// The responses to the commands at these positions, if a batch is for several modules.
     SomeResponses(Vec<u32>, BatchReplies),
     /// The result of an operator's change. After an error, nothing has changed.
-    Change(Result<Change, String>),
+    Change(Result<Change, Rejection>),
 }
 
 /// What tasks need of the node.
@@ -139,6 +140,7 @@ impl EntryContext {
             leading_since_ms: self.leadership.since_ms,
             first_command: mount.first_command,
             store_bytes_max: mount.module.active.activation.limits.store_bytes_max,
+            alarm_bytes: mount.alarm_bytes(self.alarm_since),
             seed: u64::from_le_bytes(seed.as_bytes()[..8].try_into().expect("8 bytes")),
             secrets: self.secrets_of(mount),
             level: self.level,
@@ -192,6 +194,7 @@ impl Mount {
         effects: &mut Effects,
     ) -> Result<Option<Outcome>, LocalFault> {
         let _span = self.span().entered();
+        self.alarm = now.alarm_since.zip(self.alarm_bytes(now.alarm_since));
         let (digest, earlier_links) = (self.digest, effects.links.len());
         let outcome = self.tracked(now, effects, |mount, effects| mount.dispatch(now, task, task_context, effects))?;
         if now.has(Feature::ModuleDigests) {
@@ -224,8 +227,8 @@ impl Mount {
                 self.write_sql(now, statements, effects)?
             }
             Task::ChangeData(payload) => match self.change_data(now, payload, effects)?.into_iter().next() {
-                Some((0, reason)) => Err(reason),
-                Some((line, reason)) => Err(format!("line {line}: {reason}")),
+                Some((0, reason)) => Err(reason.into()),
+                Some((line, reason)) => Err(format!("line {line}: {reason}").into()),
                 None => {
                     let message = format!(
                         "an operator has changed the data at {}; changes: {}",
@@ -290,7 +293,7 @@ impl Mount {
         let run = plan.as_ref().map_or(&[][..], |plan| plan.run());
         let to_run = if plan.is_some() { run.len() } else { count };
         let started = Instant::now();
-        let overlay = Overlay::new(self.map.clone());
+        let overlay = Overlay::at_level(self.map.clone(), now.level);
         // For the module an empty `run` means all commands.
         let (replies, overlay) = match to_run {
             0 => (BatchReplies::Each(Vec::new()), overlay),

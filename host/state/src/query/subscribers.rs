@@ -17,7 +17,7 @@ use raftlet_program::{ReadSet, Span};
 
 /// How many entries' writes are retained per module, and their maximum total size.
 const RETAINED_ENTRIES_MAX: usize = 256;
-const RETAINED_BYTES_MAX: usize = 1 << 20;
+const RETAINED_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Default)]
 pub struct Subscribers {
@@ -159,12 +159,12 @@ impl Written {
 
 impl Index {
     fn record(&mut self, new: Written) {
-        self.bytes += new.writes.as_bytes().len();
+        self.bytes += new.writes.bytes();
         self.recent.push_back(new);
         while (self.recent.len() > limit!(RETAINED_ENTRIES_MAX) || self.bytes > RETAINED_BYTES_MAX)
             && let Some(evicted) = self.recent.pop_front()
         {
-            self.bytes -= evicted.writes.as_bytes().len();
+            self.bytes -= evicted.writes.bytes();
             self.evicted_index = self.evicted_index.max(evicted.index);
         }
     }
@@ -270,6 +270,7 @@ mod tests {
     fn read_set(keys: &[&str], spans: &[(&str, Option<&str>)]) -> Arc<ReadSet> {
         let span = |(start, end): &(&str, Option<&str>)| Span { start: (*start).into(), end: end.map(Into::into) };
         Arc::new(ReadSet {
+            bytes: 0,
             module: "/".into(),
             keys: keys.iter().map(|key| key.as_bytes().to_vec()).collect(),
             spans: spans.iter().map(span).collect(),

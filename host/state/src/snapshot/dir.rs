@@ -31,6 +31,7 @@ use crate::ConsistentState;
 use raftlet_disk::{create_durably, failpoint};
 use raftlet_entry::{LogId, SnapshotFile};
 use raftlet_platform::thread;
+use raftlet_program::Rejection;
 
 const DIR: &str = "snapshots";
 const COMPLETE: &str = ".snapshot";
@@ -200,9 +201,9 @@ impl Snapshots {
     ///
     /// # Errors
     /// Names the first such file.
-    pub fn check_lengths(&self, file: &SnapshotFile) -> Result<(), String> {
+    pub fn check_lengths(&self, file: &SnapshotFile) -> Result<(), Rejection> {
         let retained = self.retained.lock().iter().find(|retained| retained.file.path == file.path).cloned();
-        retained.map_or(Ok(()), |retained| retained.stored.check_lengths(&file.path))
+        retained.map_or(Ok(()), |retained| Ok(retained.stored.check_lengths(&file.path)?))
     }
 
     /// Checks for a gap between the newest snapshot and the log, which was purged up to `purged`. Call it before Raft

@@ -44,6 +44,7 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::{self, DigestMetadata};
 use super::{ConsistentState, Exposure, Leadership, ModuleDigest, Retained, Token, Upload};
+use crate::MemoryAlarm;
 use crate::Replica;
 use crate::map::{Builder, Entry};
 use crate::module::activation::Activation;
@@ -52,12 +53,13 @@ use pace::Pace;
 use parts::StoredSnapshot;
 use raftlet_entry::wire::{self, As};
 use raftlet_entry::{BatchId, FIRST_LEVEL, LogId, NodeId, SnapshotMeta, StoredMembership};
+use raftlet_program::Rejection;
 use read::ReadError;
 
 pub use dir::{Gap, Incoming, Snapshots};
 pub use file::PacedFile;
 pub use load::LoadedSnapshot;
-pub use module_backup::{BACKUP_BYTES_MAX, read_module, write_module};
+pub use module_backup::{BACKUP_BYTES_MAX, BackupBounds, read_module, write_module};
 pub use parts::{Content, Part};
 pub use restore::restore;
 pub use space::HasSpace;
@@ -109,6 +111,9 @@ pub struct Header {
     /// What is stored apart from the blocks that follow this header. Appended from version 4.
     #[serde(skip)]
     pub parts: Vec<Part>,
+    /// With the size of each store when it began. Appended from version 5, while it is raised.
+    #[serde(skip)]
+    pub memory_alarm: (MemoryAlarm, Vec<u64>),
 }
 
 fn first_level() -> u32 {
@@ -226,6 +231,10 @@ impl Header {
             level: state.level,
             secret: state.secret.sealed.clone(),
             retained: BTreeMap::clone(&state.retained),
+            memory_alarm: (
+                state.memory_alarm.clone(),
+                state.mounts.iter().filter_map(|mount| mount.alarm_bytes(state.memory_alarm.since)).collect(),
+            ),
             parts: Vec::new(),
         })
     }
@@ -252,6 +261,9 @@ impl Header {
         if self.level > 3 {
             let digests: Vec<ModuleDigest> = self.mounts.iter().map(|mount| mount.digest).collect();
             bytes.extend(postcard::to_allocvec(&(&self.retained, digests, &self.parts))?);
+        }
+        if self.memory_alarm.0.since.is_some() {
+            bytes.extend(postcard::to_allocvec(&self.memory_alarm)?);
         }
         Ok((self.level.min(VERSION), bytes))
     }
@@ -283,6 +295,9 @@ impl Header {
         } else {
             // From level 4 on, the level decides how the blocks are read. An older format must be read as 0.3.0 reads it.
             header.level = header.level.min(3);
+        }
+        if version > 4 && !rest.is_empty() {
+            (header.memory_alarm, rest) = postcard::take_from_bytes(rest)?;
         }
         Ok((header, rest))
     }
@@ -385,7 +400,7 @@ pub fn upgrade(
     path: &Path,
     compiler: Arc<dyn Compiler>,
     module: Bytes,
-) -> Result<Result<Summary, String>, SnapshotError> {
+) -> Result<Result<Summary, Rejection>, SnapshotError> {
     let state = restore(&*compiler, load(path)?, &crate::Mounts::default()).map_err(local(path))?;
     match Replica::of(state, compiler, Default::default()).upgrade(module).map_err(local(path))? {
         Ok(state) => replace(path, &state).map(Ok),
@@ -398,7 +413,7 @@ pub struct Notified {
     /// Of the changed file. None if it is unchanged.
     pub summary: Option<Summary>,
     /// The paths of the modules that can't be told, and the errors of those that have failed.
-    pub unaware: Vec<(String, Option<String>)>,
+    pub unaware: Vec<(String, Option<Rejection>)>,
 }
 
 /// Tells the modules in a snapshot file that their cluster was restored. Loads the whole state into memory. First the
@@ -407,7 +422,7 @@ pub fn notify_restored(
     path: &Path,
     compiler: Arc<dyn Compiler>,
     settings: &[&str],
-) -> Result<Result<Notified, String>, SnapshotError> {
+) -> Result<Result<Notified, Rejection>, SnapshotError> {
     let loaded = load(path)?;
     let paths: Vec<String> = loaded.header.mounts.iter().map(|mount| mount.activation.path.clone()).collect();
     if !loaded.code.values().any(|code| compiler.declared(code).has_restore) {

@@ -12,6 +12,7 @@ use crate::module::Installed;
 use crate::module::tracking::untracked;
 use crate::{COMMAND_NUMBER_MAX, ClusterState, ConsistentState, Mount, State, idempotency};
 use raftlet_contract::limits::{KEY_BYTES_MAX, REPLIES_BYTES_MAX, VALUE_BYTES_MAX};
+use raftlet_program::Rejection;
 use raftlet_program::{Feature, schedule};
 
 /// Maximum size of a backup below feature level 4.
@@ -20,6 +21,18 @@ pub const BACKUP_BYTES_MAX: u64 = 64 << 20;
 const CONTENT_BYTES_MAX: u64 = 1 << 30;
 /// The limit of 0.3.0. All nodes must accept the same backups.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
+
+/// What the proposer of a restore lets a backup contain.
+#[derive(Debug, Clone, Copy)]
+pub struct BackupBounds {
+    /// The whole content, decompressed.
+    pub memory_bytes: u64,
+    pub store_bytes: u64,
+}
+
+impl BackupBounds {
+    pub const NONE: BackupBounds = BackupBounds { memory_bytes: u64::MAX, store_bytes: u64::MAX };
+}
 
 /// Writes a backup of the module at this path, and returns its size. Returns None if there is no such module.
 pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option<io::Result<u64>> {
@@ -42,11 +55,11 @@ pub fn write_module(state: &State, path: &str, out: impl Write + Send) -> Option
 }
 
 /// Reads and validates a module backup, which is in these chunks. It is untrusted: it comes from a client, or from the
-/// log of a cluster at this feature level. From level 4, its decompressed content may have `content_bytes_max`.
+/// log of a cluster at this feature level.
 ///
 /// # Errors
 /// The backup is invalid. The decision is the same on all nodes.
-pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u64) -> Result<LoadedSnapshot, String> {
+pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, bounds: BackupBounds) -> Result<LoadedSnapshot, Rejection> {
     let start: Vec<u8> = chunks.iter().flat_map(AsRef::as_ref).take(MAGIC.len() + 8).copied().collect();
     let number =
         |at: usize| start.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |number| u32::from_le_bytes(*number));
@@ -55,9 +68,24 @@ pub fn read_module(chunks: &[impl AsRef<[u8]>], level: u32, content_bytes_max: u
     if header_bytes > HEADER_BYTES_MAX {
         return Err(damaged.into());
     }
-    let left = if Feature::LargeRestores.is_enabled_at(level) { content_bytes_max } else { CONTENT_BYTES_MAX };
-    let mut sink = Bounded { loading: load::LoadSink::default(), left };
+    let left = if Feature::LargeRestores.is_enabled_at(level) { u64::MAX } else { CONTENT_BYTES_MAX };
+    let mut sink = Bounded { loading: load::LoadSink::default(), left, bounds, store_bytes: 0, is_too_large: false };
     let read = Reader::open(Chunks { current: &[], rest: chunks.iter() }).and_then(|reader| reader.walk(&mut sink));
+    if sink.is_too_large {
+        return Err(format!(
+            "the backup is too large: it needs more than {} bytes of memory; check the module's quota (store_bytes_max) \
+             and the node's free memory",
+            bounds.memory_bytes
+        ).into());
+    }
+    if sink.store_bytes > bounds.store_bytes && read.is_ok() {
+        return Err(format!(
+            "the backup has {} bytes of data, but the module is limited to {} (store_bytes_max); raise store_bytes_max \
+             first, with `raftlet module deploy [MODULE] --at PATH --limit store_bytes_max=SIZE`",
+            sink.store_bytes, bounds.store_bytes
+        )
+        .into());
+    }
     let loaded = sink.loading.finish(read.map_err(|_| damaged)?);
     let [head] = &loaded.header.mounts[..] else {
         return Err(
@@ -105,11 +133,18 @@ impl<C: AsRef<[u8]>> Read for Chunks<'_, C> {
 /// Limits the decompressed size, which can be many times that of the file.
 struct Bounded {
     loading: load::LoadSink,
+    /// Of the replicated limit.
     left: u64,
+    /// `memory_bytes` is what is left.
+    bounds: BackupBounds,
+    store_bytes: u64,
+    is_too_large: bool,
 }
 
 impl Bounded {
     fn take(&mut self, bytes: usize) -> io::Result<()> {
+        self.expect(bytes)?;
+        self.bounds.memory_bytes -= bytes as u64;
         let left = self.left.checked_sub(bytes as u64);
         self.left = left.ok_or_else(|| io::Error::other("the decompressed data exceeds the limit"))?;
         Ok(())
@@ -117,6 +152,11 @@ impl Bounded {
 }
 
 impl Sink for Bounded {
+    fn expect(&mut self, bytes: usize) -> io::Result<()> {
+        self.is_too_large = bytes as u64 > self.bounds.memory_bytes;
+        if self.is_too_large { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(()) }
+    }
+
     fn module(&mut self, part: &[u8]) -> io::Result<()> {
         self.take(part.len())?;
         self.loading.module(part)
@@ -129,11 +169,15 @@ impl Sink for Bounded {
 
     fn entry(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.take(key.len() + value.len())?;
-        self.loading.entry(mount, key, value)
+        self.store_bytes += (key.len() + value.len()) as u64;
+        // The rest is only counted, for the error.
+        if self.store_bytes > self.bounds.store_bytes { Ok(()) } else { self.loading.entry(mount, key, value) }
     }
 
     fn idempotency_record(&mut self, mount: usize, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.take(key.len() + value.len())?;
+        // The tree takes more memory than a tiny record does.
+        self.bounds.memory_bytes = self.bounds.memory_bytes.saturating_sub(32);
         self.loading.idempotency_record(mount, key, value)
     }
 }
@@ -144,11 +188,11 @@ mod tests {
     use crate::map::Entry;
     use crate::testing::{at_level, mount};
 
-    fn read_in_chunks(bytes: &[u8], level: u32) -> Result<LoadedSnapshot, String> {
-        read_module(&Vec::from_iter(bytes.chunks(7)), level, u64::MAX)
+    fn read_in_chunks(bytes: &[u8], level: u32) -> Result<LoadedSnapshot, Rejection> {
+        read_module(&Vec::from_iter(bytes.chunks(7)), level, BackupBounds::NONE)
     }
 
-    fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<LoadedSnapshot, String> {
+    fn backup(entries: &[(&[u8], &[u8])], first_command: u64) -> Result<LoadedSnapshot, Rejection> {
         let mut map = Map::new();
         for (key, value) in entries {
             map.insert(Entry::new(key, value));

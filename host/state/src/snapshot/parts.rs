@@ -100,7 +100,7 @@ impl StoredSnapshot {
     }
 
     /// Checks that the main file, which is at this path, and each part have their length.
-    pub fn check_lengths(&self, main: &Path) -> Result<(), String> {
+    pub(crate) fn check_lengths(&self, main: &Path) -> Result<(), String> {
         let main = (main.to_owned(), if self.directory.is_some() { self.ends[0] } else { self.bytes() });
         let parts = self.header.parts.iter().enumerate().filter_map(|(at, part)| Some((self.path_of(at)?, part.bytes)));
         std::iter::once(main).chain(parts).try_for_each(|(path, bytes)| match fs::metadata(&path) {

@@ -21,6 +21,11 @@ const RECORD_HEAD_BYTES: usize = 8;
 
 /// Receives the content of a snapshot, in file order.
 pub(super) trait Sink {
+    /// Called before a record of this size is collected in memory.
+    fn expect(&mut self, _bytes: usize) -> io::Result<()> {
+        Ok(())
+    }
+
     /// The next bytes of the modules.
     fn module(&mut self, part: &[u8]) -> io::Result<()>;
     /// The next bytes of the unfinished uploads.
@@ -280,6 +285,7 @@ impl Sections {
             let contiguous = if open.is_empty() { data.split_off(..record_bytes(data)?) } else { None };
             if contiguous.is_none() {
                 // Only a record that spans blocks is copied. Its size is known once its head is complete.
+                sink.expect(record_bytes(&open)?).map_err(ReadError::Io)?;
                 let missing = (record_bytes(&open)? - open.len()).min(data.len());
                 open.extend_from_slice(data.split_off(..missing).expect("it has that many"));
             }

@@ -51,6 +51,7 @@ pub fn restore(
             reach: Arc::new(head.reach),
             key_epoch: head.key_epoch,
             digest: head.digest,
+            alarm: header.memory_alarm.0.since.zip(header.memory_alarm.1.get(mounts.len()).copied()),
             ..Mount::new(Installed { active: new, compiled, previous }, head.first_command, header.last.index)
         };
         mounts.push(Arc::new(mount));
@@ -78,6 +79,7 @@ pub fn restore(
         tokens: Arc::new(header.tokens),
         revoked: Arc::new(header.revoked),
         is_paused: header.is_paused,
+        memory_alarm: header.memory_alarm.0,
         leader_settled: 0,
     };
     Ok(ConsistentState {

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 /// Returns an error if this many more bytes should not be written now. The second argument is true for the node's own
 /// snapshot, which allows older files to be deleted.
-pub type HasSpace = Box<dyn Fn(u64, bool) -> Result<(), String> + Send + Sync>;
+pub type HasSpace = Box<dyn Fn(u64, bool) -> io::Result<()> + Send + Sync>;
 
 /// Allows all writes until a [`HasSpace`] is installed.
 #[derive(Default)]
@@ -20,7 +20,7 @@ impl SpaceCheck {
 
     pub(super) fn check(&self, bytes: u64, frees_space: bool) -> io::Result<()> {
         let Some(has_space) = self.0.get() else { return Ok(()) };
-        has_space(bytes, frees_space).map_err(|reason| io::Error::new(io::ErrorKind::StorageFull, reason))
+        has_space(bytes, frees_space)
     }
 }
 

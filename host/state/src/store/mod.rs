@@ -2,3 +2,4 @@
 
 pub mod map;
 pub mod overlay;
+pub(crate) mod writes;

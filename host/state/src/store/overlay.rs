@@ -3,8 +3,15 @@
 
 use std::ops::Range;
 
+use crate::divergence::digest;
 use crate::map::{Entry, Long, Map, Old};
+use crate::store::writes::Mark;
+pub use crate::store::writes::Writes;
+use raftlet_entry::LEVEL;
+use raftlet_platform::limit;
 use raftlet_program::{CommandStore, KeyRange, Order, ReadStore, head};
+
+const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// A map with the writes of a batch on top. Dropping it drops the writes.
 pub struct Overlay {
@@ -13,10 +20,15 @@ pub struct Overlay {
     writes: Writes,
     /// The end of the writes before the current command.
     earlier: Mark,
-    /// For each write of the current command: the range of its key in `writes.bytes`, and the previous value.
+    /// For each write of the current command: the range of its key in the buffer of `writes`, and the previous value.
     undo: Vec<(Range<usize>, Before)>,
     /// The previous values, concatenated to save allocations.
     old: Vec<u8>,
+    /// The map before the current command. It replaces `undo` when `writes` is flushed.
+    saved: Option<Map>,
+    buffer_bytes_max: usize,
+    /// The feature level, which decides how the writes are hashed.
+    level: u32,
 }
 
 enum Before {
@@ -26,22 +38,12 @@ enum Before {
     Long(Long),
 }
 
-/// A batch's writes in order, encoded as the digest hashes them. A set is: key length, key, 1, value length, value. A
-/// deletion is: key length, key, 0. Numbers are 8 bytes, little-endian.
-#[derive(Default)]
-pub struct Writes {
-    bytes: Vec<u8>,
-    count: u64,
-}
-
-#[derive(Default, Clone, Copy)]
-struct Mark {
-    bytes: usize,
-    count: u64,
-}
-
 impl Overlay {
     pub fn new(base: Map) -> Self {
+        Overlay::at_level(base, LEVEL)
+    }
+
+    pub fn at_level(base: Map, level: u32) -> Self {
         Overlay {
             current: base.clone(),
             base,
@@ -49,6 +51,9 @@ impl Overlay {
             earlier: Mark::default(),
             undo: Vec::new(),
             old: Vec::new(),
+            saved: None,
+            buffer_bytes_max: limit!(BUFFER_BYTES_MAX),
+            level,
         }
     }
 
@@ -60,8 +65,35 @@ impl Overlay {
     fn take(&mut self, key: &[u8]) -> bool {
         let old = &mut self.old;
         let Some(before) = self.current.take(key, |value| Before::of(value, old)) else { return false };
-        self.undo.push((self.writes.delete(key), before));
+        self.record(key, None, before);
         true
+    }
+
+    fn record(&mut self, key: &[u8], value: Option<&[u8]>, before: Before) {
+        self.undo.push((self.writes.push(key, value), before));
+        if self.writes.buffer().len() > self.buffer_bytes_max {
+            let current = self.current.clone();
+            self.undo();
+            self.saved = Some(std::mem::replace(&mut self.current, current));
+            self.writes.flush(&mut self.earlier, digest::prefix_bytes(self.level));
+        }
+    }
+
+    /// Returns the map to its state before the current command.
+    fn undo(&mut self) {
+        if let Some(saved) = self.saved.take() {
+            self.current = saved;
+            self.undo.clear();
+        }
+        for (key, before) in self.undo.drain(..).rev() {
+            let key = &self.writes.buffer()[key];
+            match &before {
+                Before::Nothing => self.current.remove(key),
+                Before::Short(value) => self.current.insert(Entry::new(key, &self.old[value.clone()])),
+                Before::Long(long) => self.current.insert(long.get()),
+            };
+        }
+        self.old.clear();
     }
 }
 
@@ -76,84 +108,6 @@ impl Before {
             Old::Long(long) => Before::Long(long.clone()),
         }
     }
-}
-
-impl Writes {
-    /// Appends a set, and returns the range of its key in `bytes`.
-    fn set(&mut self, key: &[u8], value: &[u8]) -> Range<usize> {
-        let at = self.key(key);
-        self.number(1);
-        self.number(value.len());
-        self.bytes.extend_from_slice(value);
-        at
-    }
-
-    fn delete(&mut self, key: &[u8]) -> Range<usize> {
-        let at = self.key(key);
-        self.number(0);
-        at
-    }
-
-    fn key(&mut self, key: &[u8]) -> Range<usize> {
-        self.count += 1;
-        self.number(key.len());
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(key);
-        start..self.bytes.len()
-    }
-
-    fn number(&mut self, number: usize) {
-        self.bytes.extend_from_slice(&(number as u64).to_le_bytes());
-    }
-
-    fn mark(&self) -> Mark {
-        Mark { bytes: self.bytes.len(), count: self.count }
-    }
-
-    fn truncate_to(&mut self, mark: Mark) {
-        self.bytes.truncate(mark.bytes);
-        self.count = mark.count;
-    }
-
-    /// The encoded writes.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-
-    /// The keys that were set or deleted.
-    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = &self.bytes[..];
-        std::iter::from_fn(move || {
-            if rest.is_empty() {
-                return None;
-            }
-            let key = cut(&mut rest);
-            if number(&mut rest) == 1 {
-                cut(&mut rest);
-            }
-            Some(key)
-        })
-    }
-
-    /// The number of writes.
-    pub fn count(&self) -> u64 {
-        self.count
-    }
-}
-
-/// Reads the next number.
-fn number(bytes: &mut &[u8]) -> usize {
-    let (number, rest) = bytes.split_first_chunk().expect("written above");
-    *bytes = rest;
-    u64::from_le_bytes(*number) as usize
-}
-
-/// Reads the next length-prefixed byte string.
-fn cut<'a>(bytes: &mut &'a [u8]) -> &'a [u8] {
-    let length = number(bytes);
-    let (cut, rest) = bytes.split_at(length);
-    *bytes = rest;
-    cut
 }
 
 impl ReadStore for Map {
@@ -204,7 +158,7 @@ impl CommandStore for Overlay {
             replaced = Some(head(before.value()));
             Before::of(before, old)
         });
-        self.undo.push((self.writes.set(key, value), before.unwrap_or(Before::Nothing)));
+        self.record(key, Some(value), before.unwrap_or(Before::Nothing));
         replaced
     }
 
@@ -225,28 +179,22 @@ impl CommandStore for Overlay {
         // The writes of earlier commands can no longer be rolled back.
         self.undo.clear();
         self.old.clear();
+        self.saved = None;
         self.earlier = self.writes.mark();
     }
 
     fn rollback(&mut self) {
-        for (key, before) in self.undo.drain(..).rev() {
-            let key = &self.writes.bytes[key];
-            match &before {
-                Before::Nothing => self.current.remove(key),
-                Before::Short(value) => self.current.insert(Entry::new(key, &self.old[value.clone()])),
-                Before::Long(long) => self.current.insert(long.get()),
-            };
-        }
-        self.old.clear();
-        self.writes.truncate_to(self.earlier);
+        self.undo();
+        self.writes.truncate_to(&mut self.earlier);
     }
 
     fn discard(&mut self) {
-        self.current = self.base.clone();
-        self.undo.clear();
-        self.old.clear();
-        self.earlier = Mark::default();
-        self.writes.truncate_to(self.earlier);
+        (self.current, self.writes) = (self.base.clone(), Writes::default());
+        self.begin();
+    }
+
+    fn growth(&self) -> i64 {
+        (self.current.bytes() + self.writes.key_bytes()) as i64 - self.base.bytes() as i64
     }
 }
 
@@ -389,9 +337,35 @@ mod tests {
         }
     }
 
+    #[test]
+    fn flushing_changes_neither_the_map_nor_the_keys_nor_the_digest() {
+        for seed in 0..400 {
+            let run = |buffer_bytes_max| {
+                let (mut rng, level) = (fastrand::Rng::with_seed(seed), 1 + seed as u32 % LEVEL);
+                let mut overlay = Overlay { buffer_bytes_max, ..Overlay::at_level(Map::new(), level) };
+                for _ in 0..rng.usize(..150) {
+                    let (key, bits) = ([rng.u8(..10)], rng.u8(..14));
+                    match rng.u8(..100) {
+                        0 => overlay.discard(),
+                        1..10 => overlay.rollback(),
+                        10..25 => overlay.begin(),
+                        25..40 => _ = overlay.delete(&key),
+                        _ => _ = overlay.set(&key, &vec![rng.u8(..); rng.usize(..1 << bits)]),
+                    }
+                    assert!(overlay.writes.buffer().len() <= buffer_bytes_max);
+                }
+                let (growth, (map, writes)) = (overlay.growth(), overlay.finish());
+                let keys: Vec<_> = writes.keys().map(Vec::from).collect();
+                let link = digest::Link::of(level, &writes.into(), &raftlet_program::BatchReplies::Each(Vec::new()));
+                (link.after(&[7; 32], seed), growth, keys, content(&map))
+            };
+            assert!([0, 100, 5_000].iter().all(|bytes| run(*bytes) == run(usize::MAX)), "seed {seed}");
+        }
+    }
+
     /// Reads the writes by the words of their description.
     fn read(writes: &Writes) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
-        let mut rest = writes.as_bytes();
+        let mut rest = writes.buffer();
         let number = |rest: &mut &[u8]| {
             let (number, remainder) = rest.split_first_chunk().unwrap();
             *rest = remainder;

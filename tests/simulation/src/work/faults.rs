@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raftlet_http::NodeChange;
+use raftlet_admin::NodeChange;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 

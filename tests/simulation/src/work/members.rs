@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raftlet_admin::NodeChange;
 use raftlet_entry::{Member, NodeId, Role};
-use raftlet_http::NodeChange;
 use raftlet_raft::{Bootstrap, joining, reload};
 
 use super::{any_node, clients, operators, until};
@@ -164,9 +164,8 @@ async fn join(host: usize, replaces: Option<NodeId>) {
         if matches!(invited, Some(Err(_))) && membership().voter_ids().count() == 1 {
             // The only voter can't be replaced.
             return;
-        } else if let Some(Ok(json)) = invited {
-            let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
-            let node = Node::create(host, format!("--join {}", json["invitation"].as_str().unwrap()));
+        } else if let Some(Ok(raftlet_admin::NodesChanged::Invited(invited))) = invited {
+            let node = Node::create(host, format!("--join {}", invited.invitation));
             // It keeps trying if all members in its invitation have moved or left.
             _ = tokio::time::timeout(Duration::from_secs(10), until(|| node.id.get() > 0 || node.is_retired.get()))
                 .await;

@@ -4,8 +4,11 @@ use std::cell::RefCell;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use raftlet_http::{DataError, DataRequest, ModuleChange, ModuleSpec, NodeChange, TokenRequest};
-use raftlet_program::{Access, Caller, ChangeError, RestoreProgress};
+use raftlet_admin::Deployed;
+use raftlet_admin::RestoreProgress;
+use raftlet_admin::{DataRequest, ModuleSpec, NodeChange};
+use raftlet_http::{DataError, ModuleChange, TokenRequest};
+use raftlet_program::{Access, Caller, ChangeError};
 use raftlet_raft::secret;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -58,7 +61,7 @@ async fn request(node: &'static Node, kind: Kind) {
         Restore => match BACKUPS.with_borrow(|backups| fastrand::choice(backups).cloned()).filter(|_| !one_in(3)) {
             None => back_up(node, path).await,
             Some((request, backup)) => {
-                let progress = watch::Sender::new(RestoreProgress { phase: "receiving", bytes: None });
+                let progress = watch::Sender::new(RestoreProgress { phase: "receiving".into(), bytes: None });
                 change(
                     node,
                     path,
@@ -98,24 +101,28 @@ fn check_rotation() {
     }
 }
 
-fn outcome(response: Result<Vec<u8>, ChangeError>) -> Outcome {
+fn outcome(response: Result<Option<u64>, ChangeError>) -> Outcome {
     match response {
-        Ok(json) => {
-            Outcome::Done { index: serde_json::from_slice::<serde_json::Value>(&json).unwrap()["index"].as_u64() }
-        }
+        Ok(index) => Outcome::Done { index },
         Err(ChangeError::Unknown(reason)) => Outcome::Unknown(reason),
         Err(error) => Outcome::Rejected(error.to_string()),
     }
 }
 
 pub async fn change_nodes(node: &'static Node, change: NodeChange) -> Option<Outcome> {
-    node.call(async |services| services.admin.change_nodes(change).await).await.map(outcome)
+    node.call(async |services| services.admin.change_nodes(change).await.map(|_| None)).await.map(outcome)
 }
 
 async fn change(node: &'static Node, path: &'static str, request: Request, change: ModuleChange) -> Outcome {
     let end = history::begin(node, path, request);
     end(node
-        .call(async move |services| services.admin.change(path, change, None, &mut Vec::new()).await)
+        .call(async move |services| {
+            services
+                .admin
+                .change(path, change, None, &mut Vec::new())
+                .await
+                .map(|done| if let Deployed::Changed(changed) = done { changed.index } else { None })
+        })
         .await
         .map(outcome))
 }
@@ -140,7 +147,9 @@ async fn create_token(node: &'static Node) {
     let caller = Caller { name: name.to_string(), access: Access::Read, path: "/".into(), groups: Default::default() };
     let end = history::begin(node, "", Request::CreateToken { name });
     end(node
-        .call(async |services| services.admin.change_tokens(TokenRequest::Create { caller, certificate: None }).await)
+        .call(async |services| {
+            services.admin.change_tokens(TokenRequest::Create { caller, certificate: None }).await.map(|_| None)
+        })
         .await
         .map(outcome));
 }
@@ -149,7 +158,7 @@ async fn back_up(node: &'static Node, from: &'static str) {
     let end = history::begin(node, from, Request::Backup);
     let backup = node.call(async move |services| services.admin.snapshot(Some(from)).await).await;
     end(backup.map(|backup| {
-        backup.map_or_else(Outcome::Rejected, |backup| {
+        backup.map_err(String::from).map_or_else(Outcome::Rejected, |backup| {
             let bytes = (backup.read)(backup.bytes as usize, 0).unwrap();
             BACKUPS.with_borrow_mut(|backups| backups.push((Request::Restore { from, index: backup.index }, bytes)));
             Outcome::Done { index: Some(backup.index) }
@@ -162,11 +171,10 @@ async fn import(node: &'static Node, module: usize) {
     let lines = format!(r#"{{"key": "/x", "value": "{value}"}}"#).into();
     let request = DataRequest::Import { lines, first_line: 1, table: None, force: false, is_dry_run: false };
     let end = history::begin(node, clients::REGISTERS[module], Request::Import { value });
-    let imported =
-        node.call(async move |services| match services.admin.data(MODULES[module], request, &|| true).await {
-            Ok(_) => Outcome::Done { index: None },
-            Err(DataError::Change(error)) => outcome(Err(error)),
-            Err(other) => Outcome::Rejected(format!("{other:?}")),
-        });
+    let imported = node.call(async move |services| match services.admin.data(MODULES[module], request).await {
+        Ok(_) => Outcome::Done { index: None },
+        Err(DataError::Change(error)) => outcome(Err(error)),
+        Err(other) => Outcome::Rejected(format!("{other:?}")),
+    });
     end(imported.await);
 }

@@ -28,7 +28,7 @@ fn a_file_with_any_settings_is_imported_changed_and_exported() {
         let (file, mut model) = (std::fs::read(&native).unwrap(), ModelStore::default());
         model.run(json!(["create table replaced (v)", "insert into replaced values (randomblob(900000))"]));
         let truncated = database::replace(&mut model.clone(), &[&file[..file.len() - 1]]);
-        assert!(truncated.is_err_and(|reason| reason.contains("truncated")), "{settings}");
+        assert!(truncated.is_err_and(|reason| reason.to_string().contains("truncated")), "{settings}");
         database::replace(&mut model, &Vec::from_iter(file.chunks(1_000))).unwrap();
         model.job(&SQL, write(CHANGE)).unwrap();
         assert!(model.bytes() <= database::file_bytes(&model) * 11 / 10 + 5_000, "{settings}: blocks are left over");

@@ -39,7 +39,7 @@ fn results(replies: &BatchReplies) -> Vec<Value> {
 }
 
 fn write(statements: &str) -> SqlJob<'_> {
-    SqlJob::Write { statements, quota: 0 }
+    SqlJob::Write { statements, quota: 0, alarm_bytes: None }
 }
 
 fn model_of(store: Box<dyn CommandStore>) -> ModelStore {
@@ -175,8 +175,9 @@ fn a_full_store_can_be_emptied_in_any_order_despite_a_search_index() {
             (format!("{delete}; create table t as select randomblob(20000)"), false),
         ] {
             let by_handler = model.clone().apply(&context, &[statements("", json!([list]))]);
-            let by_operator =
-                model.clone().job(&SQL, SqlJob::Write { statements: &format!("{list}; select ''"), quota });
+            let by_operator = model
+                .clone()
+                .job(&SQL, SqlJob::Write { statements: &format!("{list}; select ''"), quota, alarm_bytes: None });
             assert_eq!([by_handler[0].is_array(), by_operator.is_ok()], [succeeds; 2], "{list}");
         }
 

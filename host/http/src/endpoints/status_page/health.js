@@ -38,6 +38,7 @@ function assess({ status, nodes, low_on_disk: lowOnDisk }, memory) {
   for (const { id } of full) {
     if (id !== status.node_id) degraded.push(`Node ${id} is low on disk space, so it stores no new writes.`);
   }
+  for (const id of status.memory.alarm) degraded.push(`Node ${id} is low on memory, so writes that add data are rejected.`);
   if (status.disk.low) degraded.push("This node's disk is nearly full, so it rejects writes.");
 
   const warnings = [];

@@ -32,6 +32,7 @@ interface Status {
   quarantine: { what: string } | null;
   hold: { detail: string } | null;
   disk: { free_bytes: number; used_bytes: number; quota_bytes: number | null; low: boolean };
+  memory: { used_bytes: number; limit_bytes: number; alarm: number[] };
   admin_address: string | null;
 }
 

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use raftlet_contract::{Batch, Method, Replies, Reply, Request};
 use raftlet_entry::codec::log_id;
 use raftlet_entry::{BatchId, Entry, EntryHeader, Kind, Proposal, Upgrade};
+use raftlet_program::Rejection;
 use raftlet_program::schedule::{self, ScheduledRequest};
 use raftlet_program::{
     BatchReplies, CommandStore, CompiledModule, Compiler, Context, Limits, MigrationStepResult, ValidBatch,
@@ -55,7 +56,7 @@ impl Compiler for TestCompiler {
         12
     }
 
-    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, String> {
+    fn compile(&self, module: &[u8], limits: Limits) -> Result<Arc<dyn CompiledModule>, Rejection> {
         self.0(&[b"compile ", module].concat());
         let schema = module.last().and_then(|last| char::from(*last).to_digit(10)).unwrap_or(0);
         Ok(scripted_module(module, limits, schema, Counter { hook: self.0.clone(), module: module.to_vec(), schema }))

@@ -313,6 +313,9 @@ impl Proposers {
             }
             18 => log.upgrade(rng.u32(1..=LEVEL)),
             20 if rng.u8(..4) == 0 => log.append(Kind::Recovery, Bytes::new()),
+            20 if rng.bool() => {
+                log.append(Kind::MemoryAlarm, crate::AlarmChange { node: 1, is_raised: rng.bool() }.to_bytes())
+            }
             19..21 => log.elect(),
             21 => {
                 let caller = Caller::new(&log.len().to_string(), Access::Read, "/").unwrap();

@@ -128,7 +128,7 @@ fn a_snapshot_is_one_file_for_peers_and_backups_even_after_it_was_replaced() {
     let restored = other.path().join("restored");
     rewrite(&adopted.path, &restored, |_| {}).unwrap();
     assert_same(&first, &read(&fs::read(&restored).unwrap()).unwrap());
-    assert!(read_module(&[&bytes], LEVEL, u64::MAX).is_err());
+    assert!(read_module(&[&bytes], LEVEL, crate::snapshot::BackupBounds::NONE).is_err());
     let mut rng = fastrand::Rng::with_seed(1);
     for round in 0..40 {
         fs::write(&restored, &bytes[..if round % 2 == 0 { bytes.len() } else { rng.usize(..bytes.len()) }]).unwrap();

@@ -1,6 +1,4 @@
-//! The JSON document at `/_/status`. `host/node/src/status.rs` fills it in; this crate only serializes it.
-//!
-//! The doc comments are written for API users: they become the descriptions in `/_/openapi.json`.
+//! The JSON document at `/_/status`. `host/node/src/status.rs` fills it in.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -76,6 +74,8 @@ pub struct Status {
     /// Set if this node has suspended applying entries for a reason other than quarantine.
     pub hold: Option<HoldStatus>,
     pub disk: DiskStatus,
+    #[serde(default)]
+    pub memory: MemoryStatus,
     /// Address of the admin listener, or null if it is disabled.
     pub admin_address: Option<String>,
 }
@@ -140,6 +140,17 @@ pub struct HoldStatus {
     pub skip: Option<String>,
     /// A human-readable description of the cause and the remedy.
     pub detail: String,
+}
+
+/// This node's memory usage, and the cluster's memory alarm.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MemoryStatus {
+    /// Without the page cache.
+    pub used_bytes: u64,
+    /// 0 if it is unknown.
+    pub limit_bytes: u64,
+    /// The IDs of the nodes that are low on memory. While there is one, writes that add data are rejected.
+    pub alarm: Vec<u64>,
 }
 
 /// This node's disk usage.
