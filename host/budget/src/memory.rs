@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 
 /// Work that the node can refuse leaves the rest of the limit free.
 const USABLE_PERCENT: u64 = 92;
+/// Where a node raises the memory alarm.
+pub const ALARM_PERCENT: u64 = 80;
 
 static RELEASE: OnceLock<fn(bool)> = OnceLock::new();
 static LATEST: Mutex<Usage> = Mutex::new(Usage { used_bytes: 0, limit_bytes: 0 });
@@ -23,6 +25,11 @@ impl Usage {
     /// This percentage of the limit, in bytes.
     pub fn percent(self, percent: u64) -> u64 {
         if self.limit_bytes == 0 { u64::MAX } else { self.limit_bytes / 100 * percent }
+    }
+
+    /// How much more the node can use without raising the alarm.
+    pub fn bytes_until_alarm(self) -> u64 {
+        self.percent(ALARM_PERCENT).saturating_sub(self.used_bytes)
     }
 
     /// How much more an import or a compilation may use.

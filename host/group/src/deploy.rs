@@ -17,6 +17,7 @@ use super::propose::APPLY_TIMEOUT;
 use super::settings::{check_size, merge_settings};
 use crate::rehearsal::on_thread;
 use raftlet_admin::DryRunReport;
+use raftlet_budget::Job;
 use raftlet_contract::limits::counter_floor;
 use raftlet_entry::{BatchId, Kind};
 use raftlet_platform::limit;
@@ -332,6 +333,7 @@ impl Deployer {
     pub(super) async fn prepare(&self, id: BatchId, activation: &Activation, by_all: bool) -> Result<(), Rejection> {
         let until = Instant::now() + limit!(PREPARE_TIMEOUT, Duration::from_secs(1));
         loop {
+            Job::check()?;
             let is_ready = prepare(&*self.compiler, &self.view, id, activation);
             let (ready, busy, unreachable) = self.consensus.prepare(id, activation).await;
             let voters = ready.len() + busy.len() + unreachable.len() + 1;

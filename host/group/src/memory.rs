@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use raftlet_budget::memory::{self, Usage};
+use raftlet_contract::Method;
 use raftlet_entry::{Kind, NodeId};
 use raftlet_program::Feature;
+use raftlet_program::{is_cleanup, is_etcd_call};
 use raftlet_state::AlarmChange;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +21,9 @@ use crate::Group;
 /// In percent of the limit: where old states for dry runs are dropped, and where the alarm is cleared and raised.
 const TIGHT: u64 = 50;
 const LOW: u64 = 75;
-const HIGH: u64 = 80;
+const HIGH: u64 = memory::ALARM_PERCENT;
+/// The alarm also ends after this time below `HIGH`, because a short peak can leave the usage above `LOW`.
+const CALM: Duration = Duration::from_secs(10);
 /// The leader clears the alarm of a node that has been unreachable for this long.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
@@ -61,6 +65,12 @@ impl Group {
         self.rejects_growth.load(Relaxed)
     }
 
+    /// Whether a request is logged despite [`Group::rejects_growth`]. With the alarm in the log, an etcd module admits only those
+    /// transactions that add nothing.
+    pub fn is_cleanup(&self, method: Method, path: &str) -> bool {
+        is_cleanup(method, path) || is_etcd_call(path) && self.view.borrow().memory_alarm.since.is_some()
+    }
+
     /// Runs until it is dropped.
     pub fn watch_memory(self: Arc<Self>) -> BoxFuture<'static, ()> {
         let (is_low, changes) = watch::channel(false);
@@ -68,10 +78,15 @@ impl Group {
     }
 
     async fn measure_memory(&self, reported: watch::Sender<bool>) {
-        let mut pressure = Pressure::default();
+        let (mut pressure, mut last_high) = (Pressure::default(), Instant::now());
         loop {
             let (usage, state) = (memory::measure(self.config.settings.memory_limit_bytes), self.view.borrow().clone());
             let data_bytes = state.mounts.iter().map(|mount| mount.map.bytes() + mount.idempotency.bytes()).sum();
+            if usage.bytes_until_alarm() == 0 {
+                last_high = Instant::now();
+            } else if last_high.elapsed() > CALM {
+                pressure.data_bytes = None;
+            }
             let is_low = pressure.is_low(usage, data_bytes);
             self.rejects_growth
                 .store(is_low && (state.memory_alarm.since.is_none() || usage.spare_bytes() == 0), Relaxed);
@@ -90,7 +105,7 @@ impl Group {
             }
             memory::release(usage.used_bytes > usage.percent(LOW));
             // Soon enough for a growth of 2 MiB per millisecond.
-            let ms = usage.percent(HIGH).saturating_sub(usage.used_bytes) >> 21;
+            let ms = usage.bytes_until_alarm() >> 21;
             sleep(Duration::from_millis(ms.clamp(20, 1_000))).await;
         }
     }

@@ -39,9 +39,10 @@ impl Deployer {
         &self,
         mount: Arc<Mount>,
         (statements, may_write): (String, bool),
+        may_grow: bool,
     ) -> Result<Arc<Rows>, ChangeError> {
         mount.check_has_sql()?;
-        let (path, text) = (mount.path().to_owned(), statements.clone());
+        let (path, text, copy) = (mount.path().to_owned(), statements.clone(), (!may_grow).then(|| mount.clone()));
         let secrets = Secrets { key: Secret::generate(), randomness: Randomness::Derived };
         let context =
             StepContext { time_ms: Some(now_ms()), secrets: Some(secrets), is_local: true, is_unbounded: false };
@@ -67,6 +68,10 @@ impl Deployer {
             }
             Err(_) if !may_write => Err("this statement writes, and is only run with --write".to_owned().into()),
             Err(_) => {
+                if let Some(copy) = copy {
+                    let text = statements.clone();
+                    on_thread(move || copy.try_sql_cleanup(&text, &context)).await?;
+                }
                 let done = self.change_one(&path, DataChange::Sql(statements)).await?;
                 Ok(done.result.clone()?.rows)
             }

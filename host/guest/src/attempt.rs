@@ -191,7 +191,7 @@ fn trace_of(error: &wasmtime::Error, last_error: Option<&str>) -> String {
     truncated(&trace)
 }
 
-/// Only the first kilobyte of such a text is ever replicated.
+/// No digest or decision depends on more than the first kilobyte of such a text.
 fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(2 * host::MESSAGE_BYTES_MAX)].into()
 }

@@ -277,9 +277,9 @@ fn compile_stdin(is_bounded: bool, small: bool, counts_depth: bool) -> Result<()
     let functions = dir.clone().map(|dir| Arc::new(FunctionCache::new(dir)));
     let engine = compiler(small, counts_depth, functions.clone().map(|cache| cache as _))
         .map_err(|e| machine(&format!("can't start the WebAssembly engine: {e:#}")))?;
+    // If memory runs out, the kernel should kill this process and not the node.
+    drop(std::fs::write("/proc/self/oom_score_adj", "1000"));
     if is_bounded {
-        // If memory runs out anyway, the kernel should kill this process and not the node.
-        drop(std::fs::write("/proc/self/oom_score_adj", "1000"));
         for (resource, limit) in [(Resource::Cpu, seconds_max(&component)), (Resource::Data, DATA_BYTES_MAX)] {
             let hard = getrlimit(resource).maximum;
             let current = Some(hard.map_or(limit, |hard| hard.min(limit)));

@@ -116,7 +116,7 @@ async fn handler(port: Arc<Port>, request: Request<Incoming>, peer: Peer) -> Res
 }
 
 fn too_many_requests(Exhausted { used, limit }: Exhausted) -> Problem {
-    let detail = format!("tenants have too many requests open on the admin port ({used} of {limit}); retry later");
+    let detail = format!("too many requests are open on the admin port ({used} of {limit}); retry later");
     Problem::new(ProblemType::Overloaded, detail)
 }
 

@@ -10,9 +10,6 @@ use super::pending::Write;
 use super::sled_error;
 use super::walk::Touch;
 
-/// With this, each leaf gets about the 64 accesses after which sled evicts the older leaves of its shard.
-const TOUCH_FACTOR: usize = 3;
-
 #[derive(Default)]
 pub(super) struct Backlog {
     writes: Mutex<Vec<Write>>,
@@ -40,7 +37,7 @@ impl Backlog {
             write.apply(&tree).map_err(sled_error)?;
             for (key, value) in &write.changes {
                 let bytes = value.as_ref().map_or(0, |value| value.len());
-                touch.read(&tree, key, TOUCH_FACTOR * bytes).map_err(sled_error)?;
+                touch.read(&tree, key, bytes).map_err(sled_error)?;
             }
         }
         Ok(MutexGuard::map(guard, |slot| &mut slot.insert((tree, touch)).0))

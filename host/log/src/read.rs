@@ -109,11 +109,12 @@ impl Shared {
         }
         let tree = &*self.backlog.tree()?;
         let damage = |damage: Damage| io::Error::new(io::ErrorKind::InvalidData, damage);
-        let mut walk = Walk::new(range.start);
+        let (mut walk, mut touch) = (Walk::new(range.start), walk::Touch::default());
         let (mut out, mut used, mut full) = (Vec::new(), 0, false);
         let keys = walk::range(tree, range.start, range.end).map_err(io::Error::other)?;
         for item in tree.range(keys) {
             let (key, value) = item.map_err(io::Error::other)?;
+            touch.read(tree, &key, value.len()).map_err(io::Error::other)?;
             let on_entry = |entry: Entry, bytes| {
                 full |= !out.is_empty() && used + bytes > bytes_max;
                 if !full && entry.log_id.index < range.end {

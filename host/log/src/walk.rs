@@ -28,8 +28,8 @@ pub(super) struct Touch {
 }
 
 impl Touch {
-    /// One extra access is made per this many bytes read.
-    const EVERY_BYTES: usize = 8 << 10;
+    /// One extra access is made per this many bytes read. With that, each leaf gets about 64.
+    const EVERY_BYTES: usize = 2_730;
 
     /// Records that `bytes` were read at `key`.
     pub(super) fn read(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> sled::Result<()> {

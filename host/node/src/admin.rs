@@ -205,7 +205,7 @@ impl Admin for AdminService {
             (plan.backup_bytes_max(&state)?, "it can't fit into the module's quota (store_bytes_max)"),
             (self.group.space.state().free_bytes / 2, "this node needs more free disk space to receive and log it"),
             (
-                memory::latest().spare_bytes() / 5 * 2,
+                (memory::latest().spare_bytes() / 5 * 2).max(1 << 20),
                 "this node needs 2.5 times its size in free memory (--memory-limit)",
             ),
         ];

@@ -10,6 +10,7 @@ use raftlet_contract::sql::{Rows, Value};
 use raftlet_group::data::{self, Import, Page, Selection};
 use raftlet_http::{DataError, DataResponse};
 use raftlet_platform::thread;
+use raftlet_program::MEMORY_FULL;
 use raftlet_program::Rejection;
 use raftlet_program::database;
 use raftlet_state::Mount;
@@ -42,6 +43,9 @@ impl AdminService {
                 })?;
                 Ok(DataResponse::Lines(Box::new(chunks.map(Bytes::from))))
             }
+            DataRequest::Import { is_dry_run: false, .. } if self.group.rejects_growth() => {
+                Err(DataError::Change(MEMORY_FULL.into()))
+            }
             DataRequest::Import { lines, first_line, table, force, is_dry_run } => {
                 let import = Import { lines, first_line, table, force, is_dry_run };
                 deployer.import(path, import).await.map(changed).map_err(DataError::Change)
@@ -51,7 +55,7 @@ impl AdminService {
                 deployer.change_one(path, change).await.map(|_| changed(1)).map_err(DataError::Change)
             }
             DataRequest::Sql { statements, may_write } => {
-                let rows = deployer.run_sql(mount, (statements, may_write)).await;
+                let rows = deployer.run_sql(mount, (statements, may_write), !self.group.rejects_growth()).await;
                 Ok(DataResponse::Rows(Box::new(rows_json(rows.map_err(DataError::Change)?))))
             }
             DataRequest::ExportDatabase => {

@@ -16,7 +16,6 @@ use raftlet_contract::{Batch, ELECTING, Header, IDEMPOTENCY_KEY, Request, WITHOU
 use raftlet_group::Group;
 use raftlet_http::{Admission, Api, Client, Consistency, Signer};
 use raftlet_program::Rejection;
-use raftlet_program::is_cleanup;
 use raftlet_program::{
     BatchReplies, BatchResponse, CommandReply, Failure, ModuleResponse, RequestError, Scope, SubscriptionResponse,
 };
@@ -182,7 +181,7 @@ fn is_valid_without_leader(response: &ModuleResponse) -> bool {
 impl Api for Service {
     async fn command(&self, client: &Client, request: Request, basis: u64) -> Result<ModuleResponse, RequestError> {
         self.check_accepts_commands()?;
-        if self.group.rejects_growth() && !is_cleanup(request.method, &request.path) {
+        if self.group.rejects_growth() && !self.group.is_cleanup(request.method, &request.path) {
             return Err(RequestError::MemoryFull);
         }
         let request = match self.before(client.address, request, basis).await? {
@@ -216,7 +215,7 @@ impl Api for Service {
     ) -> Result<BatchResponse, RequestError> {
         self.check_accepts_commands()?;
         let only_cleans_up = |batch: &ArchivedBatch| {
-            batch.commands.iter().all(|request| is_cleanup(request.method.into(), &request.path))
+            batch.commands.iter().all(|request| self.group.is_cleanup(request.method.into(), &request.path))
         };
         if self.group.rejects_growth() && !Batch::access(&archive).is_ok_and(only_cleans_up) {
             return Err(RequestError::MemoryFull);

@@ -1,7 +1,7 @@
 //! Read sets: the keys and ranges that a query has read. Its response can only change when one of them is written,
 //! which is how subscriptions know when to run the query again.
 
-use std::cell::LazyCell;
+use std::cell::{Cell, LazyCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -17,6 +17,9 @@ const KEYS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 512 << 10;
 const MERGED_SPANS: usize = 128;
 const MERGED_KEY_BYTES: usize = 128;
+/// Once the parts of a response have declared this much, each further one is merged into `MERGED_PART_SPANS` ranges.
+const PARTS_BYTES_MAX: usize = 32 << 20;
+const MERGED_PART_SPANS: usize = 4;
 /// The memory for a key or a range, besides its bytes.
 const ITEM_BYTES: usize = 256;
 
@@ -43,8 +46,15 @@ impl ReadSets {
     /// `recorded` is what the query has read. It also stands in for an invalid declaration.
     pub fn of(recorded: &ReadSet, reply: &CommandReply) -> ReadSets {
         let shared = LazyCell::new(|| Arc::new(recorded.clone()));
+        let bytes = Cell::new(0);
         let or_recorded = |declared: Option<&str>| match declared.and_then(ReadSet::parse) {
-            Some(parsed) => Arc::new(ReadSet { module: recorded.module.clone(), ..parsed }),
+            Some(mut parsed) => {
+                bytes.set(bytes.get() + parsed.bytes);
+                if bytes.get() > PARTS_BYTES_MAX && parsed.keys.len() + parsed.spans.len() > MERGED_PART_SPANS {
+                    parsed = parsed.merged(MERGED_PART_SPANS);
+                }
+                Arc::new(ReadSet { module: recorded.module.clone(), ..parsed })
+            }
             None => shared.clone(),
         };
         let parts = FeedPart::parse(reply.header(FOLLOW_PARTS).unwrap_or_default());
@@ -319,6 +329,16 @@ mod tests {
             assert!(inside.bytes().all(|key| read_set.contains(&[key])), "{position}: {read_set:?}");
             assert!(!outside.bytes().any(|key| read_set.contains(&[key])), "{position}: {read_set:?}");
         }
+    }
+
+    #[test]
+    fn the_parts_of_a_response_have_a_common_bound() {
+        let value = format!("a=b {}62;", "61-62,".repeat(1_000)).repeat(300).into();
+        let reply = Reply { headers: vec![Header { name: FOLLOW_PARTS.into(), value }], ..Reply::text(200, "") };
+        let reply = CommandReply::split(Replies { replies: vec![reply] }.to_bytes().into()).unwrap().remove(0);
+        let parts = ReadSets::of(&ReadSet::default(), &reply).parts;
+        assert_eq!(parts.iter().filter(|part| part.contains(b"a") && part.contains(b"b")).count(), 300);
+        assert!(parts.iter().map(|part| part.bytes).sum::<usize>() < PARTS_BYTES_MAX + (1 << 20));
     }
 
     #[test]

@@ -235,6 +235,10 @@ fn to_table(first: &Status, queried: &[MemberStatus]) -> String {
             first.node_id
         ));
     }
+    let statuses = queried.iter().flat_map(|member| &member.response);
+    for node in std::collections::BTreeSet::from_iter(statuses.flat_map(|status| &status.memory.alarm)) {
+        text.push_str(&format!("\nNode {node} is low on memory, so writes that add data are rejected."));
+    }
     if first.schedule_paused {
         text.push_str(
             "\nThe cluster was restored, so scheduled requests are paused until you run `raftlet schedule resume`.",

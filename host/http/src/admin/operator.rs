@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Version;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use raftlet_admin::Deployed;
 use raftlet_budget::{Budget, Canceled, Job, Owner, Permit, memory, owner_of};
 use raftlet_contract::problems::ProblemType;
@@ -24,6 +24,9 @@ use crate::requests::module_request::body_problem;
 const ATTEMPTS_MAX: usize = 8;
 /// How often a waiting request checks whether its token has been revoked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A body of this size is accepted however little memory is left.
+const SMALL_BODY_BYTES: usize = 2 << 20;
 
 pub(super) struct Budgets {
     pub requests: Arc<Budget>,
@@ -77,6 +80,11 @@ impl Operator {
         owner_of(self.scope.as_ref().map_or(at, Scope::module))
     }
 
+    /// A tenant's work must not raise the memory alarm, which would stop the writes of all others.
+    fn spare_bytes(&self, usage: memory::Usage) -> u64 {
+        if self.scope.is_some() { usage.bytes_until_alarm() } else { usage.spare_bytes() }
+    }
+
     /// Fails if the token has been revoked since the request began.
     pub fn check(&self) -> Result<(), Problem> {
         self.port.authenticator.check(&self.identity, false).map_err(|problem| {
@@ -110,13 +118,19 @@ impl Operator {
             }
         }
         let mut permit = self.budgets().bodies.empty(self.owner(at));
+        let spare = (self.spare_bytes(memory::latest()) as usize / 2).saturating_sub(self.budgets().bodies.used());
+        let is_too_large = body.size_hint().lower() > bytes_max as u64;
+        let room = if is_too_large { bytes_max } else { spare.max(SMALL_BODY_BYTES).min(bytes_max) };
         let bytes = self
-            .while_authorized(body::collect(&mut body, bytes_max, &self.port.limits, &mut permit, Version::HTTP_11))
+            .while_authorized(body::collect(&mut body, room, &self.port.limits, &mut permit, Version::HTTP_11))
             .await?;
-        Ok(Bytes::from_owner(Charged {
-            bytes: bytes.map_err(|error| body_problem(error, bytes_max))?,
-            _permit: permit,
-        }))
+        let bytes = bytes.map_err(|error| match error {
+            body::BodyError::TooLarge if room < bytes_max => {
+                Problem::new(ProblemType::Overloaded, Canceled::OutOfMemory.to_string())
+            }
+            other => body_problem(other, bytes_max),
+        })?;
+        Ok(Bytes::from_owner(Charged { bytes, _permit: permit }))
     }
 
     pub async fn turn(&self, at: &str, budget: &Arc<Budget>) -> Result<Permit, Problem> {
@@ -137,7 +151,7 @@ impl Operator {
         let job = Job::new(turn, move || match memory::latest() {
             _ if client.strong_count() == 0 => Err(Canceled::Disconnected),
             // Small jobs still run on a node that is full.
-            now if now.spare_bytes() == 0 && now.used_bytes > before.used_bytes + now.percent(2) => {
+            now if operator.spare_bytes(now) == 0 && now.used_bytes > before.used_bytes + now.percent(2) => {
                 Err(Canceled::OutOfMemory)
             }
             _ => operator.check().map_err(|_| Canceled::Revoked),

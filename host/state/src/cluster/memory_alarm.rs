@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftlet_entry::NodeId;
+use raftlet_program::cleanup_reserve;
 use serde::{Deserialize, Serialize};
 
 use crate::Mount;
+use crate::idempotency::IdempotencyLimits;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryAlarm {
@@ -41,10 +43,30 @@ impl MemoryAlarm {
     }
 }
 
+/// What a module had when an alarm began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlarmSizes {
+    store_bytes: u64,
+    idempotency_bytes: u64,
+}
+
 impl Mount {
-    /// The store's size when the alarm with this [`MemoryAlarm::since`] began. Each task records it before it runs, so without a
-    /// record the store hasn't changed.
+    /// For the alarm with this [`MemoryAlarm::since`]. Each task records them before it runs, so without a record nothing has changed.
+    pub(crate) fn alarm_sizes(&self, since: Option<u64>) -> Option<AlarmSizes> {
+        let present = || AlarmSizes { store_bytes: self.map.bytes(), idempotency_bytes: self.idempotency.bytes() };
+        since.map(|since| self.alarm.filter(|alarm| alarm.0 == since).map_or_else(present, |alarm| alarm.1))
+    }
+
     pub(crate) fn alarm_bytes(&self, since: Option<u64>) -> Option<u64> {
-        since.map(|since| self.alarm.filter(|alarm| alarm.0 == since).map_or(self.map.bytes(), |alarm| alarm.1))
+        self.alarm_sizes(since).map(|sizes| sizes.store_bytes)
+    }
+
+    /// During an alarm, idempotency records have the same reserve as the store.
+    pub(crate) fn idempotency_limits(&self, since: Option<u64>) -> IdempotencyLimits {
+        let mut limits = self.module.active.activation.idempotency;
+        if let Some(sizes) = self.alarm_sizes(since) {
+            limits.bytes_max = limits.bytes_max.min(sizes.idempotency_bytes + cleanup_reserve(sizes.store_bytes));
+        }
+        limits
     }
 }

@@ -1,5 +1,6 @@
 //! The calls with which a module checks its settings, and learns that it was created or restored (`Feature::Lifecycle`).
 
+use raftlet_budget::Job;
 use raftlet_contract::limits::counter_floor;
 use raftlet_program::Rejection;
 use raftlet_program::{CompiledModule, Context, Finding, LifecycleEvent, LocalFault, STACK_BYTES};
@@ -51,7 +52,7 @@ pub fn check_settings(compiled: &dyn CompiledModule, names: &[&str], level: u32)
         let checked = compiled.check_settings(names, &context, Box::new(Overlay::new(Map::new())));
         checked.map_err(|fault| fault.to_string())?.0
     };
-    let findings = raftlet_platform::thread::run("check", STACK_BYTES + (1 << 20), check);
+    let findings = raftlet_platform::thread::run("check", STACK_BYTES + (1 << 20), Job::inherit(check));
     let findings = findings.map_err(|error| error.to_string())?.expect("wasmtime doesn't panic");
     let findings = findings.map_err(|reason| format!("the module can't check its settings: {reason}"))?;
     let messages = |wanted: bool| -> Vec<String> {

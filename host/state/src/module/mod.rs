@@ -47,8 +47,8 @@ pub struct Mount {
     /// The index of the entry from which the module's key is derived: the first deployment at this path, or the last
     /// restore (`Feature::RestoreRekeys`). 0 without `Feature::ModuleKeys`.
     pub key_epoch: u64,
-    /// The start of a memory alarm, and the result of [`Mount::alarm_bytes`] for it.
-    pub alarm: Option<(u64, u64)>,
+    /// The start of a memory alarm, and the module's sizes then.
+    pub alarm: Option<(u64, crate::cluster::memory_alarm::AlarmSizes)>,
     /// The index at which this node created the mount: that of its first deployment, or the last index of the snapshot
     /// that it came from. Not replicated.
     pub since: u64,

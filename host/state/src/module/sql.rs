@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftlet_budget::Job;
 use raftlet_contract::sql::wire::{Response, Wire as _};
 use raftlet_contract::sql::{Rows, Value};
 use raftlet_program::Rejection;
@@ -37,7 +38,7 @@ pub fn check_migrations(compiled: &dyn CompiledModule) -> Result<(), Rejection> 
         let context = StepContext { is_local: true, ..StepContext::default() };
         run(compiled, job, &context, store).map_err(|fault| fault.to_string())?.0.map(drop)
     };
-    let checked = raftlet_platform::thread::run("check", STACK_BYTES + (1 << 20), check);
+    let checked = raftlet_platform::thread::run("check", STACK_BYTES + (1 << 20), Job::inherit(check));
     checked.map_err(|error| error.to_string())?.expect("wasmtime doesn't panic")
 }
 
@@ -101,6 +102,16 @@ impl Mount {
     pub fn read_sql(&self, statements: &str, context: &StepContext) -> Result<Response, Rejection> {
         let (job, store) = (SqlJob::Read { statements, more_fuel: 0 }, Box::new(Overlay::new(self.map.clone())));
         self.module.compiled.run_sql(job, context, store).map_err(|fault| fault.to_string())?.0
+    }
+
+    /// Like [`Mount::read_sql`], but the statements may write to the copy what they could during a memory alarm.
+    ///
+    /// # Errors
+    /// They add data.
+    pub fn try_sql_cleanup(&self, statements: &str, context: &StepContext) -> Result<Rows, Rejection> {
+        let job = SqlJob::Write { statements, quota: 0, alarm_bytes: Some(self.map.bytes()) };
+        let store = Box::new(Overlay::new(self.map.clone()));
+        run(&*self.module.compiled, job, context, store).map_err(|fault| fault.to_string())?.0
     }
 
     /// Applies the pending migrations, and returns their names. After the inner error, nothing has changed.

@@ -194,7 +194,7 @@ impl Mount {
         effects: &mut Effects,
     ) -> Result<Option<Outcome>, LocalFault> {
         let _span = self.span().entered();
-        self.alarm = now.alarm_since.zip(self.alarm_bytes(now.alarm_since));
+        self.alarm = now.alarm_since.zip(self.alarm_sizes(now.alarm_since));
         let (digest, earlier_links) = (self.digest, effects.links.len());
         let outcome = self.tracked(now, effects, |mount, effects| mount.dispatch(now, task, task_context, effects))?;
         if now.has(Feature::ModuleDigests) {
@@ -287,7 +287,7 @@ impl Mount {
     ) -> Result<BatchReplies, LocalFault> {
         let count = batch.get().commands.len();
         let context = now.guest_context(self);
-        let limits = self.module.active.activation.idempotency;
+        let limits = self.idempotency_limits(now.alarm_since);
         let mut idempotency = self.idempotency.clone();
         let plan = idempotency.plan(batch.get(), now.time_ms, &limits, now.record_rules(self, context.secrets));
         let run = plan.as_ref().map_or(&[][..], |plan| plan.run());

@@ -113,7 +113,7 @@ pub struct Header {
     pub parts: Vec<Part>,
     /// With the size of each store when it began. Appended from version 5, while it is raised.
     #[serde(skip)]
-    pub memory_alarm: (MemoryAlarm, Vec<u64>),
+    pub memory_alarm: (MemoryAlarm, Vec<crate::cluster::memory_alarm::AlarmSizes>),
 }
 
 fn first_level() -> u32 {
@@ -233,7 +233,7 @@ impl Header {
             retained: BTreeMap::clone(&state.retained),
             memory_alarm: (
                 state.memory_alarm.clone(),
-                state.mounts.iter().filter_map(|mount| mount.alarm_bytes(state.memory_alarm.since)).collect(),
+                state.mounts.iter().filter_map(|mount| mount.alarm_sizes(state.memory_alarm.since)).collect(),
             ),
             parts: Vec::new(),
         })

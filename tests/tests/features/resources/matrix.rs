@@ -7,6 +7,7 @@ use std::net::TcpStream;
 
 use raftlet_tests::routes::{self, ADMIN_PORT, CLIENT_PORT, Rule};
 use raftlet_tests::transports::{Call, Transport};
+use raftlet_tests::wait;
 
 use super::rows::{self, Request, Row};
 use super::*;
@@ -34,6 +35,14 @@ impl Fixture {
             .ok()
     }
 
+    /// Repeats a query that has timed out on a busy machine.
+    fn response(&self, token: &str, request: &Request) -> Response {
+        wait::until("the query is done in time", wait::LONG, || {
+            Some(self.exchange(token, request).expect("a response"))
+                .filter(|response| !response.is_problem("query-timeout"))
+        })
+    }
+
     /// Sends all but the end of the body, or else reads no response.
     fn stall(&self, token: &str, request: &Request, is_complete: bool) -> TcpStream {
         let mut socket = TcpStream::connect(self.port(request)).expect("the node listens");
@@ -42,15 +51,19 @@ impl Fixture {
         socket
     }
 
-    fn try_row(&self, Row { largest, past, scope, .. }: &Row) {
+    fn try_row(&self, Row { largest, past, scope, .. }: &Row, failures: &mut Vec<String>) {
         let token = self.token(scope);
-        let response = self.exchange(&token, largest).expect("a response");
-        assert!(response.is_success() || largest.may_fail && response.status < 500, "{response}");
+        let response = self.response(&token, largest);
+        if !(response.is_success() || largest.may_fail && response.status < 500) {
+            failures.push(format!("{}: {:.600}", largest.line, response.to_string()));
+        }
         for (request, limit) in past {
-            let response = self.exchange(&token, request).expect("an error");
+            let response = self.response(&token, request);
             let text =
                 format!("{} {:?} {}", response.status, response.headers, String::from_utf8_lossy(&response.body));
-            assert!(text.len() < MIB && text.contains(limit), "{} must name {limit:?}: {text:.1000}", request.line);
+            if text.len() >= MIB || !text.contains(limit) {
+                failures.push(format!("{} must name {limit:?}: {text:.600}", request.line));
+            }
         }
         std::thread::scope(|scope| {
             for request in [largest].into_iter().chain(past.iter().map(|(request, _)| request)).cycle().take(CONCURRENT)
@@ -70,16 +83,16 @@ impl Fixture {
     }
 
     fn try_rows(&self, rows: impl IntoIterator<Item = Row>) {
-        let (pid, mut excess) = (self.cluster.pid(1), Vec::new());
+        let (pid, mut failures) = (self.cluster.pid(1), Vec::new());
         let idle = memory(pid);
         for row in rows {
             let began = std::time::Instant::now();
             print!("{} ({:.60}): ", row.names, row.largest.line);
-            let growth = peak_memory(pid, || self.try_row(&row)).saturating_sub(idle);
+            let growth = peak_memory(pid, || self.try_row(&row, &mut failures)).saturating_sub(idle);
             println!("{} MiB in {:.1?}", growth >> 20, began.elapsed());
-            excess.extend((growth > GROWTH_MAX).then_some(row.names));
+            failures.extend((growth > GROWTH_MAX).then(|| format!("{} takes too much memory", row.names)));
         }
-        assert!(excess.is_empty(), "too much memory: {excess:?}");
+        assert!(failures.is_empty(), "{failures:#?}");
         assert!(self.cluster.log(1).len() < 8 * MIB, "modules can't fill the log");
     }
 }

@@ -36,7 +36,7 @@ impl Fixture {
             "--admin-listen=127.0.0.1:0",
             "--replies-bytes-max=32MiB",
             "--queue-bytes-max=32MiB",
-            "--subscription-bytes-max=16MiB",
+            "--subscription-bytes-max=8MiB",
             "--module-log-bytes-max=256KiB",
         ];
         let cluster = Cluster::start_with(

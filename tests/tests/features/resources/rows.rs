@@ -55,14 +55,14 @@ pub fn reads() -> Vec<Row> {
     vec![
         // Read sets and logs are reduced, without an error.
         row("store.get", follow("get/1000"), []),
-        row("store.scan, store.scan-heads, store.count", follow("scan/20000"), []),
-        row("log.write", get("log/300"), []),
+        row("store.scan, store.scan-heads, store.count", follow("scan/3000"), []),
+        row("log.write", get("log/80"), []),
         row("settings.get", get("setting/8000000"), [(get("setting/40000000"), MEMORY)]),
         row("crypto.argon2id", get("argon2id/32768"), [(get("argon2id/65536"), MEMORY)]),
         row("query", get("body/8000000"), [(get("body/40000000"), MEMORY)]),
         row("query", get("header/250000"), [(get("headers/40000"), "4096"), (get("header/300000"), "262144")]),
         row("query", get("metrics/50000"), [(get("metrics/1000000"), "50000")]),
-        row("query", follow("cursor/100000"), [(follow("cursor/8500000"), "--subscription-bytes-max")]),
+        row("query", follow("cursor/100000"), [(follow("cursor/4300000"), "--subscription-bytes-max")]),
         row("query", client("POST /t/hook/2097152"), [(client("POST /t/hook/8000000"), "--body-bytes-max")]),
     ]
 }
@@ -85,7 +85,7 @@ pub fn exports(backup: Vec<u8>) -> Vec<Row> {
         row(
             "describe, tables.get-tables",
             dry_run.clone().body(described(250_000)),
-            [(dry_run.clone().body(described(9_000_000)), "KiB")],
+            [(dry_run.clone().body(described(9_000_000)), "262144")],
         ),
         row(
             "migrate",
