@@ -162,3 +162,65 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: raftlet, cluster: a, module: /open }
             exp_annotations: { summary: "The module at /open has no quota, and shares cluster a with others" }
+  - name: Pods disappear, and a restart is no outage
+    interval: 1m
+    input_series:
+      - { series: 'up{job="raftlet", cluster="a", instance="a1"}', values: 1x5 stale }
+      - { series: 'up{job="raftlet", cluster="b", instance="b1"}', values: 1x40 }
+      - { series: 'up{job="raftlet", cluster="b", instance="b2"}', values: 1x5 stale }
+      - { series: 'raftlet_peer_unreachable_total{job="raftlet", cluster="b", instance="b1", node="2"}', values: 0x5 0+600x35 }
+      - { series: 'raftlet_peer_unreachable_total{job="raftlet", cluster="b", instance="b1", node="3"}', values: 0x26 600 1200x12 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RaftletClusterMissing }
+      - eval_time: 30m
+        alertname: RaftletClusterMissing
+        exp_alerts:
+          - exp_labels: { severity: critical, job: raftlet, cluster: a }
+            exp_annotations: { summary: "All nodes of cluster a have disappeared from service discovery" }
+      - eval_time: 30m
+        alertname: RaftletMemberUnreachable
+        exp_alerts:
+          - exp_labels: { severity: warning, job: raftlet, cluster: b, node: 2 }
+            exp_annotations: { summary: "Node 2 of cluster b can't be reached by its peers" }
+  - name: One tenant's gRPC calls fail, and clients' mistakes don't count
+    interval: 1m
+    input_series:
+      - { series: 'grpc_server_handled_total{job="raftlet", cluster="a", module="/a", grpc_code="Internal"}', values: 0+6x20 }
+      - { series: 'grpc_server_handled_total{job="raftlet", cluster="a", module="/b", grpc_code="OK"}', values: 0+6000x20 }
+      - { series: 'grpc_server_handled_total{job="raftlet", cluster="a", module="/b", grpc_code="NotFound"}', values: 0+6000x20 }
+      - { series: 'grpc_server_handled_total{job="other", grpc_code="Internal"}', values: 0+6x20 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftletGrpcErrors
+        exp_alerts:
+          - exp_labels: { severity: warning, job: raftlet, cluster: a, module: /a }
+            exp_annotations: { summary: "More than 5% of the gRPC calls to /a of cluster a fail" }
+  - name: A disk fills up, and a node stops applying the log
+    interval: 1m
+    input_series:
+      - { series: 'raftlet_disk_free_bytes{instance="a1"}', values: 1000-10x60 }
+      - { series: 'raftlet_disk_free_bytes{instance="a2"}', values: 1000000-10x60 }
+      - { series: 'raftlet_disk_low{instance="a1"}', values: 0x50 1x10 }
+      - { series: 'raftlet_quarantined{instance="a2"}', values: 0x10 1x10 0x40 }
+      - { series: 'raftlet_held{instance="a2"}', values: 0x50 1x10 }
+    alert_rule_test:
+      - { eval_time: 40m, alertname: RaftletDiskLow }
+      - { eval_time: 40m, alertname: RaftletQuarantined }
+      - eval_time: 40m
+        alertname: RaftletDiskFills
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a1 }
+            exp_annotations: { summary: "The disk of node a1 is predicted to be full within 24 hours" }
+      - eval_time: 55m
+        alertname: RaftletDiskLow
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a1 }
+            exp_annotations: { summary: "Node a1 rejects writes because its disk is nearly full" }
+      - eval_time: 15m
+        alertname: RaftletQuarantined
+        exp_alerts: &stopped
+          - exp_labels: { severity: critical, instance: a2 }
+            exp_annotations:
+              summary: "Node a2 has stopped applying the log: its state has diverged, or an entry crashes it"
+              description: "Check /_/status on that node for the reason, and follow docs/operations/troubleshooting.md."
+      - { eval_time: 55m, alertname: RaftletQuarantined, exp_alerts: *stopped }

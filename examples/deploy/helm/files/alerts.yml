@@ -17,6 +17,19 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} is unreachable"
           description: "Start the node. If its disk is lost, replace it with: raftlet node replace ID"
+      - alert: RaftletMemberUnreachable
+        # A pod that isn't scheduled is no scrape target, so only its peers notice.
+        expr: max by (job, cluster, node) (rate(raftlet_peer_unreachable_total[3m])) > 0
+        for: 6m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.node }} of cluster {{ $labels.cluster }} can't be reached by its peers"
+      - alert: RaftletClusterMissing
+        expr: group by (job, cluster) (last_over_time(up{job=~"raftlet.*"}[1d])) unless group by (job, cluster) (up)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "All nodes of cluster {{ $labels.cluster }} have disappeared from service discovery"
       - alert: RaftletNotReady
         expr: raftlet_ready == 0
         for: 5m
@@ -101,3 +114,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "More than 1% of the requests to cluster {{ $labels.cluster }} fail with a 5xx status"
+      - alert: RaftletGrpcErrors
+        # A failed call has the HTTP status 200. These codes mean a fault or a limit of the server.
+        expr: >
+          sum by (job, cluster, module) (rate(grpc_server_handled_total{job=~"raftlet.*",
+          grpc_code=~"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded|ResourceExhausted"}[5m]))
+          / sum by (job, cluster, module) (rate(grpc_server_handled_total[5m])) > 0.05
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 5% of the gRPC calls to {{ $labels.module }} of cluster {{ $labels.cluster }} fail"
