@@ -103,15 +103,23 @@ impl AdminArgs {
                 Rejected { status, cause, message: detail + hint }.into()
             }
             ClientError::Unreachable(_) | ClientError::Unexpected { .. } => self.unreachable(one_line(error)),
+            ClientError::Unknown { .. } if self.admin.is_some() && self.health().await.is_none() => {
+                self.unreachable(error)
+            }
             other => other.into(),
         }
+    }
+
+    /// The status of `/_/health` at `--admin`, if that speaks HTTP.
+    async fn health(&self) -> Option<u16> {
+        let url = self.access.to(self.admin.as_ref()?).ok()?;
+        http::get(&url, "/_/health", HINT_TIMEOUT).await.ok().map(|response| response.status)
     }
 
     /// Fails if a request got this status because `--admin` is a client port. Only that port serves `/_/health`.
     pub async fn check_admin_port(&self, status: u16) -> anyhow::Result<()> {
         let Some(admin) = self.admin.as_ref().filter(|_| matches!(status, 401 | 403 | 404)) else { return Ok(()) };
-        let health = http::get(&self.access.to(admin)?, "/_/health", HINT_TIMEOUT).await;
-        if health.is_ok_and(|response| response.status == 200) {
+        if self.health().await == Some(200) {
             bail!("{admin} is a client port, not an admin port; pass the node's --admin-listen address to --admin");
         }
         Ok(())
