@@ -15,7 +15,7 @@ use raftlet_program::{ChangeError, Failure, Outcome, RequestError, RequestId};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
-    kind: ProblemType,
+    pub(crate) kind: ProblemType,
     pub(crate) detail: String,
     pub(crate) outcome: Outcome,
     cause: RejectionCause,

@@ -12,6 +12,7 @@ use hyper::body::Frame;
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH};
 use hyper::{Response, StatusCode};
 use raftlet_contract::Request;
+use raftlet_contract::problems::ProblemType;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::Consistency;
@@ -68,6 +69,10 @@ pub(crate) async fn events(
     let mut subscription = Subscription::new(app, (request, consistency), grant, id);
     match subscription.read().await {
         // After an error status, a browser never reconnects (HTML standard §9.2.3).
+        Err(problem) if problem.kind == ProblemType::Overloaded => {
+            // Retries here would add to the load, and hide the reason.
+            Ok(to_reply(stream::iter([format!(": {}\n\n", problem.detail).into()])))
+        }
         Err(problem) if problem.is_retryable() => Ok(to_reply(retry_first_query(app, subscription))),
         first => {
             let first = first_event(first?);
